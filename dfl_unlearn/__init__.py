@@ -1,7 +1,9 @@
 """Certified unlearning in decentralized learning: simulate, forget, prove, compare.
 
 The names below are loaded on first use, so importing the package imports no
-third-party library. Everything else is imported from its module.
+third-party library. Graph networks (``dfl_unlearn.graph``), language models
+(``dfl_unlearn.language``) and exceptions (``dfl_unlearn.errors``) keep their names in
+their own modules.
 """
 
 from importlib import import_module
@@ -13,53 +15,170 @@ __version__ = "0.1.0"
 
 keep_old_paths()
 
-_HOMES = {
-    "simulate": "dfl_unlearn.engine.simulator",
-    "resume": "dfl_unlearn.engine.simulator",
-    "unlearn": "dfl_unlearn.unlearning.apply",
-    "evaluate": "dfl_unlearn.evaluation.view",
-    "write_report": "dfl_unlearn.report",
-    "load_topology": "dfl_unlearn.topology.files",
-    "load_run": "dfl_unlearn.engine.run",
-    "PeerData": "dfl_unlearn.data.peers",
-    "FlatModel": "dfl_unlearn.models.flat",
-    "SimulationConfig": "dfl_unlearn.engine.config",
-    "LocalSteps": "dfl_unlearn.engine.config",
-    "ForgetRequest": "dfl_unlearn.data.forget",
-    "NewtonFisher": "dfl_unlearn.unlearning.newton.newton_fisher",
-    "RrDu": "dfl_unlearn.unlearning.rr_du.rr_du",
+# Topic -> name -> its module. The site's reference has a section for each topic.
+_TOPICS = {
+    "Networks": {
+        "load_topology": "dfl_unlearn.topology.files",
+        "Topology": "dfl_unlearn.topology.graph",
+    },
+    "Data": {
+        "PeerData": "dfl_unlearn.data.peers",
+        "backdoored": "dfl_unlearn.data.poison",
+        "Trigger": "dfl_unlearn.data.poison",
+    },
+    "Models": {
+        "FlatModel": "dfl_unlearn.models.flat",
+        "zoo": "dfl_unlearn.models.zoo",
+    },
+    "Training": {
+        "simulate": "dfl_unlearn.engine.simulator",
+        "resume": "dfl_unlearn.engine.simulator",
+        "load_run": "dfl_unlearn.engine.run",
+        "TrainedRun": "dfl_unlearn.engine.run",
+        "SimulationConfig": "dfl_unlearn.engine.config",
+        "LocalSteps": "dfl_unlearn.engine.config",
+        "RecordPlan": "dfl_unlearn.record.plan",
+        "ExecutionConfig": "dfl_unlearn.engine.config",
+    },
+    "Forgetting": {
+        "ForgetRequest": "dfl_unlearn.data.forget",
+        "unlearn": "dfl_unlearn.unlearning.apply",
+        "Outcome": "dfl_unlearn.unlearning.contracts",
+        "Certificate": "dfl_unlearn.accounting.certificate",
+    },
+    "Protocols": {
+        "NewtonFisher": "dfl_unlearn.unlearning.newton.newton_fisher",
+        "RrDu": "dfl_unlearn.unlearning.rr_du.rr_du",
+        "Retrain": "dfl_unlearn.unlearning.protocols.retrain",
+        "FineTune": "dfl_unlearn.unlearning.protocols.fine_tune",
+        "AtPeer": "dfl_unlearn.unlearning.at_peer.at_peer",
+        "R2d": "dfl_unlearn.unlearning.rewind.r2d",
+    },
+    "Comparing": {
+        "evaluate": "dfl_unlearn.evaluation.view",
+        "write_report": "dfl_unlearn.report",
+    },
+    "Figures": {
+        "save_figures": "dfl_unlearn.plots",
+        "ResultsView": "dfl_unlearn.results.view",
+    },
+    "Sweeps": {
+        "Sweep": "dfl_unlearn.sweeps.plan",
+        "run_sweep": "dfl_unlearn.sweeps.run",
+        "failed_cases": "dfl_unlearn.sweeps.failures",
+        "SweepView": "dfl_unlearn.results.sweep",
+    },
+    "Adding your own": {
+        "topologies": "dfl_unlearn.topology.generators",
+        "mixing_rules": "dfl_unlearn.topology.mixing",
+        "protocols": "dfl_unlearn.unlearning.contracts",
+        "methods": "dfl_unlearn.unlearning.contracts",
+        "metrics": "dfl_unlearn.evaluation.metrics",
+        "measures": "dfl_unlearn.evaluation.metrics",
+        "EvaluationView": "dfl_unlearn.evaluation.view",
+        "PeerState": "dfl_unlearn.engine.state",
+        "Cost": "dfl_unlearn.unlearning.contracts",
+        "continue_training": "dfl_unlearn.engine.training.loop",
+        "RngTree": "dfl_unlearn.rng",
+    },
 }
+_HOMES = {name: home for names in _TOPICS.values() for name, home in names.items()}
+# What a name is called in its module, where a subpackage has that name here.
+_AT_HOME = {"zoo": "models"}
 
-__all__ = [
-    "FlatModel",
-    "ForgetRequest",
-    "LocalSteps",
-    "NewtonFisher",
-    "PeerData",
-    "RrDu",
-    "SimulationConfig",
+# Written out, like the imports below, for editors and type checkers.
+__all__ = [  # noqa: RUF022
     "__version__",
-    "evaluate",
-    "load_run",
+    # Networks
     "load_topology",
-    "resume",
+    "Topology",
+    # Data
+    "PeerData",
+    "backdoored",
+    "Trigger",
+    # Models
+    "FlatModel",
+    "zoo",
+    # Training
     "simulate",
+    "resume",
+    "load_run",
+    "TrainedRun",
+    "SimulationConfig",
+    "LocalSteps",
+    "RecordPlan",
+    "ExecutionConfig",
+    # Forgetting
+    "ForgetRequest",
     "unlearn",
+    "Outcome",
+    "Certificate",
+    # Protocols
+    "NewtonFisher",
+    "RrDu",
+    "Retrain",
+    "FineTune",
+    "AtPeer",
+    "R2d",
+    # Comparing
+    "evaluate",
     "write_report",
+    # Figures
+    "save_figures",
+    "ResultsView",
+    # Sweeps
+    "Sweep",
+    "run_sweep",
+    "failed_cases",
+    "SweepView",
+    # Adding your own
+    "topologies",
+    "mixing_rules",
+    "protocols",
+    "methods",
+    "metrics",
+    "measures",
+    "EvaluationView",
+    "PeerState",
+    "Cost",
+    "continue_training",
+    "RngTree",
 ]
 
 if TYPE_CHECKING:
+    from dfl_unlearn.accounting.certificate import Certificate
     from dfl_unlearn.data.forget import ForgetRequest
     from dfl_unlearn.data.peers import PeerData
-    from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-    from dfl_unlearn.engine.run import load_run
+    from dfl_unlearn.data.poison import Trigger, backdoored
+    from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
+    from dfl_unlearn.engine.run import TrainedRun, load_run
     from dfl_unlearn.engine.simulator import resume, simulate
-    from dfl_unlearn.evaluation.view import evaluate
+    from dfl_unlearn.engine.state import PeerState
+    from dfl_unlearn.engine.training.loop import continue_training
+    from dfl_unlearn.evaluation.metrics import measures, metrics
+    from dfl_unlearn.evaluation.view import EvaluationView, evaluate
     from dfl_unlearn.models.flat import FlatModel
+    from dfl_unlearn.models.zoo import models as zoo
+    from dfl_unlearn.plots import save_figures
+    from dfl_unlearn.record.plan import RecordPlan
     from dfl_unlearn.report import write_report
+    from dfl_unlearn.results.sweep import SweepView
+    from dfl_unlearn.results.view import ResultsView
+    from dfl_unlearn.rng import RngTree
+    from dfl_unlearn.sweeps.failures import failed_cases
+    from dfl_unlearn.sweeps.plan import Sweep
+    from dfl_unlearn.sweeps.run import run_sweep
     from dfl_unlearn.topology.files import load_topology
+    from dfl_unlearn.topology.generators import topologies
+    from dfl_unlearn.topology.graph import Topology
+    from dfl_unlearn.topology.mixing import mixing_rules
     from dfl_unlearn.unlearning.apply import unlearn
+    from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
+    from dfl_unlearn.unlearning.contracts import Cost, Outcome, methods, protocols
     from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
+    from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
+    from dfl_unlearn.unlearning.protocols.retrain import Retrain
+    from dfl_unlearn.unlearning.rewind.r2d import R2d
     from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
 
 
@@ -67,7 +186,7 @@ def __getattr__(name: str) -> Any:
     """Import a public name from its home on first use."""
     if name not in _HOMES:
         raise AttributeError(f"module 'dfl_unlearn' has no attribute {name!r}")
-    value = getattr(import_module(_HOMES[name]), name)
+    value = getattr(import_module(_HOMES[name]), _AT_HOME.get(name, name))
     globals()[name] = value
     return value
 
