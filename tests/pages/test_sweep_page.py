@@ -63,7 +63,7 @@ def variant(page, number=0):
 def test_the_result_names_the_best_claim_with_its_seeds_and_yardstick(privacy):
     words = text_of(page_of(privacy))
     assert (
-        "At ε = 0.5 with topology = ring n=8, newton-fisher keeps 85.5 % ± 1.0 points "
+        "At ε = 0.5 with network = ring n=8, newton-fisher keeps 85.5 % ± 1.0 points "
         "(mean and standard deviation over 3 seeds) test accuracy; rr-du 70.5 % "
         "(retrained: 90.0 %). newton-fisher keeps the most of the protocols with a "
         "claim in each of 2 settings, by more than the standard deviations over seeds "
@@ -95,7 +95,7 @@ def test_a_heuristic_result_is_never_compared_with_a_claim(tmp_path):
     lead = re.search(r'class="lead">(.*?)</p>', page, re.S).group(1)
     assert "rr-du" not in lead
     assert lead.startswith("At the smallest epsilon that is claimed, ε = 0.5, with")
-    assert "topology = ring n=8, newton-fisher keeps 85.5 %" in lead
+    assert "network = ring n=8, newton-fisher keeps 85.5 %" in lead
     walk = [t for t in variant(page)["data"] if t["name"].startswith("rr-du")]
     assert [t["name"] for t in walk] == ["rr-du (heuristic, nominal ε)"]
     assert walk[0]["marker"]["symbol"] == "x-thin"
@@ -138,8 +138,8 @@ def test_without_any_claim_the_result_says_so(tmp_path):
 
 def test_an_axis_that_changes_results_makes_panels_and_epsilon_a_curve(privacy):
     page = page_of(privacy)
-    assert variant(page, 0)["name"] == "topology = ring n=8"
-    assert variant(page, 1)["name"] == "topology = torus n=9"
+    assert variant(page, 0)["name"] == "network = ring n=8"
+    assert variant(page, 1)["name"] == "network = torus n=9"
     traces = {t["name"]: t for t in variant(page, 1)["data"]}
     newton = traces["newton-fisher"]
     assert newton["x"] == [0.5, 1.0, 4.0]

@@ -15,6 +15,7 @@ from dfl_unlearn.results.figures.sweep_lines import (
     SweepCurve,
     SweepLines,
     cell_text,
+    kept_apart,
 )
 from dfl_unlearn.store.table import World
 
@@ -25,10 +26,11 @@ _PREFERRED: tuple[World, ...] = ("after", "before", "reference")
 
 @dataclass(frozen=True)
 class Scale:
-    """The values of an axis in their order, and how they are spaced."""
+    """The values of an axis in their order, how they are spaced, and its name."""
 
     values: tuple[Any, ...]
     kind: Literal["log", "linear", "names"]
+    name: str = ""
 
     def place(self, value: Any) -> float:
         """Return where a value stands."""
@@ -54,29 +56,29 @@ class HeatGrids:
     grids: Mapping[str, Floats]
 
 
-def fitting_scale(values: Iterable[Any]) -> Scale:
+def fitting_scale(values: Iterable[Any], name: str = "") -> Scale:
     """Return the scale that suits values: logarithmic where ratios are more even."""
     distinct = tuple(dict.fromkeys(values))
     if any(isinstance(v, bool) or not isinstance(v, int | float) for v in distinct):
-        return Scale(distinct, "names")
+        return Scale(distinct, "names", name)
     numbers = np.array(sorted(distinct), dtype=np.float64)
     ratios = len(numbers) > 2 and numbers[0] > 0
     log = ratios and _unevenness(np.log(numbers)) < _unevenness(numbers)
-    return Scale(tuple(sorted(distinct)), "log" if log else "linear")
+    return Scale(tuple(sorted(distinct)), "log" if log else "linear", name)
 
 
 def axis_curves(sweep: SweepLines, metric: str, axis: str, where: Where) -> AxisCurves:
     """Return a curve per protocol, split by the axes that tell its points apart."""
     world, lines = _selected(sweep, metric, [axis], where)
     lines = [line for line in lines if world in line.worlds]
-    scale = fitting_scale(line.setting[axis] for line in lines)
+    scale = _scale_of(sweep, lines, axis)
 
     def place(line: SummaryLine) -> float:
         return scale.place(line.setting[axis])
 
     curves = []
     for name, part in _split(
-        lines, world, [axis], ("sweep", "request", *sweep.view.axes)
+        sweep, lines, world, [axis], ("sweep", "request", *sweep.view.axes)
     ):
         part.sort(key=place)
         curves.append(SweepCurve(name, tuple(map(place, part)), tuple(part), world))
@@ -91,7 +93,7 @@ def axis_curves(sweep: SweepLines, metric: str, axis: str, where: Where) -> Axis
     retrained = (
         Series("retrained", *np.array(sorted(means.items())).T) if means else None
     )
-    return AxisCurves(scale, tuple(curves), retrained)
+    return AxisCurves(scale, kept_apart(curves), retrained)
 
 
 def heat_grids(
@@ -99,9 +101,9 @@ def heat_grids(
 ) -> HeatGrids:
     """Return a grid per protocol; it never averages over another axis."""
     world, lines = _selected(sweep, metric, axes, where)
-    across, up = (fitting_scale(line.setting[axis] for line in lines) for axis in axes)
+    across, up = (_scale_of(sweep, lines, axis) for axis in axes)
     grids = {}
-    for name, part in _split(lines, world, [], ("sweep", "request")):
+    for name, part in _split(sweep, lines, world, [], ("sweep", "request")):
         if len(_grouped(part, axes)) < len(part):
             others = (axis for axis in sweep.view.axes if axis not in axes)
             varied = [axis for axis in others if len(_grouped(part, [axis])) > 1]
@@ -114,6 +116,10 @@ def heat_grids(
             if value := line.worlds.get(world):
                 grid[up.values.index(y), across.values.index(x)] = value.mean
     return HeatGrids(across, up, lines[0].unit, grids)
+
+
+def _scale_of(sweep: SweepLines, lines: Iterable[SummaryLine], axis: str) -> Scale:
+    return fitting_scale((line.setting[axis] for line in lines), sweep.axis_name(axis))
 
 
 def _unevenness(numbers: Floats) -> float:
@@ -155,7 +161,11 @@ def _selected(
 
 
 def _split(
-    lines: list[SummaryLine], world: World, along: list[str], others: Sequence[str]
+    sweep: SweepLines,
+    lines: list[SummaryLine],
+    world: World,
+    along: list[str],
+    others: Sequence[str],
 ) -> Iterable[tuple[str, list[SummaryLine]]]:
     """Yield named parts with one line per place ``along``, as far as ``others`` tell.
 
@@ -171,7 +181,7 @@ def _split(
                 by.append(axis)
         for values, part in _grouped(own, by).items():
             words = [
-                v if isinstance(v, str) else f"{axis.split('.')[-1]}={cell_text(v)}"
+                v if isinstance(v, str) else f"{sweep.axis_name(axis)}={cell_text(v)}"
                 for axis, v in zip(by, values, strict=True)
             ]
             yield " ".join([*protocol, *words]).strip(), part

@@ -6,14 +6,16 @@ beside each other, and the claims of a point's replicates become one.
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.results.figures.series import CLAIM_WORDS
+from dfl_unlearn.results.figures.sweep_names import axes_in_words
 from dfl_unlearn.results.sweep import Attempt, Case, SweepView
 from dfl_unlearn.results.sweep_protocols import CLAIMS, NO_CLAIM
 from dfl_unlearn.store.table import NETWORK, WORLDS, World
@@ -118,12 +120,18 @@ class SummaryLine:
 
 @dataclass(frozen=True)
 class SweepCurve:
-    """Lines at the places ``x`` of an axis; ``x`` is empty if they have none there."""
+    """Lines at the places ``x`` of an axis; ``x`` is empty if they have none there.
+
+    ``band`` tells whether the spread may be a band. If not it is whiskers, drawn
+    ``aside`` widths of a whisker beside the place, so that none hides another.
+    """
 
     name: str
     x: tuple[float, ...]
     lines: tuple[SummaryLine, ...]
     world: World = "after"
+    band: bool = True
+    aside: float = 0.0
 
     @property
     def values(self) -> list[OverSeeds]:
@@ -156,12 +164,12 @@ class SweepLines:
 
     @cached_property
     def axis_names(self) -> tuple[str, ...]:
-        """The axes as figures and tables head them; of several fields the first."""
-        names = []
-        for axis in self.axes:
-            first, *others = axis.split(",")
-            names.append(f"{first.strip()} +{len(others)}" if others else first)
-        return tuple(names)
+        """The axes in words, as figures and tables head them."""
+        return axes_in_words(self.axes, self.view.plans)
+
+    def axis_name(self, axis: str) -> str:
+        """Return one axis in words."""
+        return dict(zip(self.axes, self.axis_names, strict=True)).get(axis, axis)
 
     @cached_property
     def case_places(self) -> Mapping[str, Place]:
@@ -291,6 +299,26 @@ class SweepLines:
 
 
 _NOTHING = Guarantee(status=NO_CLAIM, epsilon=None, nominal=None, scopes=(), reasons=())
+
+
+def kept_apart(curves: Sequence[SweepCurve]) -> tuple[SweepCurve, ...]:
+    """Return the curves of one panel: with whiskers if any two bands could meet."""
+    spans = sorted(
+        (
+            min(value.mean - (value.spread or 0) for value in curve.values),
+            max(value.mean + (value.spread or 0) for value in curve.values),
+        )
+        for curve in curves
+        if any(value.spread for value in curve.values)
+    )
+    if all(below[1] < above[0] for below, above in pairwise(spans)):
+        return tuple(curves)
+    apart = []
+    for curve in curves:
+        names = [*dict.fromkeys(c.name for c in curves if bool(c.x) == bool(curve.x))]
+        aside = names.index(curve.name) - (len(names) - 1) / 2
+        apart.append(replace(curve, band=False, aside=aside))
+    return tuple(apart)
 
 
 def with_claim(protocol: str, status: str, nominal: bool = False) -> str:

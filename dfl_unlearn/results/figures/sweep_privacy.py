@@ -20,7 +20,9 @@ from dfl_unlearn.results.figures.sweep_lines import (
     SweepCurve,
     SweepLines,
     axis_words,
+    kept_apart,
 )
+from dfl_unlearn.results.figures.sweep_names import protocols_at
 from dfl_unlearn.store.table import World
 
 MOST_PANELS = 60
@@ -139,7 +141,9 @@ def privacy_panels(sweep: SweepLines) -> tuple[PrivacyPanel, ...]:
         name = axis_words((sweep.axis_names[axis] for axis in chosen), setting)
         if curves:
             panels.append(
-                PrivacyPanel(name=name, metric=metric, unit=unit, curves=tuple(curves))
+                PrivacyPanel(
+                    name=name, metric=metric, unit=unit, curves=kept_apart(curves)
+                )
             )
     return tuple(panels)
 
@@ -165,14 +169,11 @@ def _splits(sweep: SweepLines, protocol: str, lines: Sequence[SummaryLine]) -> s
 def _foreign(sweep: SweepLines, axis: str, protocol: str) -> bool:
     """Return whether an axis is a field of other protocols alone."""
     fields = [field.strip().split(".") for field in axis.split(",")]
-    names = set()
+    names: set[str] = set()
     for keys in fields:
         if len(keys) < 3 or keys[0] != "unlearning" or not keys[1].isdecimal():
             return False
-        for plan in sweep.view.plans:
-            tables = plan.get("base", {}).get("unlearning", ())
-            if int(keys[1]) < len(tables):
-                names.add(str(tables[int(keys[1])].get("use")))
+        names.update(protocols_at(int(keys[1]), sweep.view.plans))
     return bool(names) and not any(
         protocol == name or protocol.startswith((f"{name} ", f"{name}."))
         for name in names
