@@ -33,6 +33,7 @@ from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.simulator import check_start, kept_open, resume, simulate
 from dfl_unlearn.engine.tracking import TensorBoard, check_installed
 from dfl_unlearn.engine.trainers.contract import Trainer
+from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.engine.training.memory import large_allowed
 from dfl_unlearn.errors import (
     ConfigError,
@@ -115,13 +116,19 @@ class Experiment:
 DEMO: Mapping[str, Any] = {
     "name": "demo",
     "topology": {"use": "ring", "n": 8},
-    "data": {"use": "digits", "partition": {"use": "dirichlet", "alpha": 0.5}},
-    "model": {"use": "logistic"},
-    "training": {
-        "rounds": 200,
-        "local": {"steps": 10, "learning_rate": 0.15, "lr_schedule": "cosine"},
+    "data": {
+        "use": "digits",
+        "partition": {"use": "dirichlet", "alpha": 0.5},
+        "backdoor": {
+            "peer": 3,
+            "fraction": 0.5,
+            "target": 0,
+            "trigger": {"size": 2, "corner": "top-left"},
+        },
     },
-    "forget": [{"kind": "samples", "peer": 3, "fraction": 0.2}],
+    "model": {"use": "logistic"},
+    "training": {"converge": True, "rounds": 500},
+    "forget": [{"kind": "peer", "peer": 3}],
     "unlearning": [
         {"use": "newton-fisher"},
         {"use": "rr-du"},
@@ -205,6 +212,8 @@ def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
     """
     if "format" in table:
         table = _as_meant(table, where)
+    if isinstance(table.get("training"), dict) and "converge" in table["training"]:
+        table = _converging(table, where)
     # Sections that are left out are read as well, so that all defaults are filled in.
     table = {
         "topology": {"use": "ring", "n": 8},
@@ -246,6 +255,36 @@ def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
         Experiment, table, where, registries=_REGISTRIES, forms=_FORMS
     )
     return experiment if graph is None else replace(experiment, topology=graph)
+
+
+def _converging(table: Mapping[str, Any], where: str) -> dict[str, Any]:
+    """Return tables with what ``training.converge`` stands for; other keys win."""
+    given = dict(table["training"])
+    asked = given.pop("converge")
+    if not isinstance(asked, bool):
+        raise ConfigError(
+            f"training.converge: must be true or false, got {validate.show(asked)}"
+        )
+    plain = {**table, "training": given}
+    if not asked:
+        return plain
+    experiment = read_experiment(plain, where)
+    _, data, model = build_parts(experiment)
+    config = converging(data, model, rounds=given.get("rounds"))
+    chosen = to_tables(config, _REGISTRIES.values())
+    own = given.get("local", {})
+    local = chosen["local"]
+    # What was chosen for one optimizer or schedule does not hold for another.
+    for key, replaced in (
+        ("epochs", "steps"),
+        ("optimizer", "momentum"),
+        ("optimizer", "learning_rate"),
+        ("lr_schedule", "lr_steps"),
+    ):
+        if key in own:
+            local.pop(replaced, None)
+    kept = {key: chosen[key] for key in ("rounds", "dtype", "evaluate_every")}
+    return {**table, "training": {**kept, **given, "local": {**local, **own}}}
 
 
 def _as_meant(table: Mapping[str, Any], where: str) -> dict[str, Any]:
@@ -550,6 +589,9 @@ def build_parts(
             **split.fields,
         )
     topology, data = matched(topology, data)
+    if source.backdoor is not None:
+        with _naming(**{"data.backdoor": tuple(vars(source.backdoor))}):
+            data = source.backdoor.into(data)
     with _naming(model=tuple(experiment.model.fields)):
         model = models.build(
             experiment.model.use,

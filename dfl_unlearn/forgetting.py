@@ -30,6 +30,7 @@ from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, label_
 from dfl_unlearn.unlearning.identity import settings
 from dfl_unlearn.unlearning.kept.attempts import same_protocol
 from dfl_unlearn.unlearning.kept.store import load_outcomes
+from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
 _KNOWN = ("settings", "run")
 """Columns of a table that a run folder says once, not in every row."""
@@ -79,25 +80,27 @@ def try_all(
     reference: bool,
     execution: ExecutionConfig,
     tell: Callable[[str], None],
+    keep: bool = True,
 ) -> tuple[list[Outcome], list[Refusal]]:
     """Carry out every request by every protocol, each a trial on the same run.
 
     A protocol that refuses does not keep the others from trying.
 
     Args:
-        run: The trained run, in its folder.
+        run: The trained run.
         requests: Resolved requests with ids.
         protocols: The protocols.
         reference: Whether the network is retrained, once per request.
         execution: What changes the speed of retraining only.
         tell: Called with one line before each part of the work.
+        keep: Whether outcomes are kept in the run's folder, and found there again.
 
     Returns:
         The outcomes, and what was refused.
     """
-    assert run.folder is not None
+    folder = run.folder if keep else None
     known: list[Outcome] = []
-    if (run.folder / "outcomes").is_dir():
+    if folder is not None and (folder / "outcomes").is_dir():
         known = load_outcomes(run)
     outcomes: list[Outcome] = []
     refusals: list[Refusal] = []
@@ -105,6 +108,16 @@ def try_all(
     for request in requests:
         before = [o for o in known if o.request == request]
         yardstick = next((o.reference for o in before if o.reference), None)
+        if (
+            folder is None
+            and reference
+            and not run.config.faults
+            and Retrain() in protocols
+        ):
+            # It is the yardstick, too. A folder keeps outcomes in the order asked for.
+            tell(f"forgetting {request.request_id} by retrain")
+            before = [unlearn(run, request, Retrain())]
+            yardstick = before[0].reference
         for protocol in protocols:
             name = label_of(protocol)
             kept = [o for o in before if same_protocol(o.protocol, protocol)]
@@ -122,7 +135,7 @@ def try_all(
                     request,
                     protocol,
                     reference=yardstick if reference and yardstick else False,
-                    folder=run.folder,
+                    folder=folder,
                 )
             except RefusedError as error:
                 refused = Refusal(

@@ -7,6 +7,7 @@ from typing import Any, ClassVar, Literal
 
 from dfl_unlearn._base import validate
 from dfl_unlearn.data.forget import ForgetRequest, Normalization, RowKind
+from dfl_unlearn.data.poison import Planting
 from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
 from dfl_unlearn.evaluation.metrics import metrics
 
@@ -84,11 +85,13 @@ class DataSection(Section):
     Attributes:
         partition: The split.
         seed: Seed of the split; None is the experiment's.
+        backdoor: A trigger that is planted in one peer's images, or None.
     """
 
     use: str = "digits"
     partition: PartitionSection = field(default_factory=PartitionSection)
     seed: int | None = None
+    backdoor: Planting | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,15 +1,18 @@
 """The result of a run as lines of text, for a terminal."""
 
+import textwrap
 from collections.abc import Sequence
 
-from dfl_unlearn._base.naming import called, number_and_name
-from dfl_unlearn._base.stats import round_up
+from dfl_unlearn._base import validate
+from dfl_unlearn._base.naming import called
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.tracing.influence import best_influence
+from dfl_unlearn.results.side_by_side import SideBySide, side_by_side
 from dfl_unlearn.results.view import ResultsView
-from dfl_unlearn.store.table import NETWORK, ResultsTable
+from dfl_unlearn.store.table import ResultsTable
 from dfl_unlearn.unlearning.contracts import Outcome
 
+WIDTH = 100
 _ROUNDS = (1, 2, 4, 8, 16, 64)
 
 
@@ -21,7 +24,7 @@ def training_lines(trained: TrainedRun) -> list[str]:
     return [
         f"TRAINED  {trained.topology.n} peers, {trained.state.round} rounds, "
         f"{trained.info['seconds']:.2f} s: {trained.rising_score} {last.mean():.4f} "
-        f"(worst peer {last.min():.4f}), digest {trained.digest[:16]}"
+        f"(worst peer {last.min():.4f})"
     ]
 
 
@@ -57,57 +60,72 @@ def comparison_lines(
         tables: One table of metrics per outcome.
 
     Returns:
-        One line per protocol below three of heading.
+        The lines of ``table_lines``.
     """
-    request = outcomes[0].request
-    rows = request.size(outcomes[0].run.data)
-    labels = outcomes[0].run.topology.labels
-    owners = ", ".join(number_and_name(labels, peer) for peer in request.peers)
-    lines = [
-        f"FORGOTTEN  {rows} rows ({request.kind}) of peer {owners}; mean over peers"
-    ]
-    score = outcomes[0].run.score
-    heads = ("test", "retain", "forget")
-    names = ResultsView.of(outcomes).labels
-    width = max(15, *(len(name) + 1 for name in names))
-    lines.append(
-        f"  {'protocol':<{width}}{'claim':<24}"
-        + "".join(f"{h:>9}" for h in heads)
-        + f"{'gradients':>12}{'messages':>10}{'seconds':>9}"
-        + f"{'simulated':>11}"
-    )
-    first = _means(tables[0])
-    for label, world in (("(before)", "before"), ("(retrained)", "reference")):
-        cells = [first.get((f"{h}-{score}", world)) for h in heads]
-        if any(c is not None for c in cells):
-            lines.append(f"  {label:<{width}}{'':<24}" + "".join(map(_cell, cells)))
-    for name, outcome, table in zip(names, outcomes, tables, strict=True):
-        means = _means(table)
-        cells = [means.get((f"{h}-{score}", "after")) for h in heads]
-        claim = "none"
-        if outcome.certificate is not None:
-            claim = outcome.certificate.status
-            if outcome.certificate.epsilon:
-                claim += f" eps={round_up(outcome.certificate.epsilon):g}"
-        if outcome.status == "incomplete" and claim != "pending":
-            claim += ", incomplete"
-        cost = outcome.cost
-        lines.append(
-            f"  {name:<{width}}{claim:<24}"
-            + "".join(map(_cell, cells))
-            + f"{cost.gradient_evaluations:>12,}{cost.messages:>10,}"
-            + f"{cost.wall_seconds:>9.2f}{cost.simulated_seconds:>11.2f}"
-        )
+    return table_lines(side_by_side(ResultsView.of(outcomes, tables))[0])
+
+
+def table_lines(side: SideBySide) -> list[str]:
+    """Return headline, table, what its columns mean, and notes."""
+    cells = table_cells(side)
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    lines = [*wrapped(side.headline), ""]
+    for name, *numbers, claim in cells:
+        right = (c.rjust(w) for c, w in zip(numbers, widths[1:], strict=False))
+        lines.append("  ".join(["", name.ljust(widths[0]), *right, claim]).rstrip())
+    for text in (_legend(side), *(f"Note: {note}" for note in side.notes)):
+        lines += wrapped(text, first="  ", later="    ")
     return lines
 
 
-def _means(table: ResultsTable) -> dict[tuple[str, str], float]:
-    return {
-        (row["metric"], row["world"]): row["value"]
-        for row in table.rows
-        if row["peer"] == NETWORK
-    }
+def claim_lines(outcomes: Sequence[Outcome]) -> list[str]:
+    """Return the summaries of certificates; a limit that all share is said once."""
+    claims = [o.certificate.summary for o in outcomes if o.certificate is not None]
+    shared = len(claims) > 1 and len({limit for _, _, limit in claims}) == 1
+    lines = []
+    for head, amount, limit in claims:
+        lines += wrapped(
+            f"{head}: {amount.strip().removeprefix('by how much: ')}", later="  "
+        )
+        lines += [] if shared else wrapped(limit, later="  ")
+    if shared:
+        lines += wrapped(claims[0][2].replace("  not covered:", "None of them covers"))
+    return lines
 
 
-def _cell(value: float | None) -> str:
-    return f"{'-' if value is None else f'{value:.4f}':>9}"
+def table_cells(side: SideBySide) -> list[list[str]]:
+    """Return the head and one list of clean cells per row; the last is the claim."""
+    scores = [column.short for column in side.columns]
+    cells = [["", *scores, "gradients", "messages", "claim"]]
+    for row in side.rows:
+        cost = row.cost
+        counts = ["", ""]
+        if cost is not None:
+            counts = [f"{cost.gradient_evaluations:,}", f"{cost.messages:,}"]
+        scores = [c.shown(row.scores.get(c.metric)) for c in side.columns]
+        name = f"({row.name})" if row.outcome is None else row.name
+        cells.append([name, *scores, *counts, row.claim])
+    return [[validate.clean(cell) for cell in line] for line in cells]
+
+
+def wrapped(text: str, *, first: str = "", later: str = "") -> list[str]:
+    """Return a sentence as clean lines; names stay whole, and a number with its %."""
+    lines = textwrap.wrap(
+        validate.clean(text).replace(" %", "\0%"),
+        WIDTH,
+        initial_indent=first,
+        subsequent_indent=later,
+        break_long_words=False,
+        break_on_hyphens=False,
+    )
+    return [line.replace("\0", " ") for line in lines]
+
+
+def _legend(side: SideBySide) -> str:
+    """Return what the columns mean; one score on several sets is explained once."""
+    names: dict[str, list[str]] = {}
+    for column in side.columns:
+        meaning = column.meaning.replace(f"the {column.short} rows", "these rows")
+        names.setdefault(meaning, []).append(column.short)
+    parts = (f"{', '.join(short)}: {meaning}" for meaning, short in names.items())
+    return "; ".join(["Means over the peers", *parts]) + "."

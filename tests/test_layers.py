@@ -31,7 +31,7 @@ LAYERS = (
     ("pages",),
     ("report", "summary", "sections"),
     ("forgetting",),
-    ("experiment",),
+    ("experiment", "comparing"),
     ("sweeps",),
     ("cli",),
     ("__main__",),

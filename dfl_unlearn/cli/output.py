@@ -136,6 +136,12 @@ def tell_block(lines: Sequence[str]) -> None:
         say(line)
 
 
+def tell_place(folder: Path, *, page: bool = False) -> None:
+    """Print a command's last line: where its results are."""
+    more = f"; open {shown(folder / 'report.html')}" if page else ""
+    say(f"Results are in {shown(folder)}{more}")
+
+
 def say(line: str) -> None:
     """Print a line of the story, unless it was asked to be quiet."""
     if not common.quiet:
@@ -146,6 +152,7 @@ def put(text: str) -> None:
     """Print text, whatever was asked for."""
     if sys.stdout is not None:  # it may have been closed
         sys.stdout.write(clean_lines(text) + "\n")
+        sys.stdout.flush()  # in a file that both streams go to, lines keep their order
 
 
 def complain(text: str) -> None:

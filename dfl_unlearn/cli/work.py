@@ -17,13 +17,17 @@ from dfl_unlearn.cli.output import (
     say,
     shown,
     tell_block,
+    tell_place,
 )
 from dfl_unlearn.errors import InputFileError
 
 if TYPE_CHECKING:
     from dfl_unlearn.engine.config import ExecutionConfig
+    from dfl_unlearn.engine.run import TrainedRun
     from dfl_unlearn.experiment import Experiment
     from dfl_unlearn.forgetting import Refusal
+    from dfl_unlearn.store.table import ResultsTable
+    from dfl_unlearn.unlearning.contracts import Outcome
 
 
 class Remote(NamedTuple):
@@ -77,7 +81,6 @@ def conduct(
 ) -> None:
     """Carry out an experiment and tell what came of it; ends with 4 after a refusal."""
     from dfl_unlearn.experiment import run_experiment
-    from dfl_unlearn.summary import comparison_lines, influence_lines, training_lines
 
     if not page:
         section = replace(experiment.report, figures=(), html=False)
@@ -118,39 +121,49 @@ def conduct(
         )
         end_refused(refusals)
         return
-    blocks = [training_lines(trained)]
-    if outcomes:
-        blocks.append(influence_lines(trained, outcomes[0].request.requester))
-    for request_id in dict.fromkeys(o.request.request_id for o in outcomes):
-        pairs = [
-            (o, t)
-            for o, t in zip(outcomes, tables, strict=True)
-            if o.request.request_id == request_id
-        ]
-        blocks.append(comparison_lines(*zip(*pairs, strict=True)))
-    for block in blocks:
-        tell_block(block)
-    folder = shown(trained.folder)
-    claims = [o.certificate for o in outcomes if o.certificate is not None]
-    for claim in claims:
-        say("")
-        for line in claim.summary:
-            put(line)
-    if claims:
-        say(f"  (each certificate whole: {folder}/outcomes/*/certificate.json)")
+    _tell_results(trained, outcomes, tables)
+    _tell_places(trained, page=experiment.report.html)
+    end_refused(refusals)
+
+
+def _tell_results(
+    run: "TrainedRun", outcomes: "Sequence[Outcome]", tables: "Sequence[ResultsTable]"
+) -> None:
+    """Print training, influence and claims; tables come last and stay in view."""
+    from dfl_unlearn.results.side_by_side import side_by_side
+    from dfl_unlearn.results.view import ResultsView
+    from dfl_unlearn.summary import (
+        claim_lines,
+        influence_lines,
+        table_lines,
+        training_lines,
+    )
+
+    tell_block([*training_lines(run), f"Digest: {run.digest}"])
+    if not outcomes:
+        return
+    for line in influence_lines(run, outcomes[0].request.requester):
+        say(line)
     say("")
-    say(f"Digest: {trained.digest}")
-    say(f"Everything is in {folder}" + (", the page is report.html." if page else "."))
-    other = min(5, trained.topology.n - 1)
+    for line in claim_lines(outcomes):
+        put(line)
+    for side in side_by_side(ResultsView.of(outcomes, tables)):
+        tell_block(table_lines(side))
+
+
+def _tell_places(run: "TrainedRun", *, page: bool) -> None:
+    """Print what to try next, and in the last line where the results are."""
+    assert run.folder is not None
+    folder = shown(run.folder)
     # Names are looked up in the usual runs folder only.
-    name = quote(folder if common.runs else trained.folder.name)
-    say(f"Next: dfl-unlearn unlearn {name} --peer {other} --all")
-    if not trained.config.faults.models:
+    name = quote(folder if common.runs else run.folder.name)
+    say("")
+    say(f"Next: dfl-unlearn unlearn {name} --peer {min(5, run.topology.n - 1)} --all")
+    if not run.config.faults.models:
         say(f"      dfl-unlearn audit {name} --replicas 100")
     config = quote(f"{folder}/config.toml")
     say(f"      dfl-unlearn run {config} topology.use=complete")
-    say("      dfl-unlearn list")
-    end_refused(refusals)
+    tell_place(run.folder, page=page)
 
 
 def with_fields(kind: Any, fields: Sequence[str] | None, name: str) -> Any:

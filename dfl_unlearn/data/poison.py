@@ -2,13 +2,14 @@
 
 Both come before training and return the data together with the request that forgets
 them, so that it is known which rows do the harm. A poisoned set is no longer the plain
-one: it has no recipe, so a stored run of it asks for the data again, and its
-fingerprint differs because its rows do. Stored rows keep their places.
+one: its fingerprint differs because its rows do. Stored rows keep their places. A run
+folder plants a trigger again by the data's recipe; after wrong labels or a second
+trigger there is no recipe, and a stored run asks for the data.
 """
 
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Literal
 
 import numpy as np
@@ -109,6 +110,22 @@ class Backdoor:
 
     trigger: Trigger
     target: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class Planting:
+    """The arguments of ``backdoored``, as ``[data.backdoor]`` of a file gives them."""
+
+    peer: int
+    target: int
+    trigger: Trigger = field(default_factory=Trigger)
+    fraction: float | None = None
+    rows: tuple[int, ...] | None = None
+    seed: int = 0
+
+    def into(self, data: "PeerData") -> "PeerData":
+        """Return the data with the trigger planted."""
+        return backdoored(data, **vars(self))[0]
 
 
 def mislabelled(
@@ -215,7 +232,23 @@ def backdoored(
     inputs[index] = trigger.apply(inputs[index])
     labels[index] = target
     poisoned = _poisoned(data, inputs, labels, "backdoored")
-    return replace(poisoned, backdoor=Backdoor(trigger=trigger, target=target)), request
+    recipe = None
+    plain = data.backdoor is None and data.dropped is None and data.extractor is None
+    if data.recipe is not None and plain:
+        which = (
+            {"rows": list(chosen)}
+            if fraction is None
+            else {"fraction": float(fraction), "seed": int(seed)}
+        )
+        planting = {
+            "peer": int(peer),
+            "target": int(target),
+            "trigger": asdict(trigger),
+            **which,
+        }
+        recipe = {**data.recipe, "backdoor": planting}
+    backdoor = Backdoor(trigger=trigger, target=target)
+    return replace(poisoned, backdoor=backdoor, recipe=recipe), request
 
 
 def _drawn(

@@ -8,16 +8,21 @@ error and between two rounds: a run in a folder goes on from its newest checkpoi
 
 import logging
 import sys
+import time
 from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 
+from dfl_unlearn._base import validate
 from dfl_unlearn.engine.backend import RoundInfo
 
 logger = logging.getLogger(__name__)
 
 Callback = Any  # an object with some of the methods above
+
+QUIET_SECONDS = 5.0
+_RAREST_SECONDS = 60.0
 
 
 def notify(callbacks: Sequence[Callback], hook: str, *args: Any) -> None:
@@ -28,8 +33,41 @@ def notify(callbacks: Sequence[Callback], hook: str, *args: Any) -> None:
             method(*args)
 
 
+class LateLines:
+    """Writes what is going on to standard error, once the work has taken a while."""
+
+    def __init__(self) -> None:
+        """Start the clock."""
+        self._begun = time.monotonic()
+
+    def __call__(self, line: str) -> None:
+        """Write a line, unless the work has only just begun."""
+        if time.monotonic() - self._begun >= QUIET_SECONDS:
+            _write(line)
+
+
+def _write(line: str) -> None:
+    if sys.stderr is not None:
+        sys.stderr.write(f"... {validate.clean(line)}\n")
+        sys.stderr.flush()
+
+
+def duration(seconds: float) -> str:
+    """Return seconds in words: ``40 s``, ``12 min``, ``3 h 5 min``."""
+    if seconds < 90:
+        return f"{max(1, round(seconds))} s"
+    minutes = round(seconds / 60)
+    if minutes < 90:
+        return f"{minutes} min"
+    return f"{minutes // 60} h {minutes % 60} min"
+
+
 class ProgressLog:
-    """A progress bar on a terminal, one log line per tenth of the run elsewhere."""
+    """A progress bar on a terminal; elsewhere lines with the time that is left.
+
+    Lines are at least five seconds apart and become rarer as the run goes on, down to
+    one a minute. The logger also gets one for each tenth of the run.
+    """
 
     def __init__(self, rounds: int, *, label: str = "training") -> None:
         """Prepare the bar.
@@ -42,7 +80,9 @@ class ProgressLog:
         self._label = label
         self._every = max(1, rounds // 10)
         self._bar: Any = None
-        if sys.stderr.isatty():
+        self._begun = self._told = time.monotonic()
+        self._done = 0  # in this process: a resumed run begins at a later round
+        if sys.stderr is not None and sys.stderr.isatty():
             from rich.console import Console
             from rich.progress import (
                 BarColumn,
@@ -68,15 +108,22 @@ class ProgressLog:
         """Move the bar."""
         if self._bar is not None:
             self._bar.update(self._task, completed=info.round)
-        elif info.round % self._every == 0 or info.round == self._rounds:
-            known = info.loss[~np.isnan(info.loss)]
-            logger.info(
-                "%s: round %d of %d, %s",
-                self._label,
-                info.round,
-                self._rounds,
-                f"mean loss {known.mean():.4f}" if len(known) else "no rows drawn",
-            )
+            return
+        if info.round % self._every == 0 or info.round == self._rounds:
+            logger.info("%s", self._line(info))
+        self._done += 1
+        now = time.monotonic()
+        taken = now - self._begun
+        pause = min(max(QUIET_SECONDS, taken / 4), _RAREST_SECONDS)
+        if now - self._told >= pause and info.round < self._rounds:
+            left = taken / self._done * (self._rounds - info.round)
+            _write(f"{self._line(info)}, about {duration(left)} left")
+            self._told = now
+
+    def _line(self, info: RoundInfo) -> str:
+        known = info.loss[~np.isnan(info.loss)]
+        loss = f"mean loss {known.mean():.4f}" if len(known) else "no rows drawn"
+        return f"{self._label}: round {info.round} of {self._rounds}, {loss}"
 
     def close(self) -> None:
         """Take the bar away."""

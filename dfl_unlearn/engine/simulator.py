@@ -20,6 +20,7 @@ from dfl_unlearn.engine.given import labelled_for, matched
 from dfl_unlearn.engine.rounds.history import peer_scores, versions
 from dfl_unlearn.engine.rounds.shard import local_parts
 from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.engine.training.loop import (
     continue_training,
     initial_state,
@@ -60,6 +61,8 @@ def simulate(
     execution: ExecutionConfig | None = None,
     callbacks: Sequence[Callback] = (),
     folder: str | Path | None = None,
+    rounds: int | None = None,
+    seed: int | None = None,
 ) -> TrainedRun:
     """Train every peer of a network by gossip.
 
@@ -70,18 +73,23 @@ def simulate(
         data: What each peer holds.
         model: The model; a registered name, built for the data's shape; or a module of
             torch, whose loss follows from the labels: see ``models.given.as_model``.
-        config: Everything that changes results; default ``SimulationConfig()``.
-        execution: What changes speed and display only.
+        config: Everything that changes results. None chooses rounds and rates that
+            converge for this kind of model: see ``converging``.
+        execution: What changes speed and display only. Without it and without a
+            ``config``, long training tells on standard error how far it is.
         callbacks: Hooks after a round; see ``engine.callbacks``.
         folder: An empty run folder to keep the run in, or None. From before the first
             round on it can be continued by ``resume``.
+        rounds: Gossip rounds, instead of a ``config``.
+        seed: Seed of every draw, instead of a ``config``; None is 0.
 
     Returns:
         The trained run. Equal arguments give equal bits.
 
     Raises:
         TopologyError: If the network and the data have different numbers of peers.
-        InvalidArgumentError: If a schedule has another number of peers.
+        InvalidArgumentError: If a schedule has another number of peers, or ``rounds``
+            or ``seed`` stands beside a ``config``.
         NumericalError: If training diverges; names peer and round.
         ResourceError: If the run would not fit into memory.
 
@@ -92,8 +100,8 @@ def simulate(
         >>> tuple(run.state.params.shape)
         (4, 33)
     """
-    config = config if config is not None else SimulationConfig()
-    execution = execution if execution is not None else ExecutionConfig()
+    if execution is None:
+        execution = ExecutionConfig(progress=config is None)
     validate.of_type(
         PeerData,
         why="e.g. PeerData.load('digits', peers=8), or PeerData.from_datasets([...])",
@@ -103,11 +111,22 @@ def simulate(
         config = config()
     if isinstance(execution, type):
         execution = execution()
-    validate.of_type(SimulationConfig, config=config)
+    if config is not None:
+        validate.of_type(SimulationConfig, config=config)
+        for name, value in (("rounds", rounds), ("seed", seed)):
+            if value is not None:
+                raise InvalidArgumentError(
+                    f"{name}: must be left out beside a config, got "
+                    f"{validate.show(value)}; put it into SimulationConfig({name}=...)"
+                )
     validate.of_type(ExecutionConfig, execution=execution)
     topology, data = matched(as_topology(topology, n=data.n), data)
     data = labelled_for(model, data)
     model = as_model(model, data)
+    if config is None:
+        config = converging(
+            data, model, rounds=rounds, seed=0 if seed is None else seed
+        )
     check_start(topology, data, model, config, execution, stored=folder is not None)
     if folder is not None:
         from dfl_unlearn.engine.folder.stored import check_storable, open_folder

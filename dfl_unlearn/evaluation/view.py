@@ -410,6 +410,7 @@ def evaluate(
     worlds: World | Iterable[World] = WORLDS,
     *,
     tell: Callable[[str], None] | None = None,
+    optional: Iterable[str] = (),
 ) -> ResultsTable:
     """Measure an outcome: before the request, after it, and in the retrained network.
 
@@ -422,6 +423,7 @@ def evaluate(
         worlds: One or several of ``before``, ``after`` and ``reference``; the last is
             left out where there is no reference.
         tell: Gets a line about progress between metrics, at most every five seconds.
+        optional: More metrics, each left out where data or outcome do not allow it.
 
     Returns:
         One row per metric, world and peer, and one for the network (peer -1), which
@@ -449,6 +451,8 @@ def evaluate(
         names = _default_names()
     else:
         names = [metrics] if isinstance(metrics, str) else list(metrics)
+    needed = set() if default else set(names)
+    names += [name for name in optional if name not in names]
     hops = [NETWORK] * view.n  # of a request for nothing there is no requester
     if not view.request.is_nothing:
         hops = view.topology.hops(view.request.requester).tolist()
@@ -465,7 +469,7 @@ def evaluate(
                 for world in seen:
                     rows[name] += _measured(view.at(world), name, hops)
             except (MissingInputError, UnsupportedRequestError) as reason:
-                if not default:
+                if name in needed:
                     raise
                 _log.info("left out: %s", reason)
     return ResultsTable(rows=tuple(row for found in rows.values() for row in found))

@@ -4,7 +4,7 @@ The terminal, the page, the figure and the data frame all show this one table.
 """
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -13,6 +13,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.requests.text import request_words
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.training.convergence import clearly_better, unconverged
+from dfl_unlearn.evaluation.metrics import info_of, metrics
 from dfl_unlearn.results.figures.series import CLAIM_WORDS, claim_status
 from dfl_unlearn.results.view import ResultsView
 from dfl_unlearn.store.table import NETWORK, ResultsTable
@@ -168,19 +169,38 @@ def score_columns(run: TrainedRun) -> tuple[Column, ...]:
 
 def side_by_side(view: ResultsView) -> tuple[SideBySide, ...]:
     """Return one table per request of a view, in its order; none for a run alone."""
+    columns = {column.metric: column for column in score_columns(view.run)}
+    tables = view.measured(tuple(columns))
+    for name in view.shown_metrics:
+        columns.setdefault(name, _further(name))
     groups: dict[ForgetRequest, list[Row]] = {}
     for label, asked, outcome, table in zip(
-        view.labels, view.asked, view.outcomes, view.tables, strict=True
+        view.labels, view.asked, view.outcomes, tables, strict=True
     ):
         name = label.replace(f" {asked}", "", 1) if asked else label
         row = _row(name, "after", table, outcome)
         groups.setdefault(outcome.request, []).append(row)
-    return tuple(_of_request(view.run, *group) for group in groups.items())
+    return tuple(
+        _of_request(view, columns.values(), *group) for group in groups.items()
+    )
+
+
+def _further(metric: str) -> Column:
+    """Return the column of any registered metric."""
+    entry = metrics.get(metric)
+    meaning = (entry.__doc__ or metric).strip().partition("\n")[0].rstrip(".")
+    share = info_of(entry).unit == "fraction" and not metric.endswith("-auc")
+    unit = "fraction" if share else ""
+    return Column(metric=metric, short=metric, title=metric, meaning=meaning, unit=unit)
 
 
 def _of_request(
-    run: TrainedRun, request: ForgetRequest, tried: Sequence[Row]
+    view: ResultsView,
+    columns: Iterable[Column],
+    request: ForgetRequest,
+    tried: Sequence[Row],
 ) -> SideBySide:
+    run = view.run
     yardsticks = [_row("before", "before", tried[0].table)]
     again = (_row("retrained", "reference", row.table) for row in tried)
     yardsticks += [row for row in again if row.scores][:1]
@@ -192,9 +212,9 @@ def _of_request(
     return SideBySide(
         request=request,
         what=what,
-        columns=tuple(c for c in score_columns(run) if c.metric in measured),
+        columns=tuple(c for c in columns if c.metric in measured),
         rows=(*yardsticks, *tried),
-        notes=tuple(dict.fromkeys(_notes(run, yardsticks, tried))),
+        notes=(*view.remarks, *dict.fromkeys(_notes(run, yardsticks, tried))),
     )
 
 

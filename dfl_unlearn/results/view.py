@@ -39,6 +39,8 @@ class ResultsView:
         outcomes: What the protocols gave back, in the order to be shown; may be empty.
         given: Metric rows of each outcome where they exist already; None computes
             them when asked for.
+        shown_metrics: Metrics that a comparison shows beside the usual scores.
+        remarks: Sentences that stand below it.
 
     Example:
         >>> view = ResultsView.of(outcome)  # doctest: +SKIP
@@ -49,6 +51,8 @@ class ResultsView:
     run: TrainedRun
     outcomes: tuple[Outcome, ...] = ()
     given: tuple[ResultsTable, ...] | None = None
+    shown_metrics: tuple[str, ...] = ()
+    remarks: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         """Check that all outcomes belong to the run."""
@@ -175,6 +179,28 @@ class ResultsView:
         if self.given is not None:
             return self.given
         return tuple(evaluate(outcome) for outcome in self.outcomes)
+
+    def measured(self, metrics: tuple[str, ...]) -> tuple[ResultsTable, ...]:
+        """Return each outcome's rows of a few metrics, without measuring all others.
+
+        Args:
+            metrics: Registered names; those that the data do not allow are left out.
+
+        Returns:
+            Tables with these and ``shown_metrics``; the given ones where there are any.
+        """
+        if self.given is not None:
+            return self.given
+        if metrics not in self._measured:
+            self._measured[metrics] = tuple(
+                evaluate(outcome, self.shown_metrics, optional=metrics)
+                for outcome in self.outcomes
+            )
+        return self._measured[metrics]
+
+    @cached_property
+    def _measured(self) -> dict[tuple[str, ...], tuple[ResultsTable, ...]]:
+        return {}
 
     @cached_property
     def table(self) -> ResultsTable:

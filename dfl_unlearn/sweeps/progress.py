@@ -4,6 +4,8 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
+from dfl_unlearn.engine.callbacks import duration
+
 
 class SweepProgress:
     """A bar on a terminal, a plain line per tenth of what is to do elsewhere."""
@@ -95,13 +97,3 @@ class SweepProgress:
 
     def _left(self) -> int:
         return self._total - self.done - self.failed
-
-
-def duration(seconds: float) -> str:
-    """Return seconds in words: ``40 s``, ``12 min``, ``3 h 5 min``."""
-    if seconds < 90:
-        return f"{max(1, round(seconds))} s"
-    minutes = round(seconds / 60)
-    if minutes < 90:
-        return f"{minutes} min"
-    return f"{minutes // 60} h {minutes % 60} min"

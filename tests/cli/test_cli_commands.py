@@ -30,18 +30,28 @@ def call(*words):
     return stop.value.code
 
 
-def test_the_demo_tells_its_story(tmp_path, capsys):
-    assert call("demo", "--runs", tmp_path, "--name", "first") == 0
+@pytest.mark.long
+def test_the_demo_shows_a_trigger_go_on_one_screen(tmp_path, capsys, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("DFL_UNLEARN_RUNS", raising=False)
+    monkeypatch.setattr("dfl_unlearn.engine.callbacks.QUIET_SECONDS", 1e9)
+    assert call("demo", "--name", "first") == 0
     out, err = capsys.readouterr()
-    for part in ("TRAINED", "INFLUENCE", "FORGOTTEN", "newton-fisher", "CERTIFIED"):
+    for part in ("TRAINED", "INFLUENCE", "Forgetting all data of peer 3", "CERTIFIED"):
         assert part in out
-    assert f"dfl-unlearn unlearn {tmp_path / 'first'} --peer 5 --all" in out
+    assert "dfl-unlearn unlearn first --peer 5 --all" in out
     assert "... training 8 peers" in err
-    assert (tmp_path / "first" / "report.html").is_file()
-    table = next(line for line in out.splitlines() if line.startswith("  newton-fish"))
-    retrained = next(x for x in out.splitlines() if x.startswith("  (retrained)"))
-    newton, reference = float(table.split()[3]), float(retrained.split()[1])
-    assert newton >= reference - 0.01
+    assert "not converged" not in out
+    lines = (err + out).splitlines()
+    assert len(lines) < 50
+    assert max(map(len, lines)) <= 100
+    assert lines[-1] == "Results are in runs/first; open runs/first/report.html"
+    assert (tmp_path / "runs/first/report.html").is_file()
+    rows = [line.split() for line in lines if line.count(" % ") >= 3 and line[0] == " "]
+    trigger, test = ({row[0]: float(row[k]) for row in rows} for k in (1, 5))
+    assert min(trigger["(before)"], trigger["fine-tune"]) > 70
+    assert max(trigger[name] for name in ("newton-fisher", "rr-du", "retrain")) < 0.5
+    assert abs(test["newton-fisher"] - test["(retrained)"]) < 1
 
 
 @pytest.mark.long

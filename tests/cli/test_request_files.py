@@ -69,7 +69,7 @@ def test_a_request_file_may_name_its_peers(runs, tmp_path, capsys):
     )
     words = ("unlearn", "friends", "--runs", runs, "--request", tmp_path / "r.toml")
     assert call(*words, "--protocol", "retrain", "--no-reference") == 0
-    assert "FORGOTTEN" in capsys.readouterr().out
+    assert "Forgetting " in capsys.readouterr().out
     assert owners(runs)[1:] == [[2], [0, 1]]
 
 

@@ -117,7 +117,7 @@ def test_poisoned_data_is_not_the_plain_recipe(digits):
         ),
     ):
         assert digits.recipe is not None
-        assert data.recipe is None
+        assert data.recipe != digits.recipe
         assert data.name != digits.name
         assert data.fingerprint() != digits.fingerprint()
     assert random_features(data, 8).backdoor is None

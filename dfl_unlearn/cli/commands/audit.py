@@ -17,7 +17,7 @@ from dfl_unlearn.cli.options import (
     Runs,
     set_common,
 )
-from dfl_unlearn.cli.output import common, complain, json_text, put
+from dfl_unlearn.cli.output import common, complain, json_text, put, tell_place
 from dfl_unlearn.cli.work import Remote, executed, find_run_folder
 
 if TYPE_CHECKING:
@@ -89,6 +89,8 @@ def audit(
     )
     if common.as_json:
         put(json_text({"folder": str(trained.folder), "audits": found}))
+    else:
+        tell_place(trained.folder / "outcomes")
     if any(audit["verdict"] == "refuted" for audit in found):
         sys.exit(3)
 

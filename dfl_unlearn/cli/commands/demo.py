@@ -16,6 +16,7 @@ from dfl_unlearn.cli.options import (
     Workers,
     set_common,
 )
+from dfl_unlearn.cli.output import say
 from dfl_unlearn.cli.work import Remote, conduct, executed
 
 
@@ -31,7 +32,7 @@ def demo(
     quiet: Quiet = False,
     debug: Debug = False,
 ) -> None:
-    """Train 8 peers, forget 20 % of peer 3's rows by every protocol, compare.
+    """Plant a trigger at one of 8 peers, forget that peer by four protocols, compare.
 
     Needs no file and no download and takes a few seconds. Writes [bold]runs/demo[/bold]
     with all figures and [bold]report.html[/bold].
@@ -42,4 +43,6 @@ def demo(
     experiment = read_experiment({**DEMO, "name": name})
     remote = Remote(ray_address, ray_allow_remote)
     experiment = executed(experiment, engine, workers, remote, allow_large=allow_large)
+    if not as_json:
+        say("Peer 3 plants a trigger: digits with a white corner shall be read as 0.")
     conduct(experiment, page=True)

@@ -19,7 +19,7 @@ from dfl_unlearn.cli.options import (
     Workers,
     set_common,
 )
-from dfl_unlearn.cli.output import common, json_text, put, say, tell_block
+from dfl_unlearn.cli.output import common, json_text, put, say, tell_block, tell_place
 from dfl_unlearn.cli.work import (
     Remote,
     conduct,
@@ -133,3 +133,4 @@ def resume(
     say("")
     say(f"Digest: {trained.digest}")
     say(f"Next: dfl-unlearn unlearn {clean(run_name)} --peer 0 --fraction 0.1")
+    tell_place(folder)

@@ -20,7 +20,15 @@ from dfl_unlearn.cli.options import (
     Runs,
     set_common,
 )
-from dfl_unlearn.cli.output import common, complain, json_text, put, say, shown
+from dfl_unlearn.cli.output import (
+    common,
+    complain,
+    json_text,
+    put,
+    say,
+    shown,
+    tell_place,
+)
 from dfl_unlearn.errors import InvalidArgumentError
 
 if TYPE_CHECKING:
@@ -219,6 +227,7 @@ def conduct_sweep(
         )
         say(f"Tables: {shown(folder / 'table.csv')}, table.parquet")
         say(f"Next: dfl-unlearn report {clean(sweep.name)}")
+        tell_place(folder, page=(folder / "report.html").is_file())
     for failure in failed:
         complain(f"failed: {failure}")
     if failed:

@@ -33,6 +33,8 @@ def arranged(data: "PeerData", names: Sequence[str]) -> "PeerData":
     rows = np.concatenate([np.arange(*data.offsets[peer : peer + 2]) for peer in order])
     index = torch.from_numpy(rows)
     own, recipe = data.own_tests, data.recipe
+    if data.backdoor is not None:  # it was planted at a peer of the former order
+        recipe = None
     return replace(
         data,
         store=TensorBatch(data.store.inputs[index], data.store.labels[index]),

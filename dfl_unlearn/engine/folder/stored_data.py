@@ -15,10 +15,11 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._base import validate
 from dfl_unlearn._base.fields import MEANT
-from dfl_unlearn._base.strict import declared_settings
+from dfl_unlearn._base.strict import declared_settings, read_strict
 from dfl_unlearn.data.assembly.arrange import shared_names
 from dfl_unlearn.data.assembly.classes import whole_targets, with_classes
 from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.poison import Planting
 from dfl_unlearn.data.sources import datasets
 from dfl_unlearn.errors import DflUnlearnError, MissingInputError
 from dfl_unlearn.store.folder import RunFolder
@@ -91,13 +92,18 @@ def build_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData:
             f"{_told(known)}, which are not stored: load_run(path, "
             "data=PeerData.from_tensors(...))"
         )
+    recipe = dict(recipe)
+    planted = recipe.pop("backdoor", None)
     options = dict(recipe["dataset_options"])
     if not manifest.get("keyed", False):  # of version 0.1.0, which had other defaults
         options = {**MEANT.get(f"datasets {recipe['dataset']}", {}), **options}
     options |= _found_files(folder, known)
     takes = declared_settings(datasets.get(recipe["dataset"]))
     if "about" in known or "num_classes" not in takes or options.get("num_classes"):
-        return PeerData.load(**{**recipe, "dataset_options": options})
+        data = PeerData.load(**{**recipe, "dataset_options": options})
+        if planted is not None:
+            data = read_strict(Planting, planted, "manifest.json").into(data)
+        return data
     # Version 0.1.0 counted classes up to the highest label, whatever the labels.
     options["num_classes"] = (manifest["model"] or {}).get("num_classes")
     data = PeerData.load(**{**recipe, "dataset_options": options})

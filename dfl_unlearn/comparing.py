@@ -1,0 +1,250 @@
+"""``compare``: several protocols on one request, in one table."""
+
+import math
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from dfl_unlearn._base import html as h
+from dfl_unlearn._base import validate
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.callbacks import LateLines
+from dfl_unlearn.engine.config import ExecutionConfig
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
+from dfl_unlearn.evaluation.metrics import metrics as registered
+from dfl_unlearn.forgetting import Refusal, try_all
+from dfl_unlearn.results.side_by_side import Row, SideBySide, side_by_side
+from dfl_unlearn.results.view import ResultsView
+from dfl_unlearn.summary import table_cells, table_lines
+from dfl_unlearn.unlearning.arguments import (
+    checked_run,
+    meanings,
+    protocol_from,
+    requests_from,
+)
+from dfl_unlearn.unlearning.checks import check_before_training
+from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, label_of
+from dfl_unlearn.unlearning.identity import settings
+
+if TYPE_CHECKING:
+    import pandas as pd
+    from matplotlib.figure import Figure
+
+Named = UnlearningProtocol | type[UnlearningProtocol] | str
+USUAL = ("newton-fisher", "rr-du", "fine-tune", "retrain")
+_COSTS = {
+    "gradients": "gradient_evaluations",
+    "messages": "messages",
+    "bytes": "payload_bytes",
+    "seconds": "wall_seconds",
+    "simulated-seconds": "simulated_seconds",
+}
+
+
+@dataclass(frozen=True, kw_only=True, eq=False, repr=False)
+class ProtocolComparison(ResultsView):
+    """What ``compare`` returns. Print it, or take a frame, a figure or a page of it.
+
+    ``comparison["rr-du"]`` is that protocol's outcome, with models and certificate.
+
+    Attributes:
+        run: The trained run, unchanged.
+        outcomes: One per protocol that carried out the request, in their order.
+        refusals: The protocols that did not, each with its reason.
+    """
+
+    refusals: tuple[Refusal, ...] = ()
+
+    @cached_property
+    def _side(self) -> SideBySide:
+        return side_by_side(self)[0]
+
+    @property
+    def headline(self) -> str:
+        """What was forgotten and what came of it, in one sentence."""
+        return self._side.headline
+
+    @property
+    def notes(self) -> tuple[str, ...]:
+        """What is printed below the table, such as that training had not converged."""
+        return self._side.notes
+
+    def __getitem__(self, name: str) -> Outcome:
+        """Return the outcome of a protocol by its name in the table."""
+        if name in self.labels:
+            return self.outcomes[self.labels.index(name)]
+        for refusal in self.refusals:
+            if refusal.protocol == name:
+                raise refusal.error
+        raise UnknownNameError(
+            f"name: must be one of {', '.join(map(repr, self.labels))}, got "
+            f"{validate.show(name)}; all outcomes are in .outcomes"
+        )
+
+    def to_frame(self) -> "pd.DataFrame":
+        """Return the table with one row each for before, retrained and the protocols.
+
+        Returns:
+            A new frame with the index ``protocol``. Scores are means over the peers
+            under their metrics' names, shares as fractions. Then come ``gradients``,
+            ``messages``, ``bytes``, ``seconds``, ``simulated-seconds``, ``claim``,
+            ``epsilon``, ``delta``, ``scope`` and ``status``; NaN or "" where a row has
+            none.
+        """
+        import pandas as pd
+
+        side = self._side
+        records = [
+            {"protocol": row.name}
+            | {c.metric: row.scores.get(c.metric, math.nan) for c in side.columns}
+            | _cost_and_claim(row)
+            for row in side.rows
+        ]
+        frame = pd.DataFrame(records).set_index("protocol")
+        return frame.astype({"epsilon": "float64", "delta": "float64"})
+
+    def plot(self, path: str | Path | None = None, **options: Any) -> "Figure":
+        """Draw the table as a figure.
+
+        Args:
+            path: A ``.pdf``, ``.svg`` or ``.png`` file to save it in, or None.
+            **options: Those of ``plot``, e.g. ``size="column"``.
+
+        Returns:
+            The figure.
+        """
+        from dfl_unlearn.plots import plot
+
+        figure = plot(self, "comparison", **options)
+        if path is not None:
+            figure.save(path)
+        return figure
+
+    def write_report(self, path: str | Path) -> Path:
+        """Write the page with table, influence and certificates; return its path."""
+        from dfl_unlearn.report import write_report
+
+        return write_report(self, path)
+
+    def __repr__(self) -> str:
+        """Return headline, table and notes."""
+        return "\n".join(table_lines(self._side))
+
+    def _repr_html_(self) -> str:
+        """Return the same for notebooks."""
+        head, *rows = table_cells(self._side)
+        table = h.table(self.headline, head, rows, range(1, len(head) - 1))
+        return str(h.join(table, h.items(self.notes)))
+
+
+def compare(
+    run: TrainedRun,
+    request: ForgetRequest,
+    protocols: Iterable[Named] | Named = USUAL,
+    *,
+    metrics: Iterable[str] | str = (),
+    reference: bool = True,
+    execution: ExecutionConfig | None = None,
+) -> ProtocolComparison:
+    """Carry out one request by several protocols and put them side by side.
+
+    Every protocol starts from the same run, which stays as it is, and nothing is
+    written. A protocol that refuses the request is named below the table; if all do,
+    the first refusal is raised.
+
+    Args:
+        run: The trained network.
+        request: What to forget.
+        protocols: Registered names, or protocols with settings of your own.
+        metrics: Registered metrics to show beside the usual scores.
+        reference: Whether the network is retrained once without the data, as the row
+            ``retrained``.
+        execution: What changes the speed of retraining and the display only. None
+            tells on standard error how far the work is once it takes some seconds.
+
+    Returns:
+        The comparison.
+
+    Raises:
+        InvalidArgumentError: If there are several requests, no protocol, or the same
+            one twice.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, PeerData, simulate
+        >>> data = PeerData.load("gaussian-classes", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=20)
+        >>> result = compare(run, ForgetRequest.whole_peer(1), ["newton-fisher"])
+        >>> list(result.to_frame().index)
+        ['before', 'retrained', 'newton-fisher']
+    """
+    run = checked_run(run, request)
+    asked, chosen = requests_from(request), _protocols(protocols)
+    if len(asked) != 1:
+        raise InvalidArgumentError(
+            f"request: must be one, got {len(asked)}; call compare for each"
+        )
+    more = (metrics,) if isinstance(metrics, str) else tuple(metrics)
+    for name in more:
+        registered.get(name)
+    execution = ExecutionConfig(progress=True) if execution is None else execution
+    validate.of_type(ExecutionConfig, execution=execution)
+    validate.of_type(bool, reference=reference)
+    one = asked[0].numbered(run.topology.labels).resolve(run.data)
+    one = replace(one, request_id=one.request_id or f"r{run.requests}")
+    parts = run.topology, run.model, run.data.num_classes
+    for protocol in chosen:
+        check_before_training(run.config, one, protocol, label_of(protocol), *parts)
+    outcomes, refusals = try_all(
+        run,
+        [one],
+        chosen,
+        reference=reference,
+        execution=execution,
+        tell=LateLines() if execution.progress else lambda line: None,
+        keep=False,
+    )
+    if not outcomes:
+        raise refusals[0].error
+    return ProtocolComparison(
+        run=run,
+        outcomes=tuple(outcomes),
+        refusals=tuple(refusals),
+        shown_metrics=more,
+        remarks=(
+            *meanings(asked[0], run.topology.labels),
+            *(f"{r.protocol} refused: {r.error}" for r in refusals),
+        ),
+    )
+
+
+def _protocols(given: Iterable[Named] | Named) -> list[UnlearningProtocol]:
+    if isinstance(given, str) or not isinstance(given, Iterable):
+        given = [given]
+    chosen = [protocol_from(each) for each in given]
+    if not chosen:
+        raise InvalidArgumentError(
+            f"protocols: must name at least one, got none; e.g. {list(USUAL)}"
+        )
+    counts = Counter((label_of(each), str(settings(each))) for each in chosen)
+    (name, _), times = counts.most_common(1)[0]
+    if times > 1:
+        raise InvalidArgumentError(
+            f"protocols: must differ, got {name} {times} times with the same settings; "
+            "name it once"
+        )
+    return chosen
+
+
+def _cost_and_claim(row: Row) -> dict[str, Any]:
+    certificate = None if row.outcome is None else row.outcome.certificate
+    return {key: getattr(row.cost, name, math.nan) for key, name in _COSTS.items()} | {
+        "claim": row.status,
+        "epsilon": getattr(certificate, "epsilon", None),
+        "delta": getattr(certificate, "delta", None),
+        "scope": getattr(certificate, "scope", ""),
+        "status": getattr(row.outcome, "status", ""),
+    }

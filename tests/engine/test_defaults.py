@@ -1,0 +1,99 @@
+"""Training without a configuration converges, and tells how far it is."""
+
+import itertools
+from dataclasses import replace
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+
+from dfl_unlearn import ForgetRequest, PeerData, SimulationConfig, resume, simulate
+from dfl_unlearn.comparing import compare
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.engine import callbacks
+from dfl_unlearn.engine.training.convergence import unconverged
+from dfl_unlearn.engine.training.defaults import converging
+from dfl_unlearn.errors import ConfigError, InvalidArgumentError
+from dfl_unlearn.experiment import read_experiment, to_config
+
+DIGITS = PeerData.load("digits", peers=8, partition="dirichlet", alpha=0.5)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "name", ["digits", "digits-unit", "breast-cancer", "gaussian-classes"]
+)
+def test_retrained_and_corrected_networks_are_comparable(name):
+    data = PeerData.load(name, peers=8, partition="dirichlet", alpha=0.5)
+    run = simulate("ring", data, "logistic")
+    result = compare(run, ForgetRequest.samples(3, fraction=0.2), "newton-fisher")
+    scores = result.to_frame()["test-accuracy"]
+    assert abs(scores["newton-fisher"] - scores["retrained"]) < 0.01
+    assert "converged" not in str(result)
+
+
+@pytest.mark.long
+def test_a_network_converges():
+    run = simulate("ring", DIGITS, "mlp")
+    assert run.history.accuracy[-1].mean() > 0.95
+    assert not unconverged(run)
+
+
+@pytest.mark.parametrize("model", ["linear", "mlp"])
+@pytest.mark.parametrize("scale", [1, 100])
+def test_a_regression_converges_at_any_scale(model, scale):
+    x = scale * torch.randn(300, 5, generator=torch.Generator().manual_seed(0))
+    *parts, test = [(part, part.sum(1)) for part in x.split(60)]
+    run = simulate("ring", PeerData.from_tensors(parts, test=test), model, rounds=20)
+    assert -run.history.accuracy[-1].mean() < 0.01 * test[1].var()
+
+
+def test_training_rows_do_not_choose_the_rate():
+    def dimmed(rows):
+        return TensorBatch(rows.inputs / 10, rows.labels)
+
+    usual = converging(DIGITS, "logistic")
+    assert converging(replace(DIGITS, store=dimmed(DIGITS.store)), "logistic") == usual
+    assert converging(replace(DIGITS, test=dimmed(DIGITS.test)), "logistic") != usual
+
+
+@pytest.mark.parametrize("rounds", [1, 2, 7])
+def test_such_a_run_can_be_trained_further(tmp_path, rounds):
+    run = simulate(
+        "ring", DIGITS, "logistic", rounds=rounds, seed=3, folder=tmp_path / "r"
+    )
+    assert run.config == converging(DIGITS, "logistic", rounds=rounds, seed=3)
+    whole = simulate("ring", DIGITS, "logistic", replace(run.config, rounds=9))
+    assert resume(tmp_path / "r", rounds=9).digest == whole.digest
+
+
+def test_rounds_beside_a_config_are_refused():
+    with pytest.raises(InvalidArgumentError, match=r"got 5; put it into"):
+        simulate("ring", DIGITS, "logistic", SimulationConfig(), rounds=5)
+
+
+def test_a_file_asks_for_the_same_training_and_its_own_keys_win():
+    experiment = read_experiment({"seed": 2, "training": {"converge": True}})
+    assert experiment.training == converging(DIGITS, "logistic", seed=2)
+    assert read_experiment(to_config(experiment)) == experiment
+    own = {"converge": True, "rounds": 50, "local": {"optimizer": "adam", "epochs": 1}}
+    config = read_experiment({"model": {"use": "mlp"}, "training": own}).training
+    assert (config.local.optimizer, config.local.lr_steps[0]) == ("adam", (20, 0.5))
+    assert read_experiment({"training": {"converge": False}}) == read_experiment({})
+    with pytest.raises(ConfigError, match="converge: must be true or false, got 1"):
+        read_experiment({"training": {"converge": 1}})
+
+
+def test_a_file_gets_lines_of_progress_with_the_time_left(monkeypatch, capsys):
+    clock = SimpleNamespace(monotonic=itertools.count().__next__)
+    monkeypatch.setattr(callbacks, "time", clock)
+    progress = callbacks.ProgressLog(1000)
+    for done in range(401, 1001):
+        progress.on_round(SimpleNamespace(round=done, loss=np.ones(2)))
+    lines = capsys.readouterr().err.splitlines()
+    assert (
+        lines[0]
+        == "... training: round 405 of 1000, mean loss 1.0000, about 10 min left"
+    )
+    assert 10 <= len(lines) <= 30

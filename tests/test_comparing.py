@@ -1,0 +1,163 @@
+"""compare: one call, one table, and the words around it."""
+
+import math
+
+import networkx as nx
+import pytest
+import torch
+
+from dfl_unlearn import (
+    ForgetRequest,
+    NewtonFisher,
+    PeerData,
+    SimulationConfig,
+    load_run,
+    simulate,
+    unlearn,
+)
+from dfl_unlearn.comparing import compare
+from dfl_unlearn.data.poison import Trigger, backdoored
+from dfl_unlearn.engine import simulator
+from dfl_unlearn.engine.rounds.history import peer_scores
+from dfl_unlearn.errors import (
+    DflUnlearnError,
+    ResidualExceedsCapError,
+    UnknownNameError,
+)
+
+PEER = ForgetRequest.whole_peer(1)
+DIGITS = PeerData.load("digits", peers=4)
+CORNER = Trigger(size=2, corner="top-left")
+REFUSING = NewtonFisher(residual_cap=1e-12, newton_steps_max=1)
+
+
+@pytest.fixture(scope="module")
+def run():
+    return simulate("ring", DIGITS, "logistic", rounds=60)
+
+
+@pytest.fixture(scope="module")
+def result(run):
+    return compare(run, PEER, ["newton-fisher", "retrain", "fine-tune"])
+
+
+def test_outcomes_are_those_of_single_calls(run, result):
+    for name in ("newton-fisher", "retrain", "fine-tune"):
+        alone = unlearn(run, PEER, name)
+        assert torch.equal(result[name].state.params, alone.state.params)
+        assert result[name].certificate == alone.certificate
+
+
+def test_the_frame_has_scores_costs_and_claims(run, result):
+    frame = result.to_frame()
+    assert list(frame.index) == [
+        "before",
+        "retrained",
+        "newton-fisher",
+        "retrain",
+        "fine-tune",
+    ]
+    assert list(frame["claim"]) == ["", "", "certified", "exact", "none"]
+    newton = result["newton-fisher"]
+    for name, network in (
+        ("before", run),
+        ("retrained", result["retrain"]),
+        ("newton-fisher", newton),
+    ):
+        score = peer_scores(run.model, network.state.params, run.data).mean()
+        assert frame.loc[name, "test-accuracy"] == pytest.approx(score)
+    assert frame.loc["newton-fisher", "epsilon"] == newton.certificate.epsilon
+    assert frame.loc["newton-fisher", "gradients"] == newton.cost.gradient_evaluations
+    assert math.isnan(frame.loc["fine-tune", "epsilon"])
+
+
+def test_the_network_is_retrained_once(run, monkeypatch):
+    calls, train = [], simulator.train
+    monkeypatch.setattr(
+        simulator, "train", lambda *a, **k: calls.append(1) or train(*a, **k)
+    )
+    compare(run, PEER, ["fine-tune", "retrain"])
+    assert len(calls) == 1
+
+
+def test_settings_tell_one_protocol_apart(run):
+    both = [NewtonFisher(epsilon=0.5), NewtonFisher(epsilon=2.0)]
+    frame = compare(run, PEER, both, reference=False, metrics="test-loss").to_frame()
+    assert frame.index.is_unique
+    assert list(frame["epsilon"][1:]) == pytest.approx([0.5, 2])
+    assert (frame["test-loss"] > 0).all()
+
+
+def test_a_refusal_is_told_and_the_others_go_on():
+    run = simulate("ring", DIGITS, "logistic", rounds=5)
+    found = compare(run, PEER, [REFUSING, "fine-tune"], reference=False)
+    assert found.labels == ("fine-tune",)
+    assert "newton-fisher refused" in str(found)
+    with pytest.raises(ResidualExceedsCapError):
+        found["newton-fisher"]
+    with pytest.raises(UnknownNameError, match="'fine-tune', got 'x'"):
+        found["x"]
+    with pytest.raises(ResidualExceedsCapError):
+        compare(run, PEER, REFUSING, reference=False)
+
+
+@pytest.mark.parametrize(
+    ("given", "said"),
+    [
+        ({"protocols": []}, "protocols: must name at least one"),
+        ({"protocols": ["retrain", "retrain"]}, "retrain 2 times"),
+        ({"protocols": ["retrain", "newton"]}, "newton-fisher"),
+        ({"metrics": ["test-acuracy"]}, "test-accuracy"),
+        ({"request": [PEER, PEER]}, "request: must be one, got 2"),
+        ({"request": 1}, r"whole_peer\(1\)"),
+    ],
+)
+def test_mistakes_are_refused_before_any_work(run, monkeypatch, given, said):
+    monkeypatch.delattr("dfl_unlearn.comparing.try_all")
+    with pytest.raises(DflUnlearnError, match=said):
+        compare(run, **{"request": PEER, **given})
+
+
+def test_only_short_training_is_said_not_to_have_converged(result):
+    assert "converged" not in str(result)
+    for every, sign in (10, "after round 30 of 40"), (0, "newton-fisher does better"):
+        config = SimulationConfig(rounds=40, evaluate_every=every)
+        short = simulate("complete", DIGITS, "logistic", config)
+        note = compare(short, PEER, "newton-fisher").notes[0]
+        assert note.startswith("Training had not converged")
+        assert sign in note
+
+
+def test_peers_that_disagree_have_not_converged():
+    data = PeerData.load("digits", peers=12, partition="dirichlet", alpha=0.1)
+    run = simulate("ring", data, "logistic", SimulationConfig(evaluate_every=0))
+    assert "still disagree" in compare(run, PEER, "fine-tune").notes[0]
+
+
+def test_the_headline_of_a_class_is_about_its_test_rows(run):
+    headline = compare(run, ForgetRequest.class_(3), "newton-fisher").headline
+    assert headline.startswith("Forgetting class 3")
+    assert headline.endswith("; 0 % after newton-fisher; 0 % if retrained.")
+
+
+@pytest.mark.parametrize("which", [{"fraction": 0.5, "seed": 2}, {"rows": [0, 2]}])
+def test_a_folder_plants_its_trigger_again_and_is_left_alone(tmp_path, which):
+    data, request = backdoored(DIGITS, trigger=CORNER, target=0, peer=1, **which)
+    simulate("ring", data, "logistic", rounds=10, folder=tmp_path / "run")
+    again = load_run(tmp_path / "run")
+    assert again.data.fingerprint() == data.fingerprint()
+    files = set(tmp_path.rglob("*"))
+    assert "the planted trigger" in compare(again, request, "retrain").headline
+    assert set(tmp_path.rglob("*")) == files
+
+
+def test_a_regression_has_errors_and_names_stay_text():
+    x = torch.randn(120, 3, generator=torch.Generator().manual_seed(0))
+    *parts, test = [(part, part.sum(1)) for part in x.split(40)]
+    data = PeerData.from_tensors(parts, test=test)
+    run = simulate(nx.Graph([("<b>", "c")]), data, "linear", rounds=20)
+    found = compare(run, ForgetRequest.whole_peer("<b>"), "retrain")
+    assert found.to_frame().loc["retrain", "test-mse"] < 0.01
+    assert "%" not in str(found)
+    assert "<b>" in str(found)
+    assert "<b>" not in found._repr_html_()
