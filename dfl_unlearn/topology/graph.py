@@ -77,6 +77,8 @@ class Topology:
         stochastic: Which sums of W are one: ``doubly``, ``row`` or ``column``.
         connected: Whether the graph must be connected; False for single rounds of a
             schedule only.
+        left: Peers that have left, ascending; see ``topology.departure``. They have no
+            link, and connectedness, spectrum and diameter are those of the others.
 
     Example:
         >>> import networkx as nx
@@ -91,6 +93,7 @@ class Topology:
     labels: tuple[str, ...] = ()
     stochastic: Stochastic = "doubly"
     connected: bool = True
+    left: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         """Check graph, weights and labels, and freeze copies of them."""
@@ -118,14 +121,18 @@ class Topology:
         graph = self.graph
         if not nx.is_frozen(graph):
             graph = nx.freeze(graph.copy())
-        if self.connected:
+        whole = self.connected and not self.left
+        if whole:
             check_connected(graph, labels)
         weights = _mixing.checked(
-            self.weights, graph, stochastic=self.stochastic, connected=self.connected
+            self.weights, graph, stochastic=self.stochastic, connected=whole
         )
         object.__setattr__(self, "graph", graph)
         object.__setattr__(self, "weights", weights)
         object.__setattr__(self, "labels", labels)
+        if self.left:
+            _check_left(self.left, graph)
+            self.of_members()  # which checks that they are connected
 
     @classmethod
     def from_graph(
@@ -221,6 +228,26 @@ class Topology:
         return int(self.weights.shape[0])
 
     @property
+    def members(self) -> NDArray[np.int64]:
+        """The peers that have not left, ascending."""
+        return np.delete(np.arange(self.n, dtype=np.int64), list(self.left))
+
+    def of_members(self) -> "Topology":
+        """Return the network of the peers that have not left, numbered from 0 again."""
+        if not self.left:
+            return self
+        graph, members = self.graph.copy(), self.members
+        graph.remove_nodes_from(self.left)
+        return Topology(
+            graph=nx.convert_node_labels_to_integers(graph),
+            weights=self.weights[members][:, members],
+            name=self.name,
+            labels=tuple(self.labels[i] for i in members),
+            stochastic=self.stochastic,
+            connected=self.connected,
+        )
+
+    @property
     def directed(self) -> bool:
         """Whether an edge carries messages in one direction only."""
         return bool(self.graph.is_directed())
@@ -244,7 +271,7 @@ class Topology:
     @cached_property
     def slem(self) -> float:
         """Second largest absolute eigenvalue of W: the rate at which gossip forgets."""
-        return slem(self.weights)
+        return slem(self.of_members().weights)
 
     @property
     def spectral_gap(self) -> float:
@@ -258,7 +285,8 @@ class Topology:
             source: A peer.
 
         Returns:
-            Hop distances along edges, shape ``(N,)``; 0 for the source itself.
+            Hop distances along edges, shape ``(N,)``; 0 for the source itself, -1
+            where one of the two has left.
 
         Raises:
             UnknownPeerError: If there is no such peer.
@@ -294,6 +322,8 @@ class Topology:
             ResourceError: If W is neither normal nor small enough for dense powers.
         """
         validate.number(tolerance=tolerance, above=0.0)
+        if self.left:
+            return self.of_members().mixing_rounds(tolerance)
         if self.stochastic != "doubly":
             raise TopologyError(
                 "mixing_rounds: must have doubly stochastic weights, "
@@ -351,12 +381,20 @@ class Topology:
 
     def _distances(self, sources: NDArray[np.int64]) -> NDArray[np.int64]:
         found = csgraph.dijkstra(self._adjacency, unweighted=True, indices=sources)
-        distances: NDArray[np.int64] = np.asarray(found).astype(np.int64)
+        distances: NDArray[np.int64] = np.nan_to_num(found, posinf=-1).astype(np.int64)
         return distances
 
     @cached_property
     def _adjacency(self) -> csr_array:
         return adjacency_matrix(self.graph)
+
+
+def _check_left(left: tuple[int, ...], graph: nx.Graph) -> None:
+    if left != tuple(i for i in nx.isolates(graph) if i in left):
+        raise TopologyError(
+            "left: must be a tuple of peers without links, ascending, got "
+            f"{validate.show(left)}; use topology.departure.without_peer"
+        )
 
 
 def _check_labels(labels: tuple[str, ...], n: int) -> None:

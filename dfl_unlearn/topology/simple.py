@@ -163,20 +163,25 @@ def check_connected(
         if graph.is_directed()
         else nx.connected_components
     )
-    parts = sorted(sorted(part) for part in find(graph))
-    more = ", ..." if len(parts) > 5 else ""
-    sizes = ", ".join(str(len(part)) for part in parts[:5])
-    sets = ", ".join(_members(part, labels) for part in parts[:5])
     remedy = "add edges"
     if graph.is_directed():
         remedy = (
             "arcs count in their direction only: pass make_undirected=True, add arcs"
         )
     raise DisconnectedGraphError(
-        f"{source}: must be connected, got {len(parts)} components of sizes "
-        f"{sizes}{more}: {sets}{more}; {remedy}, or pass largest_component=True to "
-        "keep one component"
+        f"{source}: must be connected, got "
+        f"{components_words(list(find(graph)), labels)}; {remedy}, or pass "
+        "largest_component=True to keep one component"
     )
+
+
+def components_words(components: list[set[int]], labels: tuple[str, ...]) -> str:
+    """Return how many components there are, and sizes and peers of the first five."""
+    parts = sorted(sorted(part) for part in components)
+    more = ", ..." if len(parts) > 5 else ""
+    sizes = ", ".join(str(len(part)) for part in parts[:5])
+    sets = ", ".join(_members(part, labels) for part in parts[:5])
+    return f"{len(parts)} components of sizes {sizes}{more}: {sets}{more}"
 
 
 def _members(part: list[int], labels: tuple[str, ...]) -> str:

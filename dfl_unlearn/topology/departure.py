@@ -1,0 +1,90 @@
+"""The network that is left when a peer leaves it.
+
+The peer keeps its number, so that every other peer keeps its own: rows of data, draws
+and accounts of the ledger go by numbers. It has no link any more, and its row of W is
+that of the identity.
+"""
+
+from dataclasses import replace
+
+import networkx as nx
+import numpy as np
+from scipy.sparse import csr_array, diags_array
+
+from dfl_unlearn._base import naming, validate
+from dfl_unlearn.errors import DisconnectedGraphError, TopologyError, UnknownPeerError
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.mixing import TOLERANCE, metropolis_hastings
+from dfl_unlearn.topology.simple import components_words
+from dfl_unlearn.topology.spectrum import is_symmetric
+
+
+def without_peer(topology: Topology, peer: int) -> Topology:
+    """Take a peer and its links out of a network; no link is added.
+
+    Metropolis-Hastings weights are made anew from the degrees that remain. With any
+    other symmetric weights, a neighbour keeps for itself what it took from the peer.
+
+    Args:
+        topology: Undirected, with symmetric weights.
+        peer: Who leaves.
+
+    Returns:
+        The network with the peer under ``left``, doubly stochastic.
+
+    Raises:
+        UnknownPeerError: If there is no such peer, or it has left already.
+        TopologyError: If the weights are not symmetric, or one peer would be alone.
+        DisconnectedGraphError: If the others fall into parts, which it names.
+
+    Example:
+        >>> ring = Topology.from_graph(nx.cycle_graph(6))
+        >>> ring.diameter, without_peer(ring, 2).diameter
+        (3, 4)
+    """
+    validate.integer(
+        peer=peer, at_least=0, at_most=topology.n - 1, error=UnknownPeerError
+    )
+    who = naming.called(topology.labels, peer)
+    if peer in topology.left:
+        raise UnknownPeerError(
+            f"peer: must be in the network, got {who}, which has left; choose another"
+        )
+    remedy = "use departure='relay', which keeps it as a link between its neighbours"
+    if topology.directed or not is_symmetric(topology.weights):
+        raise TopologyError(
+            f"departure: the network must be undirected with symmetric weights for "
+            f"{who} to leave, got {validate.show(topology.name)}, whose gossip would "
+            f"lose the average; {remedy}"
+        )
+    staying = [i for i in topology.members.tolist() if i != peer]
+    if len(staying) < 2:
+        raise TopologyError(
+            f"departure: at least 2 peers must stay when {who} leaves, got "
+            f"{len(staying)}; {remedy}"
+        )
+    parts = list(nx.connected_components(topology.graph.subgraph(staying)))
+    if len(parts) > 1:
+        raise DisconnectedGraphError(
+            f"departure: the network must stay connected when {who} leaves, got "
+            f"{components_words(parts, topology.labels)}; {remedy}"
+        )
+    graph = topology.graph.copy()
+    graph.remove_edges_from(topology.graph.edges(peer))
+    return replace(
+        topology,
+        graph=nx.freeze(graph),
+        weights=_weights_without(topology, graph, peer),
+        left=tuple(sorted((*topology.left, int(peer)))),
+    )
+
+
+def _weights_without(topology: Topology, graph: nx.Graph, peer: int) -> csr_array:
+    """Return W of the graph in which the peer has no link."""
+    weights = topology.weights
+    if abs(weights - metropolis_hastings(topology.graph)).max() <= TOLERANCE:
+        return metropolis_hastings(graph)
+    others = diags_array((np.arange(topology.n) != peer).astype(np.float64))
+    freed = weights[:, [peer]].toarray().ravel()
+    freed[peer] = 1.0
+    return csr_array(others @ weights @ others + diags_array(freed))
