@@ -36,6 +36,7 @@ RowKind = Literal["samples", "class", "peer"]
 GraphKind = Literal["nodes", "node_features", "edges", "subgraph"]
 ForgetKind = Literal[RowKind, GraphKind]
 Normalization = Literal["local_mean", "fixed"]
+Departure = Literal["relay", "leave"]
 
 
 class RequestOptions(TypedDict, total=False):
@@ -75,6 +76,8 @@ class ForgetRequest:
         edges: Edges of the owner's graph as pairs ``(u, v)`` with u < v, ascending.
         feature_dims: For ``node_features`` the dimensions that go, ascending; None is
             all of them.
+        departure: For ``peer``: ``relay``, it goes on passing others' models along, or
+            ``leave``, it is taken out of the network with its links.
 
     Example:
         >>> ForgetRequest.samples(peer=3, indices=[5, 2]).items
@@ -94,11 +97,13 @@ class ForgetRequest:
     coalesced: tuple[str, ...] = ()
     edges: tuple[tuple[int, int], ...] = ()
     feature_dims: tuple[int, ...] | None = None
+    departure: Departure = "relay"
 
     def __post_init__(self) -> None:
         """Check all that can be checked without the data."""
         validate.one_of(get_args(ForgetKind), kind=self.kind)
         validate.one_of(get_args(Normalization), normalization=self.normalization)
+        validate.one_of(get_args(Departure), departure=self.departure)
         validate.of_type(bool, adaptive=self.adaptive)
         validate.of_type(str, reason=self.reason, request_id=self.request_id)
         validate.of_type(
@@ -134,6 +139,11 @@ class ForgetRequest:
             raise InvalidArgumentError(
                 "class_id: must be given for kind 'class' and for no other, got "
                 f"{self.class_id} with kind {self.kind!r}; use ForgetRequest.class_"
+            )
+        if self.leaves and self.kind != "peer":
+            raise InvalidArgumentError(
+                f"departure: must be left out for kind {self.kind!r}, got 'leave'; a "
+                "peer leaves with all its rows: use ForgetRequest.whole_peer"
             )
         if self.class_id is not None:
             validate.integer(class_id=self.class_id, at_least=0)
@@ -245,18 +255,25 @@ class ForgetRequest:
 
     @classmethod
     def whole_peer(
-        cls, peer: int | str, **options: Unpack[RequestOptions]
+        cls,
+        peer: int | str,
+        *,
+        departure: Departure = "relay",
+        **options: Unpack[RequestOptions],
     ) -> "ForgetRequest":
-        """Ask for all rows of one peer; it goes on relaying others' models.
+        """Ask for all rows of one peer.
 
         Args:
             peer: The owner, by its number or the name of its vertex.
+            departure: ``relay``: it goes on passing others' models along. ``leave``:
+                it is taken out of the network, which must stay connected; all peers
+                keep their numbers.
             **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``.
 
         Returns:
             The request.
         """
-        return cls(kind="peer", peers=_owners(peer), **options)
+        return cls(kind="peer", peers=_owners(peer), departure=departure, **options)
 
     @classmethod
     def class_(
@@ -352,6 +369,11 @@ class ForgetRequest:
         return self.kind == "samples" and not (
             self.peers or self.items or self.fraction is not None
         )
+
+    @property
+    def leaves(self) -> bool:
+        """Whether the owner leaves the network."""
+        return self.departure == "leave"
 
     @property
     def about_graph(self) -> bool:

@@ -8,18 +8,42 @@ from torch import nn
 from dfl_unlearn._base import validate
 from dfl_unlearn.data.assembly.arrange import shared_names
 from dfl_unlearn.data.assembly.classes import whole_targets, with_classes
+from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.errors import DataError
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.errors import DataError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.given import classifies
+from dfl_unlearn.topology.departure import without_peer
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.order import one_line
 
 _log = logging.getLogger(__name__)
 
 
+def network_after(
+    topology: Topology, config: SimulationConfig, request: ForgetRequest
+) -> Topology:
+    """Return the network that a request leaves; itself unless its peer leaves."""
+    if not request.leaves:
+        return topology
+    if config.faults or config.schedule is not None:
+        raise UnsupportedRequestError(
+            "departure: must be 'relay' in a network that changes from round to round, "
+            f"got 'leave' with {'faults' if config.faults else 'a schedule'}; use "
+            "departure='relay', or train on a fixed network"
+        )
+    return without_peer(topology, request.numbered(topology.labels).requester)
+
+
 def matched(topology: Topology, data: PeerData) -> tuple[Topology, PeerData]:
     """Give each vertex the data of its name, and vertices without names the data's."""
+    for peer in topology.left if topology.n == data.n else ():
+        if data.retained[peer]:
+            raise DataError(
+                f"data: must hold no rows of peer {peer}, which has left the network, "
+                f"got {data.retained[peer]}; use the data of outcome.as_run()"
+            )
     names, labels = data.peer_names, topology.labels
     if names is None or topology.n != data.n:
         return topology, data

@@ -22,7 +22,7 @@ from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.failures.draws import FaultDraws
 from dfl_unlearn.engine.folder.personal import Personal
 from dfl_unlearn.engine.folder.refusals import Refusals
-from dfl_unlearn.engine.given import labelled_for, matched
+from dfl_unlearn.engine.given import labelled_for, matched, network_after
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.messages.transport import Guard, Transport
 from dfl_unlearn.engine.run_text import history_line, run_facts
@@ -39,6 +39,8 @@ from dfl_unlearn.topology.graph import Topology, TopologySchedule
 @dataclass(frozen=True, kw_only=True)
 class History:
     """Figures taken while training, at the evaluated rounds only.
+
+    From the round in which a peer has left, its column holds the mean of the others.
 
     Attributes:
         rounds: Rounds completed, shape ``(E,)``.
@@ -240,6 +242,19 @@ class TrainedRun:
             The request as protocols take it; see ``ForgetRequest.resolve``.
         """
         return request.numbered(self.topology.labels).resolve(self.data)
+
+    def network_after(self, request: ForgetRequest) -> Topology:
+        """Return the network that a request leaves; the run's unless its peer leaves.
+
+        Args:
+            request: What to forget; nothing is carried out.
+
+        Raises:
+            DisconnectedGraphError: If it would fall into parts, which are named.
+            UnsupportedRequestError: If the peer is to leave a network with faults or a
+                schedule.
+        """
+        return network_after(self.topology, self.config, request)
 
     def conditions(
         self, request: ForgetRequest, *, start: bool = True, steps: bool = True

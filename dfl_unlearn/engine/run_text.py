@@ -28,12 +28,18 @@ def run_facts(run: "TrainedRun") -> dict[str, str]:
     network, data = run.topology, run.data
     links = "arcs" if network.directed else "links"
     facts = {
-        "network": f"{network.name or 'unnamed'}, {network.n} peers, "
+        "network": f"{network.name or 'unnamed'}, {len(network.members)} peers, "
         f"{network.graph.number_of_edges():,} {links}",
-        "data": f"{data.name}, {_sizes(data.retained)}, {len(data.test):,} test rows",
+        "data": f"{data.name}, {_sizes(data.retained[network.members])}, "
+        f"{len(data.test):,} test rows",
         "model": _model(run),
         "training": f"{run.state.round} rounds, seed {run.config.seed}{_score(run)}",
     }
+    if network.left:
+        gone = [naming.called(network.labels, peer) for peer in network.left[:_MOST]]
+        more = len(network.left) - _MOST
+        facts["network"] += f", after {', '.join(gone)}"
+        facts["network"] += f" and {more} more left" if more > 0 else " left"
     if data.classes is not None and not isinstance(data.classes[0], str):
         facts["data"] += (
             f"; classes 0 to {data.num_classes - 1} are the labels "
@@ -98,7 +104,8 @@ def _score(run: "TrainedRun") -> str:
     last = run.history.accuracy[-1]
     if not np.isfinite(last).all():
         return ""
-    worst = int(last.argmin())
+    members = run.topology.members
+    worst = int(members[last[members].argmin()])
     return (
         f": {run.rising_score} {last.mean():.4f}, worst {last[worst]:.4f} at "
         f"{naming.called(run.topology.labels, worst)}"

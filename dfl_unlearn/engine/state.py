@@ -1,6 +1,6 @@
 """The stacked state of all peers."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 import torch
@@ -40,8 +40,31 @@ class PeerState:
         columns = self.params.split(max(64, _AT_ONCE // self.n), dim=1)
         return torch.cat([some.double().mean(0) for some in columns])
 
-    def consensus_distance(self) -> float:
-        """Return the mean over peers of the squared distance to their average."""
+    def without(self, left: Sequence[int]) -> "PeerState":
+        """Return the state with the others' average in the rows of peers that left.
+
+        Nothing of their own stays, and the average of all rows is that of the others.
+        """
+        if not left:
+            return self
+        others = self._others(left)
+
+        def filled(rows: Tensor) -> Tensor:
+            rows = rows.clone()
+            rows[list(left)] = rows[others].double().mean(0).to(rows.dtype)
+            return rows
+
+        slots = {name: filled(rows) for name, rows in self.slots.items()}
+        return PeerState(params=filled(self.params), slots=slots, round=self.round)
+
+    def _others(self, left: Sequence[int]) -> list[int]:
+        return sorted(set(range(self.n)).difference(left))
+
+    def consensus_distance(self, left: Sequence[int] = ()) -> float:
+        """Return the mean squared distance to the average, without peers that left."""
+        if left:
+            others = PeerState(params=self.params[self._others(left)])
+            return others.consensus_distance()
         total = 0.0
         mean = self.mean()
         away = mean.new_empty(_PEERS, len(mean))

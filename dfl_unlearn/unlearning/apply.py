@@ -50,6 +50,11 @@ from dfl_unlearn.unlearning.contracts import (
 )
 from dfl_unlearn.unlearning.identity import identify_attempt, settings
 from dfl_unlearn.unlearning.no_requests import nothing_asked
+from dfl_unlearn.unlearning.requests.departure import (
+    check_reference,
+    with_departures,
+    without_leaver,
+)
 from dfl_unlearn.unlearning.requests.membership import without_left
 from dfl_unlearn.unlearning.requests.residual import with_pending
 from dfl_unlearn.unlearning.screening import Screening, advised
@@ -110,6 +115,7 @@ def unlearn(
         InvalidForgetSetError: If a request does not fit the data, or several cannot
             be coalesced.
         UnsupportedRequestError: If the protocol does not serve this kind of request.
+        DisconnectedGraphError: If a peer that leaves would split the network.
         MissingRecordError: If training did not keep what the protocol needs.
         NumericalError: If the new state is not finite.
         SensitivityUnprovenError: If a protocol that claims about all messages sends one
@@ -247,7 +253,9 @@ def _begun(
     check_attempt(run.replaced(ledger=trial), request, protocol, label_of(protocol))
     if screening is not None:
         screening.check(run, request, protocol)
-    if reference is True:
+    if isinstance(reference, TrainedRun):
+        check_reference(run, request, reference)
+    elif reference:
         retraining_memory(run, ExecutionConfig()).check()
     store = None
     if folder is not None:
@@ -271,7 +279,8 @@ def _begun(
     if isinstance(reference, TrainedRun):
         outcome = replace(outcome, reference=reference)
     elif reference and outcome.reference is None:
-        retrained = retrain(run, _of_members(run, outcome).without(request))
+        kept = _of_members(run, outcome).without(request)
+        retrained = retrain(without_leaver(run, request), kept)
         outcome = replace(outcome, reference=retrained)
     if store is not None:
         if attempt is None:
@@ -351,7 +360,7 @@ def _carried_out(
     check_views(outcome, name)
     check_conditions(outcome, name)
     check_averaging(outcome, name)
-    outcome = with_pending(replace(outcome, run=run))
+    outcome = with_departures(with_pending(replace(outcome, run=run)))
     log = outcome.messages
     return replace(
         outcome,

@@ -11,6 +11,7 @@ from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.accounting.ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.given import network_after
 from dfl_unlearn.engine.messages.transport import Guard
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import (
@@ -52,6 +53,7 @@ def check_before_training(
         num_classes: 0 for a regression.
     """
     check_kind(request, protocol)
+    network_after(topology, config, request)
     check_layers(config, protocol, name)
     check_network = getattr(protocol, "check_network", None)
     if check_network is not None:
@@ -78,6 +80,7 @@ def check_attempt(
         MissingRecordError: If training did not keep what the protocol needs.
     """
     check_kind(request, protocol)
+    run.network_after(request)
     check_layers(run.config, protocol, name)
     kept = run.record.plan.parts if run.record is not None else frozenset()
     needs: frozenset[str] = getattr(protocol, "needs", frozenset())

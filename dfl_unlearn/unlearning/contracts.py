@@ -3,6 +3,7 @@
 import html
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Literal, Protocol
 
@@ -23,6 +24,7 @@ from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import InsecureNoiseError, RefusedError, UnknownNameError
 from dfl_unlearn.registry import JoinedRegistry, Registry
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.certificates.noise_modes import simulated_releases
 from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.one_model.local import (
@@ -64,7 +66,8 @@ class Outcome:
         run: The run the protocol read.
         request: The resolved request.
         protocol: The protocol object, its fields being the hyper-parameters.
-        state: Every peer's new state.
+        state: Every peer's new state. The row of a peer under ``topology.left`` is the
+            average of the others.
         certificate: The claim, or None where the protocol makes none.
         cost: What it took.
         ledger: A fork of the run's ledger with this attempt's entries.
@@ -122,6 +125,11 @@ class Outcome:
         """What tables and plots call it: ``at-peer.<method>`` for a local method."""
         return label_of(self.protocol)
 
+    @cached_property
+    def topology(self) -> Topology:
+        """The network afterwards: the run's, without a peer that leaves."""
+        return self.run.network_after(self.request)
+
     def export(self, path: str | Path, *, secure: bool = False) -> Path:
         """Write every peer's model as safetensors, named ``peer<i>/<parameter>``.
 
@@ -129,7 +137,8 @@ class Outcome:
         itself (``personal``) are not added. With secure noise that is
         post-processing of the numbers on the grid that were released: cast to the
         dtype, and trained on retained rows where the protocol goes on after its
-        release. A peer that was not corrected is named ``peer<i>.pending/...``.
+        release. A peer that was not corrected is named ``peer<i>.pending/...``; one
+        that has left by a request is not written.
 
         Args:
             path: The file to write.
@@ -157,6 +166,7 @@ class Outcome:
         tensors = {
             f"peer{i}{'.pending' if i in self.still_holding else ''}/{name}": value
             for i, row in enumerate(self.state.params)
+            if i not in self.topology.left
             for name, value in self.run.model.state_dict(row).items()
         }
         path = Path(path)
@@ -215,6 +225,7 @@ class Outcome:
         if self.progress is not None:
             ahead = self.progress.end - self.state.round
         return self.run.replaced(
+            topology=self.topology,
             data=self.run.data.without(self.request),
             state=self.state,
             ahead=ahead,
@@ -257,7 +268,8 @@ class UnlearningProtocol(Protocol):
     ``check_model(model, num_classes)`` and ``check_network(topology, request)``, which
     raise before training where the model or the network lacks something,
     ``why_not(kind)``, what to do about a kind that it does not serve, and ``label``,
-    what tables call it.
+    what tables call it. With ``without_requester`` it says that a peer which leaves
+    takes no part; see ``unlearning.requests.departure``.
     """
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:

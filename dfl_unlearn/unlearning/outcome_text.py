@@ -76,8 +76,9 @@ def outcome_facts(outcome: "Outcome") -> dict[str, str]:
         f"{cost.gradient_evaluations:,} gradients, {cost.messages:,} messages, "
         f"{cost.payload_bytes:,} bytes, {cost.wall_seconds:.2f} s"
     )
-    if outcome.notes:
-        facts["notes"] = "; ".join(outcome.notes)
+    said = [str(text) for key, text in outcome.info.items() if key.startswith("note")]
+    if said or outcome.notes:
+        facts["notes"] = " ".join([*said, "; ".join(outcome.notes)]).strip()
     return {key: validate.clean(text) for key, text in facts.items()}
 
 
@@ -91,15 +92,15 @@ def _size(outcome: "Outcome") -> str:
 
 def _score(outcome: "Outcome") -> str:
     """Return the mean test score after, before and of the retrained network."""
-    run = outcome.run
+    run, members = outcome.run, outcome.topology.members
     work = float(outcome.state.params.numel()) * len(run.data.test)
     told = []
     if 0 < work <= _QUICK:
         params = used_params(outcome.state.params, outcome.personal)
-        told.append(f"{peer_scores(run.model, params, run.data).mean():.4f}")
+        told.append(f"{peer_scores(run.model, params, run.data)[members].mean():.4f}")
     for name, other in (("before", run), ("retrained", outcome.reference)):
         known = None if other is None else other.history
         if known is not None and len(known.rounds):
-            last = known.accuracy[-1].mean()
+            last = known.accuracy[-1, members].mean()
             told += [f"{name} {last:.4f}"] if np.isfinite(last) else []
     return ", ".join(told)

@@ -139,8 +139,9 @@ class Screening:
         if self.max_utility_drop is None or run.data.num_classes == 0:
             return outcome
         states = (run.state, outcome.state)
+        members = outcome.topology.members
         before, after = (
-            float(peer_scores(run.model, state.params, run.data).mean())
+            float(peer_scores(run.model, state.params, run.data)[members].mean())
             for state in states
         )
         if not before - after > self.max_utility_drop:

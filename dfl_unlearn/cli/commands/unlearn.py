@@ -55,6 +55,9 @@ def unlearn(
     whole: Annotated[
         bool, typer.Option("--all", help="All its rows; it goes on relaying.")
     ] = False,
+    leave: Annotated[
+        bool, typer.Option("--leave", help="All its rows, and it leaves the network.")
+    ] = False,
     class_id: Annotated[
         int | None,
         typer.Option("--class", help="All rows of a class, of all peers or of --peer."),
@@ -123,7 +126,7 @@ def unlearn(
     from dfl_unlearn.unlearning.screening import Screening
 
     how: UnlearningProtocol = with_fields(unlearners.get(protocol), fields, protocol)
-    ways = (indices, fraction, whole, class_id, request_file)
+    ways = (indices, fraction, whole, class_id, request_file, leave)
     requests = parse_requests(peer, *ways)  # what is wrong in itself is said at once
     trained = load_run(find_run_folder(run_name))
     if peer is not None:
@@ -186,6 +189,7 @@ def parse_requests(
     whole: bool,
     class_id: int | None,
     file: Path | None,
+    leave: bool = False,
 ) -> "list[ForgetRequest]":
     """Return the one request that the options describe, or all those of a file."""
     from dfl_unlearn.data.forget import ForgetRequest
@@ -195,7 +199,8 @@ def parse_requests(
         "--class": class_id is not None,
         "--indices": indices is not None,
         "--fraction": fraction is not None,
-        "--all": whole,
+        "--all": whole and not leave,
+        "--leave": leave,
     }
     chosen = [name for name, given in ways.items() if given]
     if not chosen:
@@ -207,7 +212,7 @@ def parse_requests(
         raise InvalidArgumentError(
             f"request: {' and '.join(chosen)} cannot be combined; give one"
         )
-    if peer is None and chosen[0] in ("--indices", "--fraction", "--all"):
+    if peer is None and chosen[0] in ("--indices", "--fraction", "--all", "--leave"):
         raise InvalidArgumentError(f"request: {chosen[0]} needs --peer; say whose rows")
     if peer is not None and chosen[0] == "--request":
         raise InvalidArgumentError(
@@ -227,8 +232,8 @@ def parse_requests(
     if class_id is not None:
         return [ForgetRequest.class_(class_id, None if peer is None else [peer])]
     assert peer is not None
-    if whole:
-        return [ForgetRequest.whole_peer(peer)]
+    if whole or leave:
+        return [ForgetRequest.whole_peer(peer, departure="leave" if leave else "relay")]
     if fraction is not None:
         return [ForgetRequest.samples(peer, fraction=fraction)]
     assert indices is not None

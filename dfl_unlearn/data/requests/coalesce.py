@@ -25,6 +25,12 @@ def coalesce(requests: Sequence[ForgetRequest], data: PeerData) -> ForgetRequest
         raise InvalidForgetSetError(
             "requests: must be at least one to be coalesced, got none"
         )
+    for one in requests:
+        if one.leaves:
+            raise InvalidForgetSetError(
+                f"requests: must keep the network as it is to be coalesced, got {one!r}"
+                "; send that one by itself"
+            )
     meanings = {one.normalization for one in requests}
     if len(meanings) > 1:
         raise InvalidForgetSetError(

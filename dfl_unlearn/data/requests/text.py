@@ -22,7 +22,7 @@ def request_words(request: "ForgetRequest", labels: Sequence[str]) -> str:
     elif request.peers:
         owners = f"{len(request.peers)} peers"
     if request.kind == "peer":
-        return f"all data of {owners}"
+        return f"all data of {'departing ' if request.leaves else ''}{owners}"
     if request.kind == "class":
         return f"class {request.class_id} of {owners}"
     if request.about_graph:
@@ -62,6 +62,7 @@ def request_call(request: "ForgetRequest") -> str:
 
 
 _OPTIONS = {
+    "departure": "relay",
     "normalization": "local_mean",
     "adaptive": False,
     "reason": "",

@@ -531,6 +531,7 @@ def begun_manifest(
             "edges": topology.edges.tolist(),
             "labels": list(topology.labels),
             "fingerprint": topology.fingerprint(),
+            **({"left": list(topology.left)} if topology.left else {}),
         },
         "record": None,
         "forgotten": [],

@@ -14,6 +14,7 @@ from dfl_unlearn._base.arrays import raw_bytes
 from dfl_unlearn._base.fields import stored_fields
 from dfl_unlearn._files.damage import understood
 from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.folder.settings import request_from
 from dfl_unlearn.engine.rounds.history import (
     history_to_rows,
     is_evaluated,
@@ -24,6 +25,7 @@ from dfl_unlearn.errors import StoreCorruptError
 from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.record.training import Dynamics, TrainingRecord
 from dfl_unlearn.store.folder import RunFolder
+from dfl_unlearn.topology.departure import without_peer
 from dfl_unlearn.topology.graph import Topology
 
 ROUND = "record/round-{:06d}.safetensors"
@@ -46,7 +48,7 @@ def write_topology(folder: RunFolder, topology: Topology) -> None:
 
 
 def read_topology(folder: RunFolder, manifest: Mapping[str, Any]) -> Topology:
-    """Build the network from its edges and its matrix."""
+    """Build the network from edges and matrix, without peers that have left since."""
     known = manifest["topology"]
     parts = folder.read_tensors("weights.safetensors")
     n = len(known["labels"])
@@ -69,6 +71,7 @@ def read_topology(folder: RunFolder, manifest: Mapping[str, Any]) -> Topology:
         name=known["name"],
         labels=tuple(known["labels"]),
         stochastic=known["stochastic"],
+        left=tuple(known.get("left", ())),
     )
     if topology.fingerprint() != known["fingerprint"]:
         raise StoreCorruptError(
@@ -76,6 +79,9 @@ def read_topology(folder: RunFolder, manifest: Mapping[str, Any]) -> Topology:
             f"{known['fingerprint'][:16]}..., got {topology.fingerprint()[:16]}...; "
             "the file was changed"
         )
+    for past in manifest["forgotten"]:
+        if (request := request_from(past)).leaves:
+            topology = without_peer(topology, request.requester)
     return topology
 
 

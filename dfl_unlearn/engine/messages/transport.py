@@ -297,7 +297,7 @@ class Transport:
                 "run's rng"
             )
         informed = np.zeros(self.topology.n, dtype=np.bool_)
-        informed[source] = True
+        informed[[source, *self.topology.left]] = True
         rounds = 0
         while not informed.all():
             draws = generator.random(self.topology.n)
@@ -388,7 +388,8 @@ def multiples(
     held = np.ones(topology.n)
     if how == "gossip_average":
         held = np.zeros(topology.n)
-        held[source] = topology.n
+        held[source] = len(topology.members)
         for _ in range(topology.mixing_rounds()):
             held = topology.weights @ held
+        held[list(topology.left)] = 1.0  # their rows stand for the others' average
     return held

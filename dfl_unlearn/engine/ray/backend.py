@@ -94,7 +94,7 @@ class RaySharded:
         self._failing = RoundsOfFaults.of(setup, state.slots, state.round)
         self._linked: tuple[object, list[Links]] | None = None
         self._told: list[Links] | None = None  # what the workers hold
-        self._data = LocalData.of(setup.data, setup.config)
+        self._data = LocalData.of(setup.data, setup.config, setup.schedule)
         self._faults = read_faults()
         session = self._open.enter_context(
             ray_session(

@@ -32,7 +32,7 @@ class Inline:
         self._gathered: PeerState | None = None
         self._everyone = np.arange(setup.data.n)
         self.recorder = recorder if recorder is not None else Recorder(setup, state)
-        data = LocalData.of(setup.data, config)
+        data = LocalData.of(setup.data, config, setup.schedule)
         self._device = device_of(config)
         self._faults = RoundsOfFaults.of(setup, state.slots, state.round)
         self._linked: tuple[object, Links] | None = None

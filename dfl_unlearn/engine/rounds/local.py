@@ -32,22 +32,27 @@ from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.dropout import dropping_by_turns
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.topology.graph import Topology, TopologySchedule
 
 _CHUNK_PEERS = 16  # measured: 8 to 16 peers are best for linear models and MLPs
 _DEVICE_PEERS = 1024  # a GPU has no such cache; more peers fill it
 _MOST_BLOCKS, _LEAST_UNITS = 16, 4  # of a unit; of a network with larger ones
 
 
-def peer_scale(data: PeerData, weighting: str) -> NDArray[np.float64]:
+def peer_scale(
+    data: PeerData, weighting: str, network: TopologySchedule | None = None
+) -> NDArray[np.float64]:
     """Return the factor N p_i on each peer's objective, shape ``(N,)``.
 
     - data: What the peers hold; a peer whose rows are all forgotten gets 0: it relays,
       and its share goes to the others.
+    - network: Where the steps are averaged; N does not count peers that have left it.
     """
     active = (data.retained > 0).astype(np.float64)
     rows = np.add.reduceat(data.counted, data.offsets[:-1], dtype=np.int64)
     share = rows * active if weighting == "size" else active
-    scale: NDArray[np.float64] = share / share.sum() * data.n
+    left = len(network.left) if isinstance(network, Topology) else 0
+    scale: NDArray[np.float64] = share / share.sum() * (data.n - left)
     return scale
 
 
@@ -158,7 +163,12 @@ class LocalData:
     unit: int = 1
 
     @classmethod
-    def of(cls, data: PeerData, config: SimulationConfig) -> "LocalData":
+    def of(
+        cls,
+        data: PeerData,
+        config: SimulationConfig,
+        network: TopologySchedule | None = None,
+    ) -> "LocalData":
         """Return all blocks of a store; nothing is copied."""
         return cls(
             inputs=data.store.inputs,
@@ -166,7 +176,7 @@ class LocalData:
             offsets=data.offsets,
             keep=data.keep,
             counted=data.counted,
-            scale=peer_scale(data, config.peer_weighting),
+            scale=peer_scale(data, config.peer_weighting, network),
             blocks=np.arange(-(-data.n // config.block_peers)),
             unit=blocks_per_unit(data.sizes, config),
         )

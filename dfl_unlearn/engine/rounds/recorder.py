@@ -104,7 +104,7 @@ class Recorder:
             dynamics=Dynamics(
                 form=config.trainer.form,
                 local_steps=config.local.per_round(setup.data.sizes),
-                scale=peer_scale(setup.data, config.peer_weighting),
+                scale=peer_scale(setup.data, config.peer_weighting, setup.schedule),
                 decay=setup.model.l2,
                 weight_decay=config.local.weight_decay,
                 momentum=config.local.momentum,

@@ -34,6 +34,7 @@ from torch import Tensor
 
 from dfl_unlearn._base import validate
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.failures.rounds import RoundsOfFaults
 from dfl_unlearn.engine.folder.stored_influence import kept_influence
 from dfl_unlearn.engine.run import TrainedRun
@@ -376,7 +377,9 @@ def _functional(
     return gradient, "test_loss"
 
 
-def leave_out(run: TrainedRun, request: ForgetRequest) -> TrainedRun:
+def leave_out(
+    run: TrainedRun, request: ForgetRequest, *, execution: ExecutionConfig | None = None
+) -> TrainedRun:
     """Train the network again without what a request names, all seeds the same.
 
     What ``track_influence`` gives to first order, in full: the counterfactual.
@@ -384,11 +387,14 @@ def leave_out(run: TrainedRun, request: ForgetRequest) -> TrainedRun:
     Args:
         run: The trained run.
         request: What was never there; its ``normalization`` says what a mean over the
-            rest is.
+            rest is. A peer that leaves with it was never in the network.
+        execution: What changes speed and display only.
 
     Returns:
         The counterfactual run, without a folder.
     """
     validate.of_type(TrainedRun, run=run)
     validate.of_type(ForgetRequest, request=request)
-    return retrain(run, run.data.without(run.resolved(request)))
+    request = run.resolved(request)
+    closed = run.replaced(topology=run.network_after(request))
+    return retrain(closed, run.data.without(request), execution=execution)

@@ -70,7 +70,7 @@ class Replay:
         self.config = replace(run.config, record=RecordPlan(parts=frozenset()))
         self.rounds = record.rounds
         self.rates = record.step_sizes
-        self.scale = peer_scale(run.data, run.config.peer_weighting)
+        self.scale = peer_scale(run.data, run.config.peer_weighting, run.schedule)
         self.steps = run.config.local.per_round(run.data.sizes)
         self.initial = PeerState(params=record.initial)
         # Training began with the network's clock, whatever came after it.

@@ -175,7 +175,7 @@ def _block(
     """Return the states after some rounds of replicas together, ``(k, N, P)``."""
     n, k = data.n, len(trees)
     schedule = run.topology if config.schedule is None else config.schedule
-    work = ReplicaWork(LocalData.of(data, config), run.model, config, trees)
+    work = ReplicaWork(LocalData.of(data, config, schedule), run.model, config, trees)
     shard = Shard(work, config)
     faults = _faults(run, config, schedule, trees, begin, ahead)
     linked: tuple[object, Links] | None = None

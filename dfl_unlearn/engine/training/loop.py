@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn.accounting.ledger import PrivacyLedger
@@ -119,9 +120,9 @@ def train(
                         rows.append(
                             (
                                 t + 1,
-                                info.loss,
-                                scores,
-                                state.consensus_distance(),
+                                _of_members(info.loss, topology),
+                                _of_members(scores, topology),
+                                state.consensus_distance(topology.left),
                                 time.perf_counter() - began,
                                 info.simulated_seconds,
                             )
@@ -130,7 +131,7 @@ def train(
                         notify(hooks, "on_evaluate", rows_to_history(rows))
                     notify(hooks, "on_round", info)
                     keeper.after(t + 1, config.rounds, info.seconds, so_far)
-            state = backend.gather()
+            state = backend.gather().without(topology.left)
             done_by = backend.report()
             record = backend.stop() if keeps_record else None
             if record is not None and "training_residual" in config.record.parts:
@@ -166,6 +167,17 @@ def train(
             **seen.info(),
         },
     )
+
+
+def _of_members(values: NDArray[np.float64], topology: Topology) -> NDArray[np.float64]:
+    """Return figures of peers with the others' mean in place of those that left."""
+    if not topology.left:
+        return values
+    known = values[topology.members]
+    known = known[~np.isnan(known)]
+    values = values.copy()
+    values[list(topology.left)] = known.mean() if known.size else np.nan
+    return values
 
 
 def _recorded_kernel(
@@ -217,7 +229,8 @@ def continue_training(
         )
         for t in range(state.round, state.round + rounds):
             backend.advance(t)
-        return backend.gather(), rounds * samples_per_round(data, config)
+        state = backend.gather().without(run.topology.left)
+        return state, rounds * samples_per_round(data, config)
 
 
 def samples_per_round(data: PeerData, config: SimulationConfig) -> int:

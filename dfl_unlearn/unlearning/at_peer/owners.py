@@ -41,7 +41,7 @@ class Scaled(Requester):
         used = used_params(run.state.params, run.personal)
         for peer in request.peers:
             change = start.params[peer] - used[peer]
-            start.params[peer] = used[peer] + run.topology.n * change
+            start.params[peer] = used[peer] + len(run.topology.members) * change
 
 
 class Delta(Requester):

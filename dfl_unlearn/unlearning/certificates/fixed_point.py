@@ -106,7 +106,7 @@ class FixedPoint:
         self._data = run.data if data is None else data
         local = run.config.local
         self.rate = local.learning_rate
-        self._scale = peer_scale(self._data, run.config.peer_weighting)
+        self._scale = peer_scale(self._data, run.config.peer_weighting, run.topology)
         # A peer without rows only relays: no step, so no decay either.
         self._decay = self._scale * run.model.l2 + np.where(
             self._scale > 0, local.weight_decay, 0.0
@@ -192,7 +192,8 @@ class FixedPoint:
 
     def _eigenvalues(self) -> tuple[float, float]:
         """Return mu and L."""
-        topology, decay = self._run.topology, self.rate * self._decay
+        topology = self._run.topology.of_members()
+        decay = self.rate * self._decay[self._run.topology.members]
         spread = 2.0 - 2.0 * float(topology.weights.diagonal().min())
         least = float(decay.min())
         if topology.n <= _LARGEST_DENSE:

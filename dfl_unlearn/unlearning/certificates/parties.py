@@ -93,6 +93,11 @@ def exposure_of(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
             else " (no epsilon is attached to them)"
         )
     ]
+    if run.topology.left:
+        lines.append(
+            f"{brief(run.topology.left)} left the network earlier, with all that had "
+            "been sent there; those messages are not counted above"
+        )
     known_to = {
         entry.release_id: entry.request_id
         for entry in run.ledger.entries
@@ -121,7 +126,7 @@ def exposure_of(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
 def _reached(run: TrainedRun, owners: Sequence[int], rounds: int) -> list[int]:
     """Return the peers that got a model which some other owner's data had reached."""
     n = run.topology.n
-    if rounds >= n - 1 or run.config.schedule is not None:
+    if rounds >= n - 1 or run.config.schedule is not None or run.topology.left:
         return [i for i in range(n) if len(owners) > 1 or i not in owners]
     found = np.zeros(n, dtype=np.bool_)
     for owner in owners:

@@ -21,7 +21,7 @@ from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.folder.checkpoint import newest_checkpoint, write_checkpoint
 from dfl_unlearn.engine.folder.progress import Progress
 from dfl_unlearn.engine.folder.stored import read_ledger, request_from
-from dfl_unlearn.engine.folder.stored_parts import read_history
+from dfl_unlearn.engine.folder.stored_parts import read_history, read_topology
 from dfl_unlearn.engine.rounds.history import history_to_rows
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.simulator import resume
@@ -75,10 +75,12 @@ def _made_again(lost: Unfinished, execution: ExecutionConfig) -> None:
     """Write a checkpoint of the state after the last committed request."""
     manifest, folder = lost.manifest, lost.folder
     requests = [request_from(past) for past in manifest["forgotten"]]
+    begun = {**manifest, "forgotten": []}
     before = replace(
         lost,
+        topology=read_topology(folder, begun),
         data=_data_before(lost.data, requests),
-        manifest={**manifest, "forgotten": []},
+        manifest=begun,
     )
     known = replace(before.identity, data=before.data.fingerprint())
     run = _trained(before, None, newest_checkpoint(folder, known), 0, execution)
@@ -120,7 +122,7 @@ def _trained(
     if run is not None:
         start = Progress(state=run.state, recorded=None)
     trained = train(
-        before.topology,
+        before.topology if run is None else run.topology,
         before.data if run is None else run.data,
         before.model,
         config,

@@ -121,6 +121,8 @@ def commit_outcome(
             "outcome.as_run() there"
         )
     ahead = outcome.as_run().ahead  # refuses where a peer is still waited for
+    # A record says nothing about another network than the one that it was made on.
+    keeps_record = keep_checkpoints and not outcome.request.leaves
     folder = RunFolder(outcome.run.folder)
     with folder.locked():
         manifest, present = read_state(folder)
@@ -152,7 +154,7 @@ def commit_outcome(
                 },
             ],
             "ledger": list(outcome.ledger.head),
-            "record": manifest["record"] if keep_checkpoints else None,
+            "record": manifest["record"] if keeps_record else None,
             "personal": personal_digest(outcome.personal),
         }
         PrivacyLedger.load(
@@ -299,6 +301,7 @@ def _read_reference(
         round=known["round"],
     )
     return run.replaced(
+        topology=run.network_after(request),
         data=run.data.without(request),
         state=state,
         digest=known["digest"],

@@ -43,6 +43,7 @@ from dfl_unlearn.unlearning.protocols.fine_tune_claim import (
     check_claim,
     release_with_claim,
 )
+from dfl_unlearn.unlearning.requests.departure import without_leaver
 
 
 @protocols.register("fine-tune")
@@ -71,6 +72,7 @@ class FineTune:
     disclose_m: bool = False
 
     claim: ClassVar[Literal["certified"]] = "certified"
+    without_requester: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         """Check the fields."""
@@ -134,8 +136,9 @@ class FineTune:
         Returns:
             The outcome; with an epsilon, noised and with a certificate.
         """
-        data, transport = run.data.without(request), run.transport()
-        state, gradients = continue_training(run, data, run.state, self.rounds)
+        closed = without_leaver(run, request)
+        data, transport = run.data.without(request), closed.transport()
+        state, gradients = continue_training(closed, data, closed.state, self.rounds)
         payload = run.model.size * state.params.element_size()
         each = samples_each(data, run.config)
         for _ in range(self.rounds):

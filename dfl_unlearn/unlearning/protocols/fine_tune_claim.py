@@ -44,6 +44,7 @@ from dfl_unlearn.unlearning.certificates.parties import (
     stacked_convexity,
 )
 from dfl_unlearn.unlearning.contracts import Cost, Outcome
+from dfl_unlearn.unlearning.requests.departure import without_leaver
 
 if TYPE_CHECKING:
     from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
@@ -115,7 +116,7 @@ def check_claim(protocol: "FineTune", run: TrainedRun, request: ForgetRequest) -
             f"training whose {', '.join(found)} {SETTINGS}; leave epsilon out, or "
             "use newton-fisher or retrain"
         )
-    FixedPoint(run, run.data.without(request))
+    FixedPoint(without_leaver(run, request), run.data.without(request))
     release = _calibrate(protocol)
     mechanism = release.mechanism(run.state.params.numel())
     check_budget(run, request, [mechanism], "joint")
@@ -129,8 +130,10 @@ def release_with_claim(
     data = run.data.without(request)
     # The residual takes the neighbours' models once more, its norm one sum.
     transport.exchange("training", run.model.size * state.params.element_size())
-    transport.all_reduce("squared residual", 8, request.requester)
-    descent = Descent.of(FixedPoint(run, data), run.state, state, protocol.rounds)
+    closed = without_leaver(run, request)
+    root = int(closed.topology.members[0]) if request.leaves else request.requester
+    transport.all_reduce("squared residual", 8, root)
+    descent = Descent.of(FixedPoint(closed, data), run.state, state, protocol.rounds)
     transport.work(split_over_peers(descent.rows, data))
     _check_cap(protocol, descent, state)
     assumptions = _assumptions(protocol, run, request, descent)

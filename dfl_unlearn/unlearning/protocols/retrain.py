@@ -11,6 +11,7 @@ from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestErr
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.protocols.retrain_claim import retraining_certificate
+from dfl_unlearn.unlearning.requests.departure import without_leaver
 from dfl_unlearn.unlearning.requests.dissemination import train_again, with_old_rows
 from dfl_unlearn.unlearning.requests.membership import (
     announce_retraining,
@@ -38,6 +39,7 @@ class Retrain:
 
     claim: ClassVar[Literal["exact"]] = "exact"
     serves_faults: ClassVar[bool] = True
+    without_requester: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
         """Check the fields."""
@@ -74,10 +76,11 @@ class Retrain:
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state of a network that never had the data."""
-        transport = run.transport()
+        closed = without_leaver(run, request)
+        transport = closed.transport()
         present = announce_retraining(run, request, transport)
         data = present.data.without(request)
-        retrained, cost = train_again(run, data, self.seed_offset, transport)
+        retrained, cost = train_again(closed, data, self.seed_offset, transport)
         return Outcome(
             run=run,
             request=request,

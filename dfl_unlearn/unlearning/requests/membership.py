@@ -11,9 +11,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
-from torch import Tensor
 
 from dfl_unlearn.accounting.certificate import CLAIMED, Assumption
 from dfl_unlearn.data.forget import ForgetRequest
@@ -24,7 +22,6 @@ from dfl_unlearn.engine.messages.faulty_transport import (
 )
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import (
     RefusedError,
     UnknownPeerError,
@@ -85,21 +82,10 @@ def without_left(run: TrainedRun, left: NDArray[np.bool_]) -> TrainedRun:
     if not left.any():
         return run
     gone = np.repeat(left, run.data.sizes)
-    here = torch.from_numpy(~left)
-
-    def averaged(rows: Tensor) -> Tensor:
-        rows = rows.clone()
-        rows[~here] = rows[here].double().mean(0).to(rows.dtype)
-        return rows
-
     return replace(
         run,
         data=replace(run.data, dropped=gone | ~run.data.keep),
-        state=PeerState(
-            params=averaged(run.state.params),
-            slots={k: averaged(v) for k, v in run.state.slots.items()},
-            round=run.state.round,
-        ),
+        state=run.state.without(np.flatnonzero(left).tolist()),
     )
 
 
