@@ -18,7 +18,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.folder.stored_influence import keep_influence
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.simulator import retrain
+from dfl_unlearn.engine.tracing.influence import leave_out
 from dfl_unlearn.engine.tracking import TensorBoard
 from dfl_unlearn.errors import RefusedError
 from dfl_unlearn.results.view import ResultsView
@@ -127,7 +127,7 @@ def try_all(
             if reference and yardstick is None:
                 rows = request.size(run.data)
                 tell(f"retraining without {rows} rows, as the yardstick")
-                yardstick = retrain(run, run.data.without(request), execution=execution)
+                yardstick = leave_out(run, request, execution=execution)
             tell(f"forgetting {request.request_id} by {name}")
             try:
                 outcome = unlearn(

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
 from dfl_unlearn._base import validate
-from dfl_unlearn.data.forget import ForgetRequest, Normalization, RowKind
+from dfl_unlearn.data.forget import Departure, ForgetRequest, Normalization, RowKind
 from dfl_unlearn.data.poison import Planting
 from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
 from dfl_unlearn.evaluation.metrics import metrics
@@ -161,6 +161,7 @@ class RequestForm:
         adaptive: Whether it was chosen after seeing released models.
         reason: For readers.
         request_id: Name on disk.
+        departure: For ``peer``: ``relay``, or ``leave`` the network.
     """
 
     kind: RowKind
@@ -174,6 +175,7 @@ class RequestForm:
     adaptive: bool = False
     reason: str = ""
     request_id: str = ""
+    departure: Departure = "relay"
 
     def build(self) -> ForgetRequest:
         """Return the request.
@@ -197,6 +199,7 @@ class RequestForm:
             "adaptive": self.adaptive,
             "reason": self.reason,
             "request_id": self.request_id,
+            "departure": self.departure,
         }
         if self.kind == "class":
             if self.class_id is None:
@@ -228,6 +231,7 @@ class RequestForm:
             adaptive=request.adaptive,
             reason=request.reason,
             request_id=request.request_id,
+            departure=request.departure,
         )
 
 

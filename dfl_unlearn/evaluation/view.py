@@ -161,6 +161,11 @@ class EvaluationView:
         return self.data.n if self.peer is None else 1
 
     @property
+    def members(self) -> list[int]:
+        """Rows of the peers that stay; one that leaves counts in no world."""
+        return self.outcome.topology.members.tolist() if self.peer is None else [0]
+
+    @property
     def state(self) -> PeerState:
         """Every peer's state in this view's world.
 
@@ -494,6 +499,7 @@ def _measured(view: EvaluationView, name: str, hops: list[int]) -> list[dict[str
             "value for the network, or one per peer"
         )
     values = values.detach().double()
+    counted = values[view.members] if values.ndim else values
     run = view.outcome.run
     row = {
         "case": run.folder.name if run.folder else "",
@@ -505,7 +511,7 @@ def _measured(view: EvaluationView, name: str, hops: list[int]) -> list[dict[str
         "hop": NETWORK,
         "set": info.set,
         "metric": name,
-        "value": float(values.max() if info.network == "max" else values.mean()),
+        "value": float(counted.max() if info.network == "max" else counted.mean()),
         "unit": info.unit,
         "seed": run.config.seed,
         "settings": shown_settings(view.outcome.protocol),
@@ -516,6 +522,7 @@ def _measured(view: EvaluationView, name: str, hops: list[int]) -> list[dict[str
     return [row] + [
         {**row, "peer": i, "hop": h, "value": v, "name": names[i]}
         for i, (h, v) in peers
+        if i not in view.outcome.topology.left
     ]
 
 

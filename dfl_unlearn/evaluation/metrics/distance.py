@@ -31,7 +31,8 @@ def consensus_distance(view: EvaluationView) -> Tensor:
     Returns:
         One value for the network, shape ``()``.
     """
-    return torch.tensor(view.state.consensus_distance(), dtype=torch.float64)
+    left = view.outcome.topology.left if view.peer is None else ()
+    return torch.tensor(view.state.consensus_distance(left), dtype=torch.float64)
 
 
 @metrics.register("parameter-distance")

@@ -32,7 +32,7 @@ def gap(view: EvaluationView) -> Tensor:
     Returns:
         One value for the network, shape ``()``.
     """
-    return _differences(view).mean(dim=1).abs().mean()
+    return _differences(view)[:, view.members].mean(dim=1).abs().mean()
 
 
 @metrics.register("paired-gap")
