@@ -29,9 +29,7 @@ from typing import ClassVar, Literal
 from dfl_unlearn._base import validate
 from dfl_unlearn._base.limits import MAX_ROUNDS
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.clock import samples_each
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.simulator import continue_training
 from dfl_unlearn.errors import (
     InvalidHyperparameterError,
     InvalidPrivacyParameterError,
@@ -44,6 +42,7 @@ from dfl_unlearn.unlearning.protocols.fine_tune_claim import (
     release_with_claim,
 )
 from dfl_unlearn.unlearning.requests.departure import without_leaver
+from dfl_unlearn.unlearning.requests.dissemination import train_on
 
 
 @protocols.register("fine-tune")
@@ -138,12 +137,7 @@ class FineTune:
         """
         closed = without_leaver(run, request)
         data, transport = run.data.without(request), closed.transport()
-        state, gradients = continue_training(closed, data, closed.state, self.rounds)
-        payload = run.model.size * state.params.element_size()
-        each = samples_each(data, run.config)
-        for _ in range(self.rounds):
-            transport.work(each)
-            transport.exchange("training", payload * len(run.config.trainer.mixed))
+        state, gradients = train_on(closed, data, closed.state, self.rounds, transport)
         outcome = Outcome(
             run=run,
             request=request,

@@ -45,11 +45,7 @@ def recover(
     each = samples_each(data, run.config)
     released = PeerState(params=rows, round=run.state.round)
     if not isinstance(transport, FaultyTransport):
-        state, gradients = continue_training(run, data, released, rounds)
-        for _ in range(rounds):
-            transport.work(each)
-            transport.exchange("recovery", payload)
-        return state, gradients
+        return train_on(run, data, released, rounds, transport, kind="recovery")
     old, gradients = run.state.params, 0
     state = with_old_rows(run, released, transport)
     for _ in range(rounds):
@@ -71,6 +67,25 @@ def recover(
         transport.work(each)
         transport.exchange("recovery", payload)
         gradients += samples_per_round(data, run.config)
+    return state, gradients
+
+
+def train_on(
+    run: TrainedRun,
+    data: PeerData,
+    state: PeerState,
+    rounds: int,
+    transport: Transport,
+    *,
+    kind: str = "training",
+) -> tuple[PeerState, int]:
+    """Run ``continue_training`` where nothing fails, and log its messages."""
+    state, gradients = continue_training(run, data, state, rounds)
+    payload = run.model.size * state.params.element_size()
+    each = samples_each(data, run.config)
+    for _ in range(rounds):
+        transport.work(each)
+        transport.exchange(kind, payload * len(run.config.trainer.mixed))
     return state, gradients
 
 
