@@ -26,6 +26,7 @@ from dfl_unlearn.cli.output import (
     put,
     say,
     tell_outcome,
+    tell_place,
 )
 from dfl_unlearn.cli.work import find_run_folder, with_fields
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
@@ -172,6 +173,8 @@ def unlearn(
             "A trial: the run is as it was. Page with all trials: "
             f"dfl-unlearn report {quote(clean(run_name))}"
         )
+    assert folder is not None
+    tell_place(folder)
 
 
 def _parse_peer(text: str, labels: Sequence[str]) -> int | str:

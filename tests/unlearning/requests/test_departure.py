@@ -231,8 +231,8 @@ def test_files_and_options_ask_for_it(tmp_path):
         forget=[{"kind": "peer", "peer": 2, "departure": "leave"}],
         report={"html": False, "figures": []},
     )
+    line = {**table, "topology": {"use": "path", "n": 4}}
     with pytest.raises(DisconnectedGraphError):
-        line = {**table, "topology": {"use": "path", "n": 4}}
         run_experiment(read_experiment(line), tmp_path)
     assert not list(tmp_path.iterdir())
     _, outcomes, _ = run_experiment(read_experiment(table), tmp_path)
