@@ -82,10 +82,14 @@ def test_the_network_is_retrained_once(run, monkeypatch):
 
 def test_settings_tell_one_protocol_apart(run):
     both = [NewtonFisher(epsilon=0.5), NewtonFisher(epsilon=2.0)]
-    frame = compare(run, PEER, both, reference=False, metrics="test-loss").to_frame()
+    found = compare(
+        run, PEER, both, reference=False, metrics=["test-accuracy-kept", "test-mse"]
+    )
+    assert found.notes[0].startswith("test-mse cannot be measured")
+    frame = found.to_frame()
     assert frame.index.is_unique
     assert list(frame["epsilon"][1:]) == pytest.approx([0.5, 2])
-    assert (frame["test-loss"] > 0).all()
+    assert (frame["test-accuracy-kept"] > 0.8).all()
 
 
 def test_a_refusal_is_told_and_the_others_go_on():
@@ -120,8 +124,8 @@ def test_mistakes_are_refused_before_any_work(run, monkeypatch, given, said):
 
 def test_only_short_training_is_said_not_to_have_converged(result):
     assert "converged" not in str(result)
-    for every, sign in (10, "after round 30 of 40"), (0, "newton-fisher does better"):
-        config = SimulationConfig(rounds=40, evaluate_every=every)
+    for every, sign in (5, "after round 15 of 20"), (0, "newton-fisher does better"):
+        config = SimulationConfig(rounds=20, evaluate_every=every)
         short = simulate("complete", DIGITS, "logistic", config)
         note = compare(short, PEER, "newton-fisher").notes[0]
         assert note.startswith("Training had not converged")

@@ -170,9 +170,9 @@ def score_columns(run: TrainedRun) -> tuple[Column, ...]:
 def side_by_side(view: ResultsView) -> tuple[SideBySide, ...]:
     """Return one table per request of a view, in its order; none for a run alone."""
     columns = {column.metric: column for column in score_columns(view.run)}
-    tables = view.measured(tuple(columns))
     for name in view.shown_metrics:
         columns.setdefault(name, _further(name))
+    tables = view.measured(tuple(columns))
     groups: dict[ForgetRequest, list[Row]] = {}
     for label, asked, outcome, table in zip(
         view.labels, view.asked, view.outcomes, tables, strict=True
@@ -209,12 +209,17 @@ def _of_request(
         size = request.size(run.data)
         what += f" ({size:,} row{'' if size == 1 else 's'})"
     measured = {metric for row in tried for metric in row.scores}
+    absent = [
+        f"{name} cannot be measured here; evaluate(outcome, {name!r}) says why."
+        for name in view.shown_metrics
+        if name not in measured
+    ]
     return SideBySide(
         request=request,
         what=what,
         columns=tuple(c for c in columns if c.metric in measured),
         rows=(*yardsticks, *tried),
-        notes=(*view.remarks, *dict.fromkeys(_notes(run, yardsticks, tried))),
+        notes=(*view.remarks, *absent, *dict.fromkeys(_notes(run, yardsticks, tried))),
     )
 
 

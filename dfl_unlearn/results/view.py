@@ -187,14 +187,13 @@ class ResultsView:
             metrics: Registered names; those that the data do not allow are left out.
 
         Returns:
-            Tables with these and ``shown_metrics``; the given ones where there are any.
+            Tables with these; the given ones where there are any.
         """
         if self.given is not None:
             return self.given
         if metrics not in self._measured:
             self._measured[metrics] = tuple(
-                evaluate(outcome, self.shown_metrics, optional=metrics)
-                for outcome in self.outcomes
+                evaluate(outcome, (), optional=metrics) for outcome in self.outcomes
             )
         return self._measured[metrics]
 

@@ -26,7 +26,9 @@ def unconverged(run: TrainedRun) -> str:
         return ""
     scores, end = history.accuracy.mean(axis=1), int(history.rounds[-1])
     what = "test accuracy" if run.score == "accuracy" else "test error"
-    earlier = np.flatnonzero(history.rounds <= 0.75 * end)
+    # A smaller rate lifts the score at once; what counts is whether it goes on rising.
+    fell = max((t for t, _ in run.config.local.lr_steps if t < end), default=0)
+    earlier = np.flatnonzero(history.rounds <= max(0.75 * end, (fell + end) / 2))
     if len(earlier) and clearly_better(run, scores[-1], scores[earlier[-1]]):
         return (
             f"{what} went from {_shown(run, scores[earlier[-1]])} to "

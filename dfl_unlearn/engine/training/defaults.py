@@ -65,10 +65,11 @@ def converging(
     usual = CONVEX_ROUNDS if model.convex else NETWORK_ROUNDS
     rounds = usual if rounds is None else rounds
     validate.integer(rounds=rounds, at_least=1, at_most=MAX_ROUNDS)
-    optimizer, rate, momentum = _steps(data, model)
+    steps = min(max(STEPS, STEPS * usual // rounds), MOST_STEPS)
+    optimizer, rate, momentum = _steps(data, model, steps * rounds)
     fall = {math.ceil(share * rounds): factor for share, factor in FALL}
     local = LocalSteps(
-        steps=min(max(STEPS, STEPS * usual // rounds), MOST_STEPS),
+        steps=steps,
         batch_size=_BATCH,
         optimizer=optimizer,
         learning_rate=rate,
@@ -80,14 +81,16 @@ def converging(
     )
 
 
-def _steps(data: PeerData, model: FlatModel) -> tuple[str, float, float]:
-    """Return optimizer, first rate and momentum."""
+def _steps(data: PeerData, model: FlatModel, count: int) -> tuple[str, float, float]:
+    """Return optimizer, first rate and momentum for ``count`` steps in all."""
     classifies = model.loss_name in ("cross-entropy", "binary-logistic")
     scale = None if model.reads_texts else _scale(data)
     if model.convex and scale is not None:
         curvature = scale[1] + (len(model.segments) > 1)  # a bias is one more input
         # The logistic losses curve far less than their worst case, and never diverge.
         rate = 1 / ((0.2 if classifies else 4.0) * curvature + 4 * model.l2)
+        if model.l2:  # this leaves e^-10 of the start; more only keeps peers apart
+            rate = min(rate, 20 / (count * model.l2))
         return "sgd", 2.0 ** round(math.log2(rate)), 0.0
     if classifies and scale is not None and scale[0] <= 2:
         return "sgd", 0.05, 0.9
