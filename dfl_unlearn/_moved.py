@@ -171,6 +171,7 @@ _FOLDERS = {
     "results.figures": (
         "pages.sources pages.sweep_lines pages.sweep_panels=sweep_privacy"
     ),
+    "plots.sweeps": "plots.sweep_networks=networks plots.sweep_privacy=privacy",
     "pages.runs": (
         "pages.claims=certificates pages.dilution pages.influence pages.methods "
         "pages.network pages.outcome pages.settings pages.training"

@@ -74,6 +74,20 @@ def find_peer(name: str, labels: Sequence[str]) -> int:
     )
 
 
+def peer_number(peer: int | str, labels: Sequence[str]) -> int:
+    """Return the number of a peer that is given by its number or by its name."""
+    if isinstance(peer, str):
+        return find_peer(peer, labels)
+    validate.integer(
+        peer=peer,
+        at_least=0,
+        at_most=len(labels) - 1,
+        error=UnknownPeerError,
+        why="give a peer's number, or its name as a text",
+    )
+    return int(peer)
+
+
 def other_meaning(peer: int, labels: Sequence[str]) -> str:
     """Return which peer a number means where another one has it as its name."""
     if not 0 <= peer < len(labels) or labels[peer] == str(peer):

@@ -8,7 +8,7 @@ import io
 import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from dfl_unlearn._base import validate
 from dfl_unlearn._files.files import write_file, writing
@@ -18,11 +18,16 @@ from dfl_unlearn.registry import Registry
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
+    from dfl_unlearn.plots.paper.figure import PaperFigure
+    from dfl_unlearn.plots.paper.sheet import Sheet
     from dfl_unlearn.results.view import ResultsView
+    from dfl_unlearn.topology.positions import Positions
 
 _LOG = logging.getLogger(__name__)
 DPI = 150
 
+Width = Literal["column", "page"] | float
+Size = Width | tuple[Width, float]
 Format = Literal["png", "svg", "pdf"]
 FORMATS: tuple[Format, ...] = ("png", "svg", "pdf")
 # No dates and no programs: equal figures give equal bytes.
@@ -44,7 +49,57 @@ class Plot(Protocol):
 plots: Registry[Plot] = Registry("plots", packages=("dfl_unlearn.plots",))
 
 
-def draw(name: str, view: "ResultsView") -> "Figure":
+def plot(
+    source: Any,
+    name: str | None = None,
+    *,
+    size: Size | None = None,
+    font: str | Path | None = None,
+    font_size: float | None = None,
+    title: str | None = None,
+    peer: int | str | None = None,
+    positions: "Positions | None" = None,
+    **options: Any,
+) -> "PaperFigure":
+    """Draw a figure of a run or a sweep, at the size in which it will be printed.
+
+    Args:
+        source: A run, one or several outcomes, a comparison, a view, a sweep, or the
+            folder of a run or a sweep.
+        name: Of a run ``comparison``, ``topology``, ``influence-hops``,
+            ``influence-heatmap``, ``influence-front``, ``accuracy``, ``consensus``,
+            ``methods``, ``dilution``, or a plot that you registered. Of a sweep
+            ``lines``, ``heat``, ``privacy-utility`` or ``front-against-gap``. None is
+            the first of them that the source can feed.
+        size: ``"column"`` (3.3 inches wide), ``"page"`` (6.9), or a width in inches:
+            the height follows from what is shown. Or (width, height). None is the
+            figure's own size, for a screen.
+        font: The name of an installed font, ``"serif"``, or the path of a font file.
+        font_size: Of the axes' labels in points, other texts in proportion; None is
+            9, and 8 for a width below 5 inches.
+        title: Replaces the figure's title; ``""`` leaves it to a caption.
+        peer: Whose influence is shown, by number or name; None is the requester, or
+            peer 0 of a run alone.
+        positions: Node -> (x, y), as NetworkX's layouts give it, or an array
+            ``(N, 2)``; None takes those of the graph, if it has some.
+        **options: The figure's own: ``rounds`` of ``topology``; ``metric``, ``where``
+            and ``axis`` of ``lines``, or ``axes`` of ``heat``.
+
+    Returns:
+        A Matplotlib figure that also has ``save(path)`` and ``frame()``.
+
+    Example:
+        >>> plot(run, "topology", size="column", peer=7).save("a.pdf")  # doctest: +SKIP
+    """
+    from dfl_unlearn.plots.paper.sheet import Sheet
+    from dfl_unlearn.plots.sources import painter
+
+    sheet = Sheet.of(size, font=font, font_size=font_size, title=title)
+    fill = painter(source, name, peer=peer, positions=positions, options=options)
+    return filled(fill, sheet)
+
+
+def draw(name: str, view: "ResultsView") -> "PaperFigure":
     """Draw one registered plot.
 
     Args:
@@ -58,25 +113,31 @@ def draw(name: str, view: "ResultsView") -> "Figure":
     return filled(lambda figure: entry(view, figure))
 
 
-def filled(fill: Callable[["Figure"], None]) -> "Figure":
+def filled(
+    fill: Callable[["Figure"], None], sheet: "Sheet | None" = None
+) -> "PaperFigure":
     """Return a new figure in the one look of all figures.
 
     Args:
         fill: Draws into the empty figure.
+        sheet: Size and letters; None leaves the size to ``fill``.
 
     Returns:
         The figure, not tied to any window.
     """
     from matplotlib import rc_context
-    from matplotlib.backends.backend_agg import FigureCanvasAgg
-    from matplotlib.figure import Figure
 
-    from dfl_unlearn.plots._style import STYLE
+    from dfl_unlearn.plots.paper.figure import PaperFigure, heading
+    from dfl_unlearn.plots.paper.sheet import Sheet
 
-    with rc_context(STYLE):
-        figure = Figure(layout="constrained")
-        FigureCanvasAgg(figure)
+    sheet = sheet or Sheet()
+    with rc_context(sheet.style):
+        figure = PaperFigure(sheet)
         fill(figure)
+        width, height = figure.get_size_inches()  # a plot may have set its own
+        figure.set_size_inches(sheet.width or width, sheet.height or height)
+        if not figure.get_suptitle():
+            heading(figure, "")
     return figure
 
 
@@ -94,10 +155,11 @@ def render(figure: "Figure", format: Format = "png", dpi: int = DPI) -> bytes:
     """
     from matplotlib import rc_context
 
-    from dfl_unlearn.plots._style import STYLE
+    from dfl_unlearn.plots.paper.figure import sheet_of
+    from dfl_unlearn.plots.paper.layout import laid_out
 
     buffer = io.BytesIO()
-    with rc_context(STYLE):
+    with rc_context(sheet_of(figure).style), laid_out(figure):
         figure.savefig(buffer, format=format, dpi=dpi, metadata=_STAMPS[format])
     return buffer.getvalue()
 

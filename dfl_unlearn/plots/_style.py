@@ -9,6 +9,7 @@ from functools import cache
 from typing import Any
 
 import numpy as np
+from matplotlib import rcParams
 from matplotlib.axes import Axes
 from matplotlib.colors import LinearSegmentedColormap
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
@@ -124,14 +125,16 @@ def numbered(labels: Sequence[str], peer: int) -> str:
 
 def drawable(text: str) -> bool:
     """Tell whether the figure's font has all letters of a text."""
-    return {ord(letter) for letter in validate.clean(text)} <= _letters()
+    fonts = (*rcParams["font.family"], STYLE["font.family"])
+    return {ord(letter) for letter in validate.clean(text)} <= _letters(fonts)
 
 
 @cache
-def _letters() -> frozenset[int]:
-    from matplotlib.font_manager import findfont, get_font
+def _letters(fonts: tuple[str, ...]) -> frozenset[int]:
+    from matplotlib.font_manager import FontProperties, findfont, get_font
 
-    return frozenset(get_font(findfont(STYLE["font.family"])).get_charmap())
+    files = (findfont(FontProperties(family=[font])) for font in fonts)
+    return frozenset().union(*(get_font(file).get_charmap() for file in files))
 
 
 def two_lines(name: str) -> str:

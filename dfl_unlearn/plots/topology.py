@@ -135,7 +135,7 @@ def shown_rounds(trace: InfluenceTrace, count: int) -> list[int]:
 
 
 def layout(topology: Topology, top: int) -> NDArray[np.float64]:
-    """Place the peers on the plane, the same way every time.
+    """Place the peers where their graph has them, else the same way every time.
 
     Args:
         topology: The network.
@@ -144,6 +144,8 @@ def layout(topology: Topology, top: int) -> NDArray[np.float64]:
     Returns:
         Positions in the unit square's scale, shape ``(N, 2)``.
     """
+    if topology.positions is not None:
+        return _centred(topology.positions)
     graph, n = topology.graph, topology.n
     degrees = np.array([d for _, d in sorted(graph.degree())])
     dense = graph.number_of_edges() > 0.35 * n * (n - 1) / 2
@@ -157,9 +159,13 @@ def layout(topology: Topology, top: int) -> NDArray[np.float64]:
         found = nx.spring_layout(plain, seed=0, iterations=60)
     else:
         found = nx.spectral_layout(plain, weight=None)
-    places = np.array([found[i] for i in range(n)], dtype=np.float64)
-    places -= (places.max(axis=0) + places.min(axis=0)) / 2
-    centred: NDArray[np.float64] = places / max(float(np.abs(places).max()), 1e-12)
+    return _centred(np.array([found[i] for i in range(n)], dtype=np.float64))
+
+
+def _centred(places: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Move and scale places, both directions alike, to reach from -1 to 1."""
+    places = places - (places.max(axis=0) / 2 + places.min(axis=0) / 2)
+    centred: NDArray[np.float64] = places / (float(np.abs(places).max()) or 1.0)
     return centred
 
 

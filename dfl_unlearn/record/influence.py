@@ -36,12 +36,14 @@ from scipy.sparse.linalg import spsolve
 
 from dfl_unlearn._base import validate
 from dfl_unlearn._base.limits import DENSE_PEERS, check_cap
+from dfl_unlearn._base.naming import called
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     MissingRecordError,
     UnknownPeerError,
     UnsupportedRequestError,
 )
+from dfl_unlearn.record.reach import Reach
 from dfl_unlearn.record.round_weights import Inboxes, Mixing, RoundWeights
 from dfl_unlearn.record.training import Dynamics, TrainingRecord
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
@@ -67,6 +69,7 @@ class InfluenceTrace:
         vacuous: Whether a peer's bound is too loose to say anything, shape ``(N,)``;
             never for ``exact``.
         vectors: The derivatives themselves, shape ``(T', N, P)`` float64, or None.
+        labels: The peers' names, for sentences; () calls them by their numbers.
     """
 
     source: int
@@ -76,6 +79,7 @@ class InfluenceTrace:
     hops: NDArray[np.int64]
     vacuous: NDArray[np.bool_]
     vectors: NDArray[np.float64] | None = None
+    labels: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
         """Return whose influence it is, how it was measured, and its size."""
@@ -117,9 +121,35 @@ class InfluenceTrace:
             Rounds, shape ``(N,)``, float64; inf where it never does.
         """
         validate.number(x=x, above=0)
-        reached = self.shares() >= x / self.norms.shape[1]
+        reached = self.shares() >= x / np.count_nonzero(self.hops >= 0)
         first = self.rounds[reached.argmax(axis=0)].astype(np.float64)
         return np.where(reached.any(axis=0), first, np.inf)
+
+    def reach(self) -> Reach:
+        """Return by which rounds the influence had arrived at every peer.
+
+        Returns:
+            The rounds ``everybody``, ``tenth`` and ``half``; printed, a sentence.
+        """
+        members = self.hops >= 0  # no way leads to a peer that has left
+        touched = self.norms[:, members] > 0
+        reached = touched.any(axis=0)
+        everybody = tenth = half = None
+        if reached.all():
+            everybody = int(self.rounds[touched.argmax(axis=0).max()])
+            lasts = (self.front(part)[members].max() for part in (0.1, 0.5))
+            tenth, half = (int(t) if np.isfinite(t) else None for t in lasts)
+        source = self.source
+        return Reach(
+            who=called(self.labels, source) if self.labels else f"peer {source}",
+            everybody=everybody,
+            tenth=tenth,
+            half=half,
+            reached=int(reached.sum()),
+            peers=len(reached),
+            rounds=int(self.rounds.max(initial=0)),
+            mode=self.mode,
+        )
 
     def effective_spread(self) -> NDArray[np.float64]:
         """Return exp(entropy of the shares), shape ``(T',)``, in [1, N].

@@ -111,13 +111,13 @@ def save_graph(
     """Write the graph as GraphML; ``load_topology`` reads the same peers back.
 
     Node ids are the peers' numbers; labels and the attributes of nodes and edges are
-    kept. The mixing matrix is not part of a graph file. The file appears whole or not
-    at all and replaces an existing one.
+    kept, positions as ``x`` and ``y``. The mixing matrix is not part of a graph file.
+    The file appears whole or not at all and replaces an existing one.
 
     Args:
         topology: At least two peers.
         path: Must end in ``.graphml``.
-        strict: Refuse attributes that GraphML has no type for, such as positions;
+        strict: Refuse attributes that GraphML has no type for, such as lists;
             otherwise they are left out.
 
     Raises:
@@ -134,7 +134,11 @@ def save_graph(
     graph = nx.DiGraph() if topology.directed else nx.Graph()
     nodes, edges = topology.graph.nodes, topology.graph.edges
     for peer, label in enumerate(topology.labels):
-        graph.add_node(peer, **{**_writable(nodes[peer], strict), "label": label})
+        own = {**nodes[peer], "label": label}
+        if topology.positions is not None:
+            own.pop("pos", None)
+            own["x"], own["y"] = topology.positions[peer].tolist()
+        graph.add_node(peer, **_writable(own, strict))
     for u, v in topology.edges.tolist():
         graph.add_edge(u, v, **_writable(edges[u, v], strict))
     text = io.BytesIO()

@@ -9,7 +9,7 @@ that of NetworkX's arrays and loops.
 
 import hashlib
 import html
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Protocol
 
@@ -28,6 +28,7 @@ from dfl_unlearn.topology import mixing as _mixing
 from dfl_unlearn.topology.adjacency import adjacency_matrix
 from dfl_unlearn.topology.mixing import Stochastic, mixing_rules
 from dfl_unlearn.topology.order import one_line
+from dfl_unlearn.topology.positions import Positions, checked_positions, graph_positions
 from dfl_unlearn.topology.simple import check_connected, check_size, to_graph
 from dfl_unlearn.topology.spectrum import (
     DENSE_LIMIT,
@@ -267,6 +268,30 @@ class Topology:
         links = coo_array(self._adjacency)
         pairs = np.column_stack([links.row, links.col]).astype(np.int64)
         return pairs if self.directed else pairs[pairs[:, 0] < pairs[:, 1]]
+
+    @cached_property
+    def positions(self) -> NDArray[np.float64] | None:
+        """Where figures put the peers, shape ``(N, 2)``; None leaves it to them.
+
+        Read from the attributes that every node has: ``pos``, ``x`` and ``y``, or
+        ``longitude`` and ``latitude``.
+        """
+        return graph_positions(self.graph)
+
+    def with_positions(self, positions: Positions) -> "Topology":
+        """Return the same network with its peers at these places in figures.
+
+        Args:
+            positions: Node's name or peer's number -> (x, y), as NetworkX's layouts
+                give it, or an array of shape ``(N, 2)``; in any unit.
+
+        Returns:
+            A network with the same fingerprint.
+        """
+        graph = self.graph.copy()
+        for peer, point in enumerate(checked_positions(positions, self.labels)):
+            graph.nodes[peer]["pos"] = point
+        return replace(self, graph=nx.freeze(graph))
 
     @cached_property
     def slem(self) -> float:

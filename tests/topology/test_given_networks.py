@@ -111,8 +111,9 @@ def test_a_loader_says_what_to_do_with_a_graph():
         load_topology(nx.path_graph(3))
 
 
-def test_positions_of_a_graph_can_be_left_out_of_its_file(tmp_path):
+def test_lists_among_the_attributes_of_a_graph_can_be_left_out_of_its_file(tmp_path):
     graph = nx.random_geometric_graph(12, 0.9, seed=0)
+    graph.nodes[0]["ports"] = [80, 443]
     topology = Topology.from_graph(graph)
     with pytest.raises(TopologyError, match="must be texts, numbers or booleans"):
         save_graph(topology, tmp_path / "g.graphml")

@@ -62,9 +62,9 @@ def share_map(trace: InfluenceTrace, most_rounds: int) -> ShareMap:
     return ShareMap(edges, peers, trace.shares()[rows][:, peers].T)
 
 
-def arrivals(view: ResultsView) -> Arrivals:
-    """Return when the requester's influence arrives at each peer."""
-    trace = view.influence()
+def arrivals(view: ResultsView, trace: InfluenceTrace | None = None) -> Arrivals:
+    """Return when an influence arrives at each peer; None is the view's source's."""
+    trace = trace or view.influence()
     fronts = []
     for part, shift in _FRONTS.items():
         rounds = trace.front(part)

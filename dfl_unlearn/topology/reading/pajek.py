@@ -10,12 +10,14 @@ References:
 
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import NoReturn
 
 import numpy as np
 
 from dfl_unlearn._base import validate
 from dfl_unlearn.errors import InputFileError
+from dfl_unlearn.topology.positions import node_position
 from dfl_unlearn.topology.reading.links import Attributes, Links
 from dfl_unlearn.topology.reading.naming import is_count
 from dfl_unlearn.topology.reading.xml import as_number, refuse_undeclared
@@ -35,6 +37,7 @@ def read_pajek(text: str, where: str) -> Links:
     """
     labels: list[str] = []
     links: dict[str, list[_Link]] = {"edge": [], "arc": []}
+    places: dict[int, Attributes] = {}
     section, row = "", 0
     for number, line in enumerate(text.splitlines(), start=1):
         words = [quoted or word for quoted, word in _WORD.findall(line)]
@@ -55,12 +58,15 @@ def read_pajek(text: str, where: str) -> Links:
                 _refuse(where, number, line)
             if len(words) > 1:
                 labels[int(words[0]) - 1] = words[1]
+            if point := node_position({"pos": words[2:4]}):
+                places[int(words[0]) - 1] = {"x": point[0], "y": point[1]}
         elif section in _SECTIONS[1:]:
             kind = "edge" if section.startswith("edge") else "arc"
             if section != "matrix" and len(words) < 2:
                 _refuse(where, number, line)
             links[kind] += _links_of_row(section, row, words)
-    return _joined(labels, links, where)
+    vertices = [places.get(k, {}) for k in range(len(labels))] if places else None
+    return replace(_joined(labels, links, where), vertices=vertices)
 
 
 _SECTIONS = ("network", "edges", "arcs", "edgeslist", "arcslist", "matrix")

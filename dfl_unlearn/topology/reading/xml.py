@@ -23,6 +23,7 @@ from dfl_unlearn.errors import (
     TopologyError,
     UnsafeFormatError,
 )
+from dfl_unlearn.topology.positions import node_position
 from dfl_unlearn.topology.reading.links import check_weight, edge_text
 from dfl_unlearn.topology.simple import check_size
 
@@ -110,11 +111,14 @@ def read_graphml(data: bytes, where: str) -> nx.Graph:
 
 
 def read_gexf(data: bytes, where: str) -> nx.Graph:
-    """Return the graph of a GEXF file; positions, colours and times are left out.
+    """Return the graph of a GEXF file; colours and times are left out.
 
     - data: The file's bytes.
     """
     graph = _read(data, where, "GEXF", nx.read_gexf)
+    for attributes in graph.nodes.values():
+        if "viz" in attributes and (point := node_position(attributes)):
+            attributes["x"], attributes["y"] = point
     for known in (graph.nodes.values(), graph.edges.values()):
         for attributes in known:
             for key, value in list(attributes.items()):

@@ -14,7 +14,7 @@ from dfl_unlearn.plots._style import (
     label,
     log_axis,
 )
-from dfl_unlearn.plots._sweep_parts import (
+from dfl_unlearn.plots.sweeps.parts import (
     ink_and_shape,
     value_axis,
 )

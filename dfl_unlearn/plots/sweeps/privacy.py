@@ -7,7 +7,7 @@ from matplotlib.ticker import NullLocator
 
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.plots._style import GREY, INK, SMALLEST, TWO_COLUMNS, label, log_axis
-from dfl_unlearn.plots._sweep_parts import (
+from dfl_unlearn.plots.sweeps.parts import (
     claim_mark,
     draw_curve,
     ink_and_shape,

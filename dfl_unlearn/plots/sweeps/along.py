@@ -1,18 +1,6 @@
-"""Figures of a sweep: what changes along its axes, over the seeds.
+"""Any metric of a sweep along one of its axes, or over two."""
 
-Not registered plots: those draw one run, these draw a ``SweepView``. Each fills an
-empty figure as wide as one or two columns of a journal. Points are means over seeds,
-bands reach one sample standard deviation to both sides, and the number of seeds is
-written in the figure. Filled marks have a guarantee that rests on nothing assumed,
-hollow coloured ones a conditional guarantee; grey crosses (heuristic) and hollow grey
-marks (no claim) have none.
-"""
-
-import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
-from itertools import combinations
-from pathlib import Path
+from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
@@ -21,10 +9,7 @@ from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 from matplotlib.ticker import NullLocator
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._files.files import make_folder, write_file
-from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
-from dfl_unlearn.plots import FORMATS, Format, filled, render
+from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.plots._style import (
     COLUMN,
     INFLUENCE,
@@ -34,31 +19,18 @@ from dfl_unlearn.plots._style import (
     label,
     two_lines,
 )
-from dfl_unlearn.plots._sweep_parts import (
+from dfl_unlearn.plots.sweeps.parts import (
     draw_curve,
     seeds_in,
     value_axis,
 )
-from dfl_unlearn.plots.sweep_networks import front_against_gap
-from dfl_unlearn.plots.sweep_privacy import privacy_utility
 from dfl_unlearn.results.figures.sweep_axes import Scale, axis_curves, heat_grids
 from dfl_unlearn.results.figures.sweep_lines import (
-    UTILITY,
     SweepLines,
     cell_text,
 )
 from dfl_unlearn.results.sweep import SweepView
 
-__all__ = [
-    "axis_lines",
-    "draw_sweep",
-    "front_against_gap",
-    "heat",
-    "privacy_utility",
-    "save_sweep_figures",
-]
-
-_LOG = logging.getLogger(__name__)
 MOST_LINES = 12
 _MOST_TICKS = 8
 
@@ -220,72 +192,3 @@ def _turn_names(axes: Axes, scale: Scale, room: int) -> None:
         axes.tick_params(axis="x", labelrotation=40)
         for text in axes.get_xticklabels():
             text.set(ha="right", rotation_mode="anchor")
-
-
-def save_sweep_figures(
-    view: SweepView, folder: str | Path, formats: Sequence[Format] = ("png",)
-) -> tuple[Path, ...]:
-    """Draw what the sweep's data can feed into a folder, ``<name>.<format>`` each.
-
-    ``privacy-utility``, ``front-against-gap``; of test accuracy (or error)
-    ``<metric>-by-<axis>`` along each axis, and ``<metric>-heat-<axis>-<axis>`` over
-    each two with one value per cell.
-
-    Args:
-        view: The sweep.
-        folder: Where they go; made if it does not exist.
-        formats: Any of ``png`` (150 dpi), ``svg`` and ``pdf``.
-
-    Returns:
-        The files. None where nothing is complete.
-    """
-    for format in formats:
-        validate.one_of(FORMATS, format=format)
-    folder = Path(folder)
-    make_folder(folder)
-    written = []
-    for name, entry in _drawable(view):
-        try:
-            figure = draw_sweep(partial(entry, view))
-        except (MissingInputError, InvalidArgumentError) as error:
-            _LOG.info("%s: left out, %s", name, error)
-            continue
-        for format in formats:
-            path = folder / f"{name}.{format}"
-            write_file(path, render(figure, format))
-            written.append(path)
-    return tuple(written)
-
-
-def draw_sweep(entry: Callable[[Figure], None]) -> Figure:
-    """Fill a new figure in the package's style.
-
-    Args:
-        entry: E.g. ``partial(privacy_utility, view)``.
-
-    Returns:
-        The figure, not tied to any window; ``plots.render`` makes a file of it.
-    """
-    return filled(entry)
-
-
-def _drawable(view: SweepView) -> Iterator[tuple[str, Callable[..., None]]]:
-    """Yield name and function of everything that may be drawn of a sweep."""
-    yield "privacy-utility", privacy_utility
-    yield "front-against-gap", front_against_gap
-    summary = view.summary()
-    varied = [a for a in view.axes if summary[a].nunique(dropna=False) > 1]
-    for metric in UTILITY:
-        if not summary.loc[summary["metric"] == metric, "mean"].notna().any():
-            continue
-        for axis in varied:
-            name = f"{metric}-by-{_file(axis)}"
-            yield name, partial(axis_lines, metric=metric, axis=axis)
-        for one, two in combinations(varied, 2):
-            name = f"{metric}-heat-{_file(one)}-{_file(two)}"
-            yield name, partial(heat, metric=metric, axes=(one, two))
-
-
-def _file(axis: str) -> str:
-    """Return an axis as a part of a file's name."""
-    return "".join(c if c.isalnum() or c in "_-" else "-" for c in axis)[:60]

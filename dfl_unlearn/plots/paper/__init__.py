@@ -1,0 +1,1 @@
+"""What all figures stand on: sizes, fonts, labels that fit, and files."""

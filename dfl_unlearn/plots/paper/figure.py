@@ -1,0 +1,193 @@
+"""A Matplotlib figure that keeps its size, its letters and the data behind it.
+
+Painters are given any figure, so they reach these through the functions below.
+"""
+
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+import numpy as np
+from matplotlib import rc_context, rcParams
+from matplotlib.artist import Artist
+from matplotlib.backend_bases import RendererBase
+from matplotlib.backends.backend_agg import FigureCanvasAgg
+from matplotlib.figure import Figure
+from matplotlib.font_manager import FontProperties
+
+from dfl_unlearn._base import validate
+from dfl_unlearn._files.files import make_folder, write_file
+from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
+from dfl_unlearn.plots import DPI, FORMATS, Format, render
+from dfl_unlearn.plots._style import WIDTH
+from dfl_unlearn.plots.paper.layout import FittingLayout, misfits
+from dfl_unlearn.plots.paper.sheet import NARROW, Sheet
+from dfl_unlearn.plots.paper.text import (
+    height_of,
+    scaled,
+    small,
+    whole,
+    width_of,
+    wrapped,
+)
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+_LOG = logging.getLogger(__name__)
+MARGIN = 0.06
+"""Inches between a figure's edge and what is in it."""
+
+Rows = Iterable[Mapping[str, Any]]
+
+
+class PaperFigure(Figure):
+    """What ``plot`` returns: a Matplotlib figure with ``save`` and ``frame``."""
+
+    def __init__(self, sheet: Sheet) -> None:
+        """Make an empty figure, not tied to any window."""
+        super().__init__(layout=FittingLayout(), dpi=DPI)
+        FigureCanvasAgg(self)
+        self.sheet = sheet
+        self.rows: Callable[[], Rows] | None = None
+        if sheet.width:
+            resize(self, sheet.width, 0.75 * min(sheet.width, NARROW))
+
+    def frame(self) -> "pd.DataFrame":
+        """Return the data behind the figure, a row per point, not rounded.
+
+        Raises:
+            MissingInputError: If the function that drew it named no data.
+        """
+        import pandas as pd
+
+        if self.rows is None:
+            raise MissingInputError(
+                "frame: needs the data of the plot, got none; in the function that "
+                "draws it, call keep_rows(figure, lambda: [{'x': ..., 'y': ...}, ...])"
+            )
+        return pd.DataFrame(list(self.rows()))
+
+    def save(self, path: str | Path, *, dpi: int = 300) -> Path:
+        """Write the figure at exactly its size, whole or not at all.
+
+        Logs a warning that names the labels for which the size has no room.
+
+        Args:
+            path: Ends in ``.pdf``, ``.svg`` or ``.png``; its folder is made.
+            dpi: Dots per inch of a PNG, and of a heat map's cells in the others.
+
+        Returns:
+            The path.
+
+        Raises:
+            InvalidArgumentError: If the path has another ending.
+        """
+        validate.of_type((str, Path), path=path)
+        validate.integer(dpi=dpi, at_least=30, at_most=1200)
+        path = Path(path)
+        format = cast(Format, path.suffix.lower()[1:])
+        if format not in FORMATS:
+            raise InvalidArgumentError(
+                f"path: must end in .pdf, .svg or .png, got {validate.show(path.name)}"
+                "; animate() writes .gif and .mp4, frame().to_csv() the data"
+            )
+        data = render(self, format, dpi)
+        make_folder(path.parent)
+        write_file(path, data)
+        self.draw_without_rendering()  # texts are measured where they were last drawn
+        if crowded := misfits(self):
+            _LOG.warning(
+                "%s: %d labels are cut or overlap, e.g. %s; give a larger size or a "
+                "smaller font_size, or a width alone to let the height follow",
+                validate.clean(path.name),
+                len(crowded),
+                validate.show(crowded[0]),
+            )
+        return path
+
+    def draw(self, renderer: RendererBase) -> None:
+        """Draw in the figure's own style: ticks are made while drawing."""
+        with rc_context(self.sheet.style):
+            super().draw(renderer)
+
+    def savefig(self, fname: Any, **options: Any) -> None:
+        """Save as Matplotlib does, in the figure's own style."""
+        with rc_context(self.sheet.style):
+            super().savefig(fname, **options)
+
+    def _repr_png_(self) -> bytes:
+        """Return the picture for a notebook."""
+        return render(self)
+
+
+def keep_rows(figure: Figure, rows: Callable[[], Rows]) -> None:
+    """Name the data behind a figure, for its ``frame()``.
+
+    Args:
+        figure: The figure that a plot was given.
+        rows: Gives a dictionary per row of the frame; called only when asked for.
+    """
+    if isinstance(figure, PaperFigure):
+        figure.rows = rows
+
+
+def sheet_of(figure: Figure) -> Sheet:
+    """Return what is asked of a figure."""
+    return figure.sheet if isinstance(figure, PaperFigure) else Sheet()
+
+
+def room(figure: Figure, usual: float = WIDTH) -> tuple[float, bool]:
+    """Return the width to fill, and whether it is too narrow for panels in a row."""
+    width = sheet_of(figure).width or scaled(usual)
+    return width, width < scaled(NARROW)
+
+
+def resize(figure: Figure, width: float, height: float) -> None:
+    """Set a figure's size, as far as its author left it open."""
+    sheet = sheet_of(figure)
+    figure.set_size_inches(sheet.width or width, sheet.height or round(height, 2))
+
+
+def grow(figure: Figure, height: float) -> None:
+    """Make a figure higher, unless its author set the height."""
+    resize(figure, figure.get_figwidth(), figure.get_figheight() + height)
+
+
+def heading(figure: Figure, text: str) -> None:
+    """Write a title, or the author's, over the figure, which grows by it."""
+    asked, width = sheet_of(figure).title, figure.get_figwidth()
+    if text := text if asked is None else asked:
+        font = FontProperties(size=scaled(9.5), weight=rcParams["axes.titleweight"])
+        text = wrapped(whole(text), width - 2 * MARGIN, font)
+        figure.suptitle(text, x=MARGIN / width, ha="left", fontproperties=font)
+        grow(figure, height_of([text], font.get_size()) + 2 * MARGIN)
+
+
+def legend_below(figure: Figure, keys: Sequence[Artist]) -> None:
+    """Put a legend of as many columns as fit under the figure, which grows by it."""
+    if not keys:
+        return
+    em = small() / 72
+    width, mark = figure.get_figwidth() - 1.5 * em, 3.3 * em
+    names = [wrapped(str(key.get_label()), width - mark, small()) for key in keys]
+    widths = np.array([width_of(name, small()) + mark for name in names])
+    heights = np.array([height_of([name], small()) + 0.2 * em for name in names])
+    for lines in range(1, len(keys) + 1):
+        count = -(-len(keys) // lines)
+        if sum(part.max() for part in np.array_split(widths, count)) <= width:
+            break
+    figure.legend(
+        keys,
+        names,
+        loc="outside lower left",
+        ncols=count,
+        fontsize=small(),
+        handlelength=1.8,
+        handletextpad=0.5,
+        columnspacing=1,
+        labelspacing=0.35,
+        borderpad=0.1,
+    )
+    grow(figure, max(p.sum() for p in np.array_split(heights, count)) + 2 * MARGIN)

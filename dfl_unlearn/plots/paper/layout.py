@@ -1,0 +1,143 @@
+"""A layout that also fits what Matplotlib's leaves alone: long titles, dense ticks."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import pairwise
+from typing import Any
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.axis import Axis
+from matplotlib.cbook import is_math_text
+from matplotlib.figure import Figure
+from matplotlib.layout_engine import ConstrainedLayoutEngine
+from matplotlib.text import Annotation, Text
+from matplotlib.ticker import FixedFormatter, FixedLocator
+
+from dfl_unlearn.plots._style import spread_out
+from dfl_unlearn.plots.paper.text import height_of, wrapped
+
+LINE_NAME = "line name"
+"""The label of annotations at a panel's right edge that are to be kept apart."""
+_PASSES = 3
+_EDGE = 0.03  # inches
+
+
+class FittingLayout(ConstrainedLayoutEngine):
+    """Places the panels, then fits their texts into the room that they got."""
+
+    def execute(self, fig: Figure) -> Any:
+        """Lay the figure out, again where a text took another line."""
+        for _ in range(_PASSES):
+            grids = super().execute(fig)
+            if not sum(_wrap_labels(axes, fig) for axes in fig.axes):
+                break
+        for axes in fig.axes:
+            _part_names(axes, fig.dpi)
+            if axes.axison and axes.name == "rectilinear":
+                _thin_ticks(axes.xaxis, 0.02 * fig.dpi)
+                _thin_ticks(axes.yaxis, 0)
+        return grids
+
+
+@contextmanager
+def laid_out(figure: Figure) -> Iterator[None]:
+    """Lay a figure out and hold it so: saving would draw it once more for that."""
+    engine = figure.get_layout_engine()
+    if not isinstance(engine, FittingLayout):
+        yield
+        return
+    engine.execute(figure)
+    figure.set_layout_engine(None)
+    try:
+        yield
+    finally:
+        figure.set_layout_engine(engine)
+
+
+def misfits(figure: Figure) -> list[str]:
+    """Return the upright and level texts that leave the figure or touch another."""
+    texts = [
+        text
+        for text in _texts(figure)
+        if text.get_visible() and text.get_text() and not text.get_rotation() % 90
+    ]
+    boxes = [Text.get_window_extent(t).padded(-0.01 * figure.dpi) for t in texts]
+    return [
+        " ".join(text.get_text().split())
+        for text, box in zip(texts, boxes, strict=True)
+        if box.count_overlaps(boxes) > 1
+        or figure.bbox.count_contains(box.get_points()) < 2
+    ]
+
+
+def _texts(figure: Figure) -> Iterator[Text]:
+    yield from figure.texts
+    for legend in (*figure.legends, *(axes.get_legend() for axes in figure.axes)):
+        yield from legend.get_texts() if legend else ()
+    for axes in figure.axes:
+        yield from (one for one in axes.get_children() if isinstance(one, Text))
+        for axis in (axes.xaxis, axes.yaxis) if axes.axison else ():
+            if axis.get_visible():
+                yield axis.label
+                yield from _ticks(axis).values()
+
+
+def _wrap_labels(axes: Axes, figure: Figure) -> bool:
+    """Break a panel's titles and axis labels; tell whether any changed."""
+    width, height = figure.get_size_inches()
+    box = axes.get_position().transformed(figure.transFigure - figure.dpi_scale_trans)
+    here = axes.get_position()
+    others = (other.get_position() for other in figure.axes)
+    beside = [o.x0 for o in others if o.x0 >= here.x1 and o.y0 < here.y1 <= o.y1 + 0.1]
+    across = box.width + 2 * min(0.06, box.x0 - _EDGE, width - box.x1 - _EDGE)
+    upward = box.height + 2 * min(0.15, box.y0 - _EDGE, height - box.y1 - _EDGE)
+    rooms = {axes.xaxis.label: across, axes.yaxis.label: upward}
+    for title in axes.get_children():
+        if isinstance(title, Text) and title.get_text() == axes.get_title("left"):
+            rooms[title] = min(beside, default=1) * width - box.x0 - 2 * _EDGE
+    changed = False
+    for text, room in rooms.items():
+        old = text.get_text()
+        if old and not is_math_text(old):
+            text.set_text(wrapped(old, max(room, 0.6), text.get_fontproperties()))
+            changed |= text.get_text() != old
+    return changed
+
+
+def _part_names(axes: Axes, dpi: float) -> None:
+    names = [
+        text
+        for text in axes.texts
+        if isinstance(text, Annotation) and text.get_label() == LINE_NAME
+    ]
+    if names:
+        line = height_of([""], float(names[0].get_fontsize())) * dpi / axes.bbox.height
+        wanted = np.array([name.xy[1] for name in names])
+        for name, y in zip(names, spread_out(wanted, line, 0, 1), strict=True):
+            name.xy = (1.0, y)
+
+
+def _ticks(axis: Axis) -> dict[float, Text]:
+    """Return the labels that are drawn along an axis, by ascending place."""
+    low, high = sorted(axis.get_view_interval())
+    slack = 1e-10 * (high - low)
+    pairs = dict(
+        zip(axis.get_majorticklocs(), axis.get_majorticklabels(), strict=False)
+    )
+    return {at: pairs[at] for at in sorted(pairs) if low - slack <= at <= high + slack}
+
+
+def _thin_ticks(axis: Axis, gap: float) -> None:
+    """Keep every second or third number where all would touch; names all stay."""
+    ticks = _ticks(axis)
+    if isinstance(axis.get_major_formatter(), FixedFormatter) or any(
+        text.get_text()[:1].isalpha() or text.get_rotation() for text in ticks.values()
+    ):
+        return
+    boxes = [text.get_window_extent().padded(gap) for text in ticks.values()]
+    step = 1
+    while any(a.fully_overlaps(b) for a, b in pairwise(boxes[::step])):
+        step += 1
+    if step > 1:
+        axis.set_major_locator(FixedLocator(list(ticks)[::step]))

@@ -1,0 +1,80 @@
+"""Texts measured in the figure's font, and broken into lines that fit; in inches."""
+
+import re
+from collections.abc import Iterable, Iterator
+from functools import lru_cache
+
+from matplotlib import rcParams
+from matplotlib.font_manager import FontProperties
+from matplotlib.textpath import text_to_path
+
+from dfl_unlearn.plots._style import SMALLEST, STYLE, label
+
+Font = FontProperties | float
+"""A font, or a size in points of the figure's own."""
+
+_LONGEST = 200  # letters of a user's text
+_LEADING = 1.25
+_WORD = re.compile(r"\S+(?: %| = \S+)? *")
+_PART = re.compile(r".+?(?:[-_/=,]|\.(?!\d)|$) *")
+_LETTER = re.compile(r"\\\$|.")  # an escaped dollar sign is one letter
+
+
+def scaled(length: float) -> float:
+    """Return a length that suits letters of 9 points, for those of this figure."""
+    return float(length * rcParams["font.size"] / STYLE["font.size"])
+
+
+def small() -> float:
+    """Return the size of legends and notes, in points."""
+    return scaled(SMALLEST)
+
+
+def whole(text: str) -> str:
+    """Return a user's text fit for a figure that will break it into lines."""
+    return label(text, _LONGEST)
+
+
+def width_of(text: str, font: Font) -> float:
+    """Return the width of a text's longest line."""
+    own = font.copy() if isinstance(font, FontProperties) else FontProperties(size=font)
+    return max(_line_width(line, own) for line in text.split("\n"))
+
+
+def height_of(texts: Iterable[str], size: float) -> float:
+    """Return the height of the text with most lines."""
+    return max((text.count("\n") + 1 for text in texts), default=0) * (
+        _LEADING * size / 72
+    )
+
+
+def wrapped(text: str, width: float, font: Font) -> str:
+    """Break a text between words, else after hyphens and dots, else between letters."""
+    if width_of(text, font) <= width:
+        return text
+    lines = []
+    for paragraph in text.split("\n"):
+        line = ""
+        for piece in _pieces(paragraph, width, font, (_WORD, _PART, _LETTER)):
+            if line and width_of((line + piece).rstrip(), font) > width:
+                lines.append(line.rstrip())
+                line = ""
+            line += piece
+        lines.append(line.rstrip())
+    return "\n".join(lines)
+
+
+def _pieces(
+    text: str, width: float, font: Font, patterns: tuple[re.Pattern[str], ...]
+) -> Iterator[str]:
+    if not patterns or width_of(text.rstrip(), font) <= width:
+        yield text
+        return
+    for piece in patterns[0].findall(text):
+        yield from _pieces(piece, width, font, patterns[1:])
+
+
+@lru_cache(maxsize=4096)
+def _line_width(line: str, font: FontProperties) -> float:
+    drawn = line.replace(r"\$", "$")
+    return text_to_path.get_text_width_height_descent(drawn, font, False)[0] / 72

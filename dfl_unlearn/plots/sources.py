@@ -1,0 +1,77 @@
+"""From what a user holds and names to the function that paints it."""
+
+import inspect
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from matplotlib.figure import Figure
+
+from dfl_unlearn._base import validate
+from dfl_unlearn.engine.run import load_run
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.plots import plots
+from dfl_unlearn.results.figures.focus import focused
+from dfl_unlearn.results.sweep import PLAN, SweepView
+from dfl_unlearn.results.view import ResultsView
+from dfl_unlearn.topology.positions import Positions
+from dfl_unlearn.unlearning.kept.store import load_outcomes
+
+
+def view_of(source: Any) -> ResultsView | SweepView:
+    """Return the view of a run, outcomes, a comparison, a sweep, or their folder."""
+    if isinstance(source, str | Path):
+        if (Path(source) / PLAN).is_file():
+            return SweepView.open(source)
+        run = load_run(source)
+        source = load_outcomes(run) or run
+    return source if isinstance(source, SweepView) else ResultsView.of(source)
+
+
+def painter(
+    source: Any,
+    name: str | None,
+    *,
+    peer: int | str | None,
+    positions: Positions | None,
+    options: Mapping[str, Any],
+) -> Callable[[Figure], None]:
+    """Return what fills an empty figure, for the arguments of ``plot``."""
+    if name is not None:
+        validate.of_type(str, why="e.g. 'topology'", name=name)
+        if name.lower().endswith((".pdf", ".svg", ".png")):
+            raise InvalidArgumentError(
+                f"name: must name a figure, got the file {validate.show(name)}; call "
+                f"plot(source).save({validate.show(name)})"
+            )
+    view = view_of(source)
+    entry: Callable[..., None]
+    if isinstance(view, SweepView):
+        from dfl_unlearn.plots.sweeps import sweep_plot
+
+        for key, value in (("peer", peer), ("positions", positions)):
+            if value is not None:
+                raise InvalidArgumentError(
+                    f"{key}: must be left out for a sweep, got {validate.show(value)}; "
+                    "plot the folder of one of its cases"
+                )
+        name = name or "lines"
+        entry = sweep_plot(view, name)
+    else:
+        name = name or ("comparison" if view.outcomes else "topology")
+        entry, view = plots.get(name), focused(view, peer, positions)
+    _check_options(entry, name, options)
+    return lambda figure: entry(view, figure, **options)
+
+
+def _check_options(
+    entry: Callable[..., None], name: str, options: Mapping[str, Any]
+) -> None:
+    signature = inspect.signature(entry)
+    try:
+        signature.bind(None, None, **options)
+    except TypeError as error:
+        known = ", ".join([*list(signature.parameters)[2:], "size, font, font_size"])
+        raise InvalidArgumentError(
+            f"{name}: {validate.clean(str(error))}; it takes {known} and title"
+        ) from error

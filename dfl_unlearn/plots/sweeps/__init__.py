@@ -1,0 +1,178 @@
+"""Figures of a sweep: what changes along its axes, over the seeds.
+
+Not registered plots: those draw one run, these draw a ``SweepView``. Each fills an
+empty figure as wide as one or two columns of a journal. Points are means over seeds,
+bands reach one sample standard deviation to both sides, and the number of seeds is
+written in the figure. Filled marks have a guarantee that rests on nothing assumed,
+hollow coloured ones a conditional guarantee; grey crosses (heuristic) and hollow grey
+marks (no claim) have none.
+"""
+
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import combinations
+from pathlib import Path
+from typing import Any
+
+from matplotlib.figure import Figure
+
+from dfl_unlearn._base import validate
+from dfl_unlearn._files.files import make_folder, write_file
+from dfl_unlearn.errors import InvalidArgumentError, MissingInputError, UnknownNameError
+from dfl_unlearn.plots import FORMATS, Format, filled, render
+from dfl_unlearn.plots.sweeps.along import axis_lines, heat
+from dfl_unlearn.plots.sweeps.networks import front_against_gap
+from dfl_unlearn.plots.sweeps.privacy import privacy_utility
+from dfl_unlearn.results.figures.sweep_lines import (
+    UTILITY,
+)
+from dfl_unlearn.results.sweep import SweepView
+
+__all__ = [
+    "axis_lines",
+    "draw_sweep",
+    "front_against_gap",
+    "heat",
+    "privacy_utility",
+    "save_sweep_figures",
+]
+
+_LOG = logging.getLogger(__name__)
+
+
+def save_sweep_figures(
+    view: SweepView, folder: str | Path, formats: Sequence[Format] = ("png",)
+) -> tuple[Path, ...]:
+    """Draw what the sweep's data can feed into a folder, ``<name>.<format>`` each.
+
+    ``privacy-utility``, ``front-against-gap``; of test accuracy (or error)
+    ``<metric>-by-<axis>`` along each axis, and ``<metric>-heat-<axis>-<axis>`` over
+    each two with one value per cell.
+
+    Args:
+        view: The sweep.
+        folder: Where they go; made if it does not exist.
+        formats: Any of ``png`` (150 dpi), ``svg`` and ``pdf``.
+
+    Returns:
+        The files. None where nothing is complete.
+    """
+    for format in formats:
+        validate.one_of(FORMATS, format=format)
+    folder = Path(folder)
+    make_folder(folder)
+    written = []
+    for name, entry in _drawable(view):
+        try:
+            figure = draw_sweep(partial(entry, view))
+        except (MissingInputError, InvalidArgumentError) as error:
+            _LOG.info("%s: left out, %s", name, error)
+            continue
+        for format in formats:
+            path = folder / f"{name}.{format}"
+            write_file(path, render(figure, format))
+            written.append(path)
+    return tuple(written)
+
+
+def draw_sweep(entry: Callable[[Figure], None]) -> Figure:
+    """Fill a new figure in the package's style.
+
+    Args:
+        entry: E.g. ``partial(privacy_utility, view)``.
+
+    Returns:
+        The figure, not tied to any window; ``plots.render`` makes a file of it.
+    """
+    return filled(entry)
+
+
+def sweep_plot(view: SweepView, name: str) -> Callable[..., None]:
+    """Return the function ``(view, figure, **options)`` of a figure's name."""
+    known: dict[str, Callable[..., None]] = {"lines": _lines, "heat": _heat}
+    known.update(_drawable(view))
+    if name not in known:
+        raise UnknownNameError(
+            f"name: must be a figure of this sweep, got {validate.show(name)}; there "
+            f"are {', '.join(known)}"
+        )
+    return known[name]
+
+
+def _lines(
+    view: SweepView,
+    figure: Figure,
+    *,
+    metric: str | None = None,
+    axis: str | None = None,
+    where: Mapping[str, Any] | None = None,
+) -> None:
+    (along,), fixed = _chosen_axes(view, None if axis is None else [axis], where, 1)
+    axis_lines(view, figure, metric or (_scores(view) or UTILITY)[0], along, fixed)
+
+
+def _heat(
+    view: SweepView,
+    figure: Figure,
+    *,
+    metric: str | None = None,
+    axes: Sequence[str] | None = None,
+    where: Mapping[str, Any] | None = None,
+) -> None:
+    (across, up), fixed = _chosen_axes(view, axes, where, 2)
+    heat(view, figure, metric or (_scores(view) or UTILITY)[0], (across, up), fixed)
+
+
+def _chosen_axes(
+    view: SweepView,
+    axes: Sequence[str] | None,
+    where: Mapping[str, Any] | None,
+    count: int,
+) -> tuple[list[str], dict[str, Any]]:
+    """Return the axes to draw and to fix by their full names; None takes the first."""
+    validate.of_type(Mapping, why="e.g. {'n': 8}", where=where or {})
+    fixed = {_full_name(view, axis): value for axis, value in (where or {}).items()}
+    if axes is None:
+        axes = [axis for axis in _varied(view) if axis not in fixed][:count]
+    if not isinstance(axes, list | tuple) or len(axes) != count:
+        raise InvalidArgumentError(
+            f"axes: must be {count} of the sweep's axes, got {validate.show(axes)}; "
+            f"it varies {', '.join(_varied(view)) or 'nothing'}"
+        )
+    return [_full_name(view, axis) for axis in axes], fixed
+
+
+def _full_name(view: SweepView, name: str) -> str:
+    """Return the one axis that ends in a name, e.g. ``epsilon``; else the name."""
+    meant = [axis for axis in view.axes if axis.endswith(f".{name}")]
+    return meant[0] if len(meant) == 1 and name not in view.axes else name
+
+
+def _varied(view: SweepView) -> list[str]:
+    summary = view.summary()
+    return [axis for axis in view.axes if summary[axis].nunique(dropna=False) > 1]
+
+
+def _scores(view: SweepView) -> list[str]:
+    measured = set(view.summary().dropna(subset="mean")["metric"])
+    return [metric for metric in UTILITY if metric in measured]
+
+
+def _drawable(view: SweepView) -> Iterator[tuple[str, Callable[..., None]]]:
+    """Yield name and function of everything that may be drawn of a sweep."""
+    yield "privacy-utility", privacy_utility
+    yield "front-against-gap", front_against_gap
+    varied = _varied(view)
+    for metric in _scores(view):
+        for axis in varied:
+            name = f"{metric}-by-{_file(axis)}"
+            yield name, partial(axis_lines, metric=metric, axis=axis)
+        for one, two in combinations(varied, 2):
+            name = f"{metric}-heat-{_file(one)}-{_file(two)}"
+            yield name, partial(heat, metric=metric, axes=(one, two))
+
+
+def _file(axis: str) -> str:
+    """Return an axis as a part of a file's name."""
+    return "".join(c if c.isalnum() or c in "_-" else "-" for c in axis)[:60]

@@ -1,0 +1,117 @@
+"""Where the peers of one's own graph stand. Only figures read it: no result does."""
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import networkx as nx
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from dfl_unlearn._base import validate
+from dfl_unlearn._base.naming import called
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.topology.order import one_line
+
+Positions = Mapping[Any, ArrayLike] | ArrayLike
+"""Node or peer -> (x, y), as NetworkX's layouts give it, or an array ``(N, 2)``."""
+
+_PAIRS = (
+    ("x", "y"),
+    ("X", "Y"),
+    ("longitude", "latitude"),
+    ("Longitude", "Latitude"),
+    ("lon", "lat"),
+)
+
+
+def node_position(attributes: Mapping[Any, Any]) -> tuple[float, float] | None:
+    """Return the position that a node's attributes name; None without a finite one."""
+    return next(filter(None, map(_point, _candidates(attributes))), None)
+
+
+def graph_positions(graph: nx.Graph) -> NDArray[np.float64] | None:
+    """Return the nodes' positions, ``(N, 2)``; None if one lacks or all are equal."""
+    points = []
+    for attributes in graph.nodes.values():
+        if (point := node_position(attributes)) is None:
+            return None
+        points.append(point)
+    return np.array(points) if len(set(points)) > 1 else None
+
+
+def checked_positions(
+    positions: Positions, labels: Sequence[str]
+) -> list[tuple[float, float]]:
+    """Return a position per peer.
+
+    Args:
+        positions: By the nodes' names, else by the peers' numbers.
+        labels: Of the network, one per peer.
+
+    Returns:
+        (x, y) in the order of the peers.
+
+    Raises:
+        InvalidArgumentError: If a peer has no finite position, or all have the same.
+    """
+    if isinstance(positions, Mapping):
+        given = _in_order(positions, labels)
+    else:
+        rows: Any = positions.tolist() if hasattr(positions, "tolist") else positions
+        validate.of_type(
+            (dict, list, tuple, np.ndarray),
+            why="e.g. networkx.spring_layout(graph, seed=0)",
+            positions=rows,
+        )
+        given = list(rows)
+    if len(given) != len(labels):
+        raise InvalidArgumentError(
+            f"positions: must be one (x, y) for each of {len(labels)} peers, got "
+            f"{len(given)}; give those of the run's own graph"
+        )
+    points = []
+    for peer, value in enumerate(given):
+        if (point := _point(value)) is None:
+            raise InvalidArgumentError(
+                f"positions: must be two finite numbers for {called(labels, peer)}, "
+                f"got {validate.show(value)}; give every peer its (x, y)"
+            )
+        points.append(point)
+    if len(set(points)) == 1 < len(points):
+        raise InvalidArgumentError(
+            f"positions: must differ, got {points[0]} for every peer; leave them out "
+            "to have the peers placed"
+        )
+    return points
+
+
+def _in_order(positions: Mapping[Any, Any], labels: Sequence[str]) -> list[Any]:
+    """Return the values by name or by number, whichever leaves fewer peers out."""
+    named = {one_line(str(node)): value for node, value in positions.items()}
+    return min(
+        [named.get(name) for name in labels],
+        [positions.get(peer) for peer in range(len(labels))],
+        key=lambda values: sum(value is None for value in values),
+    )
+
+
+def _candidates(attributes: Mapping[Any, Any]) -> Iterator[Any]:
+    yield attributes.get("pos")
+    for x, y in _PAIRS:
+        yield attributes.get(x), attributes.get(y)
+    yield attributes.get("graphics")  # GML
+    if isinstance(look := attributes.get("viz"), Mapping):  # GEXF
+        yield look.get("position")
+
+
+def _point(value: Any) -> tuple[float, float] | None:
+    if isinstance(value, str):  # Graphviz writes "x,y", and "!" after a pinned one
+        value = value.strip("()[]! ").replace(",", " ").split()
+    elif isinstance(value, Mapping):
+        value = value.get("x"), value.get("y")
+    try:
+        x, y, *depth = map(float, value)
+    except (TypeError, ValueError, OverflowError):
+        return None
+    return (x, y) if len(depth) < 2 and math.isfinite(x) and math.isfinite(y) else None
