@@ -55,10 +55,14 @@ _TOPICS = {
         "R2d": "dfl_unlearn.unlearning.rewind.r2d",
     },
     "Comparing": {
+        "compare": "dfl_unlearn.comparing",
+        "ProtocolComparison": "dfl_unlearn.comparing",
         "evaluate": "dfl_unlearn.evaluation.view",
         "write_report": "dfl_unlearn.report",
     },
     "Figures": {
+        "plot": "dfl_unlearn.plots",
+        "influence": "dfl_unlearn.engine.tracing.of_peer",
         "save_figures": "dfl_unlearn.plots",
         "ResultsView": "dfl_unlearn.results.view",
     },
@@ -121,9 +125,13 @@ __all__ = [  # noqa: RUF022
     "AtPeer",
     "R2d",
     # Comparing
+    "compare",
+    "ProtocolComparison",
     "evaluate",
     "write_report",
     # Figures
+    "plot",
+    "influence",
     "save_figures",
     "ResultsView",
     # Sweeps
@@ -147,6 +155,7 @@ __all__ = [  # noqa: RUF022
 
 if TYPE_CHECKING:
     from dfl_unlearn.accounting.certificate import Certificate
+    from dfl_unlearn.comparing import ProtocolComparison, compare
     from dfl_unlearn.data.forget import ForgetRequest
     from dfl_unlearn.data.peers import PeerData
     from dfl_unlearn.data.poison import Trigger, backdoored
@@ -154,12 +163,13 @@ if TYPE_CHECKING:
     from dfl_unlearn.engine.run import TrainedRun, load_run
     from dfl_unlearn.engine.simulator import resume, simulate
     from dfl_unlearn.engine.state import PeerState
+    from dfl_unlearn.engine.tracing.of_peer import influence
     from dfl_unlearn.engine.training.loop import continue_training
     from dfl_unlearn.evaluation.metrics import measures, metrics
     from dfl_unlearn.evaluation.view import EvaluationView, evaluate
     from dfl_unlearn.models.flat import FlatModel
     from dfl_unlearn.models.zoo import models as zoo
-    from dfl_unlearn.plots import save_figures
+    from dfl_unlearn.plots import plot, save_figures
     from dfl_unlearn.record.plan import RecordPlan
     from dfl_unlearn.report import write_report
     from dfl_unlearn.results.sweep import SweepView
