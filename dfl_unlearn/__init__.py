@@ -36,6 +36,7 @@ _TOPICS = {
         "load_run": "dfl_unlearn.engine.run",
         "TrainedRun": "dfl_unlearn.engine.run",
         "SimulationConfig": "dfl_unlearn.engine.config",
+        "converging": "dfl_unlearn.engine.training.defaults",
         "LocalSteps": "dfl_unlearn.engine.config",
         "RecordPlan": "dfl_unlearn.record.plan",
         "ExecutionConfig": "dfl_unlearn.engine.config",
@@ -62,7 +63,9 @@ _TOPICS = {
     },
     "Figures": {
         "plot": "dfl_unlearn.plots",
+        "PaperFigure": "dfl_unlearn.plots.paper.figure",
         "influence": "dfl_unlearn.engine.tracing.of_peer",
+        "Reach": "dfl_unlearn.record.reach",
         "save_figures": "dfl_unlearn.plots",
         "ResultsView": "dfl_unlearn.results.view",
     },
@@ -109,6 +112,7 @@ __all__ = [  # noqa: RUF022
     "load_run",
     "TrainedRun",
     "SimulationConfig",
+    "converging",
     "LocalSteps",
     "RecordPlan",
     "ExecutionConfig",
@@ -131,7 +135,9 @@ __all__ = [  # noqa: RUF022
     "write_report",
     # Figures
     "plot",
+    "PaperFigure",
     "influence",
+    "Reach",
     "save_figures",
     "ResultsView",
     # Sweeps
@@ -164,13 +170,16 @@ if TYPE_CHECKING:
     from dfl_unlearn.engine.simulator import resume, simulate
     from dfl_unlearn.engine.state import PeerState
     from dfl_unlearn.engine.tracing.of_peer import influence
+    from dfl_unlearn.engine.training.defaults import converging
     from dfl_unlearn.engine.training.loop import continue_training
     from dfl_unlearn.evaluation.metrics import measures, metrics
     from dfl_unlearn.evaluation.view import EvaluationView, evaluate
     from dfl_unlearn.models.flat import FlatModel
     from dfl_unlearn.models.zoo import models as zoo
     from dfl_unlearn.plots import plot, save_figures
+    from dfl_unlearn.plots.paper.figure import PaperFigure
     from dfl_unlearn.record.plan import RecordPlan
+    from dfl_unlearn.record.reach import Reach
     from dfl_unlearn.report import write_report
     from dfl_unlearn.results.sweep import SweepView
     from dfl_unlearn.results.view import ResultsView
