@@ -9,16 +9,16 @@ from functools import partial
 from pathlib import Path
 
 from dfl_unlearn._files.files import write_file, writing
-from dfl_unlearn.engine.run import TrainedRun, load_run
+from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.graph.verify import VerificationReport
 from dfl_unlearn.pages.run import run_page
 from dfl_unlearn.pages.sweep import sweep_page
 from dfl_unlearn.pages.verification import PICTURES, verification_page
 from dfl_unlearn.plots import filled, render, verification
-from dfl_unlearn.results.sweep import PLAN, SweepView
+from dfl_unlearn.plots.sources import view_of
+from dfl_unlearn.results.sweep import SweepView
 from dfl_unlearn.results.view import ResultsView
 from dfl_unlearn.unlearning.contracts import Outcome
-from dfl_unlearn.unlearning.kept.store import load_outcomes
 
 Source = Outcome | Sequence[Outcome] | TrainedRun | ResultsView | SweepView | str | Path
 
@@ -80,11 +80,7 @@ def report_page(source: Source, *, folder: Path | None = None) -> str:
     Returns:
         A whole HTML document.
     """
-    if isinstance(source, str | Path) and (Path(source) / PLAN).is_file():
-        source = SweepView.open(source)
-    if isinstance(source, SweepView):
-        return sweep_page(source, folder=folder)
-    if isinstance(source, str | Path):
-        run = load_run(source)
-        source = load_outcomes(run) or run
-    return run_page(ResultsView.of(source))
+    view = view_of(source)
+    if isinstance(view, SweepView):
+        return sweep_page(view, folder=folder)
+    return run_page(view)

@@ -151,8 +151,17 @@ def test_a_folder_plants_its_trigger_again_and_is_left_alone(tmp_path, which):
     again = load_run(tmp_path / "run")
     assert again.data.fingerprint() == data.fingerprint()
     files = set(tmp_path.rglob("*"))
-    assert "the planted trigger" in compare(again, request, "retrain").headline
+    assert "attack-success" in compare(again, request, "retrain").to_frame()
     assert set(tmp_path.rglob("*")) == files
+
+
+def test_the_headline_is_about_a_trigger_only_where_its_rows_go():
+    data, _ = backdoored(DIGITS, trigger=CORNER, target=0, peer=1, fraction=0.5)
+    run = simulate("ring", data, "logistic", rounds=20)
+    assert "trigger" in compare(run, PEER, "retrain").headline
+    assert (
+        "trigger" not in compare(run, ForgetRequest.whole_peer(2), "retrain").headline
+    )
 
 
 def test_a_regression_has_errors_and_names_stay_text():

@@ -72,6 +72,7 @@ FOLDERS = {
     "evaluation": ("metrics", "audits"),
     "topology": ("reading",),
     "results": ("figures",),
+    "plots": ("paper", "sweeps"),
     "pages": ("runs", "sweeps"),
     "cli": ("commands",),
 }

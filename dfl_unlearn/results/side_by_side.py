@@ -209,6 +209,10 @@ def _of_request(
         size = request.size(run.data)
         what += f" ({size:,} row{'' if size == 1 else 's'})"
     measured = {metric for row in tried for metric in row.scores}
+    shown = [column for column in columns if column.metric in measured]
+    before, *others = (row.scores.get(TRIGGER, math.nan) for row in yardsticks)
+    if others and others[0] > 0.8 * before:  # other rows than these teach the trigger
+        shown.sort(key=lambda column: column.metric == TRIGGER)
     absent = [
         f"{name} cannot be measured here; evaluate(outcome, {name!r}) says why."
         for name in view.shown_metrics
@@ -217,7 +221,7 @@ def _of_request(
     return SideBySide(
         request=request,
         what=what,
-        columns=tuple(c for c in columns if c.metric in measured),
+        columns=tuple(shown),
         rows=(*yardsticks, *tried),
         notes=(*view.remarks, *absent, *dict.fromkeys(_notes(run, yardsticks, tried))),
     )

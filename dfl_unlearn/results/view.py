@@ -1,6 +1,6 @@
 """The read-only face of finished work: one run and what was tried on it."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from functools import cached_property
 from typing import Any
@@ -93,6 +93,11 @@ class ResultsView:
             return source
         if isinstance(source, TrainedRun):
             return cls(run=source)
+        validate.of_type(
+            (Outcome, Iterable),
+            why="e.g. what simulate, unlearn or compare returns",
+            source=source,
+        )
         outcomes = (source,) if isinstance(source, Outcome) else tuple(source)
         if not outcomes:
             raise InvalidArgumentError(

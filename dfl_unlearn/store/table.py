@@ -146,6 +146,10 @@ class ResultsTable:
         """A new pandas frame with one row per value and the table's ``columns``."""
         return self._frame(self.columns)
 
+    def to_frame(self) -> "pd.DataFrame":
+        """Return ``frame``, under the name that a comparison has for it."""
+        return self.frame
+
     def _frame(self, columns: tuple[str, ...]) -> "pd.DataFrame":
         import pandas as pd
 

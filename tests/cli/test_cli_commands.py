@@ -59,7 +59,7 @@ def test_a_trial_leaves_the_run_alone_and_a_commit_changes_it(runs, capsys):
     before = (runs / "demo" / "done.json").read_text()
     words = ("unlearn", "demo", "--runs", runs, "--peer", 5, "--all")
     assert call(*words, "epsilon=0.5") == 0
-    assert "eps=0.5" in capsys.readouterr().out
+    assert "ε = 0.5" in capsys.readouterr().out
     assert (runs / "demo" / "done.json").read_text() == before
     assert call("ledger", "demo", "--runs", runs) == 0
     out = capsys.readouterr().out
@@ -92,12 +92,12 @@ def test_a_ledger_of_one_account_and_of_several_observers_together(runs, capsys)
     assert call(*words, "--observer", "{peer:0,peer:2}", "--delta", "1e-6") == 0
     out = capsys.readouterr().out
     assert "ε (δ=1e-06)" in out
-    assert "{peer:0,peer:2}  200 " in out
+    assert "{peer:0,peer:2}  500 " in out
     assert "certified (same noise, counted once)" in out
     assert "carry no ε and are not recalled" in out
     assert call(*words, "--observer", "peer:2", "--json") == 0
     (row,) = json.loads(capsys.readouterr().out)["r0.newton-fisher"]
-    assert (row["observer"], row["pre_request"], row["releases"]) == ("peer:2", 200, 1)
+    assert (row["observer"], row["pre_request"], row["releases"]) == ("peer:2", 500, 1)
     assert row["epsilon"] == pytest.approx(1.0)
     assert row["status"] == "certified"
 
