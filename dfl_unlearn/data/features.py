@@ -5,6 +5,9 @@ extractor saw none of the peers' rows, forgetting concerns the head alone, and e
 claim about linear models holds for it. Who saw what no program can check for weights
 from elsewhere, so it is stated and stands in the certificate.
 
+``PeerData.with_features`` is the usual way: it loads extractors, keeps their features
+and scales them for the model ``head``. The two functions here leave features unscaled.
+
 ``random_features`` needs no statement: its extractor is drawn from a seed. With
 :math:`w_k \sim N(0, I/s^2)` and :math:`b_k` uniform on :math:`[0, 2\pi)`,
 
@@ -22,7 +25,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Literal
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -30,20 +32,16 @@ from dfl_unlearn._base import validate
 from dfl_unlearn._base.arrays import as_features
 from dfl_unlearn._base.assumption import Assumption
 from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.data.extractors.contract import check_alone, pooled
+from dfl_unlearn.data.extractors.drawn import fourier
+from dfl_unlearn.data.extractors.seen import stated
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.errors import DataError
-from dfl_unlearn.rng import RngTree
+from dfl_unlearn.errors import InvalidTypeError
 
 Saw = Literal["other_data", "these_data"]
 
 _CHUNK = 1024
 _PROBES = 2  # rows whose features are computed alone as well
-_NOTES = {
-    "other_data": "stated, not checked: it saw none of the peers' rows, so that these "
-    "are in the head alone",
-    "these_data": "it saw rows of the peers, and they stay in it whatever the head "
-    "forgets",
-}
 
 
 def frozen_features(
@@ -51,7 +49,7 @@ def frozen_features(
     extractor: Callable[[Tensor], Tensor],
     *,
     name: str,
-    saw: Saw,
+    saw: Saw | None = None,
     feature_bound: float | None = None,
 ) -> PeerData:
     """Return the data with every row replaced by its features.
@@ -64,28 +62,27 @@ def frozen_features(
         name: What certificates call it.
         saw: What its weights were trained on: ``other_data``, none of the peers' rows
             being among them, or ``these_data``. Claims on the first are conditional on
-            the statement, on the second heuristic.
+            the statement, on the second heuristic. None, for not known, is conditional.
         feature_bound: Public bound on the size of every feature, or None.
 
     Returns:
         Data of the same peers and rows, for a model with inputs of shape ``(K,)``.
 
     Raises:
+        InvalidTypeError: If the extractor cannot be called.
         DataError: If the features are no matrix, or a row's depend on other rows.
     """
     validate.of_type(PeerData, data=data)
     validate.of_type(str, name=name)
-    validate.one_of(("other_data", "these_data"), saw=saw)
+    validate.one_of((None, "other_data", "these_data"), saw=saw)
+    if not callable(extractor):
+        raise InvalidTypeError(
+            f"extractor: must be a module or a function, got {validate.show(extractor)}"
+            "; for a name or a folder use data.with_features(...)"
+        )
     if isinstance(extractor, nn.Module):
         extractor.eval()
-    source = Assumption(
-        name="feature extractor",
-        value=name,
-        source="assumed",
-        state="held" if saw == "other_data" else "violated",
-        note=_NOTES[saw],
-    )
-    return _replaced(data, extractor, source, feature_bound)
+    return _replaced(data, extractor, stated(name, saw), feature_bound)
 
 
 def random_features(
@@ -108,15 +105,7 @@ def random_features(
     inputs = math.prod(data.store.inputs.shape[1:])
     scale = math.sqrt(inputs) if scale is None else scale
     validate.number(scale=scale, above=0)
-    generator = RngTree(seed).numpy("init")
-    directions = torch.from_numpy(generator.standard_normal((inputs, width)) / scale)
-    phases = torch.from_numpy(generator.uniform(0, 2 * np.pi, width))
-    height = math.sqrt(2 / width)
-
-    def extractor(x: Tensor) -> Tensor:
-        waves = torch.cos(x.double().flatten(1) @ directions + phases)
-        return (height * waves).to(x.dtype)
-
+    extractor, height = fourier(inputs, width, scale, seed), math.sqrt(2 / width)
     source = Assumption(
         name="feature extractor",
         value=f"{width} random Fourier features",
@@ -134,7 +123,11 @@ def _replaced(
     feature_bound: float | None,
 ) -> PeerData:
     """Return the data on features."""
-    own = data.own_tests
+    own, former, condition = data.own_tests, data.extractor, data.condition
+    # What a former extractor saw stays in the features of its features.
+    doubt = former if former is not None and former.source == "assumed" else None
+    if doubt is not None and (condition is None or doubt.state == "violated"):
+        condition = doubt
     return replace(
         data,
         store=_extracted(data.store, extractor),
@@ -145,6 +138,8 @@ def _replaced(
         norm_bound=None,  # it was about the rows before
         recipe=None,
         extractor=source,
+        condition=condition,
+        triggered=None,
         backdoor=None,  # the rows are no images any more
     )
 
@@ -157,25 +152,14 @@ def _extracted(
     dtype = torch.float64 if double else torch.float32
     with torch.no_grad():
         parts = [
-            extractor(as_features(part, dtype)) for part in batch.inputs.split(_CHUNK)
+            pooled(extractor(as_features(part, dtype)))
+            for part in batch.inputs.split(_CHUNK)
         ]
         alone = [
-            extractor(as_features(batch.inputs[i : i + 1], dtype))
+            pooled(extractor(as_features(batch.inputs[i : i + 1], dtype)))
             for i in range(min(_PROBES, len(batch)))
         ]
-    for part in (*parts, *alone):
-        if not isinstance(part, Tensor) or part.ndim != 2:
-            shape = tuple(part.shape) if isinstance(part, Tensor) else type(part)
-            raise DataError(
-                "extractor: must return features of shape (B, K), got "
-                f"{validate.show(shape)}; flatten them"
-            )
     features = torch.cat(parts).detach().to(dtype)
     for i, row in enumerate(alone):
-        if not torch.allclose(features[i], row[0].to(dtype), rtol=1e-3, atol=1e-4):
-            raise DataError(
-                f"extractor: must take each row's features from that row alone, got "
-                f"others for row {i} alone than among others; freeze its statistics "
-                "(e.g. batch norm) first"
-            )
+        check_alone(features[i], row[0], i)
     return TensorBatch(features, batch.labels)

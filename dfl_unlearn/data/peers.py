@@ -6,8 +6,9 @@ peer's forgetting changes neither batches nor indices.
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from datetime import date
 from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
@@ -26,6 +27,7 @@ from dfl_unlearn.data.assembly.gather import gather
 from dfl_unlearn.data.assembly.shares import rows_by_peer, tests_by_peer
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.formats.own import Rows
+from dfl_unlearn.data.formats.texts import oldest_of
 from dfl_unlearn.data.labels import Value, different, infer_classes
 from dfl_unlearn.data.poison import Backdoor
 from dfl_unlearn.data.sources import Dataset, datasets
@@ -75,6 +77,10 @@ class PeerData:
         own_tests: Test rows of each peer, for how well a model serves that peer's own
             data; None where there are only common ones.
         peer_names: Name of each peer in the source, or None.
+        texts: Whether the rows are texts in UTF-8, which ``with_features`` encodes.
+        oldest: Day on which the oldest row for training was made, where it is known.
+        triggered: Features of test images with the backdoor's trigger, where the rows
+            are features and so cannot be given one; else None.
 
     Example:
         >>> x, y = torch.zeros(3, 2), torch.tensor([0, 1, 1])
@@ -101,6 +107,9 @@ class PeerData:
     classes: tuple[Value, ...] | None = None
     own_tests: tuple[TensorBatch, ...] | None = None
     peer_names: tuple[str, ...] | None = None
+    texts: bool = False
+    oldest: date | None = None
+    triggered: TensorBatch | None = None
 
     def __post_init__(self) -> None:
         """Check the store as a whole and every record."""
@@ -203,6 +212,8 @@ class PeerData:
             classes=dataset.classes,
             own_tests=tests_by_peer(dataset, peers),
             peer_names=dataset.peer_names,
+            texts=dataset.texts,
+            oldest=dataset.oldest,
         )
 
     @classmethod
@@ -320,7 +331,7 @@ class PeerData:
                 Rows that name a peer are its own test rows, too.
             partition_options: Fields of the partition, e.g. ``{"alpha": 0.5}``.
             **options: Fields of the data set ``table``, e.g. ``features``, ``one_hot``,
-                ``missing``, ``num_classes``, ``test_share``
+                ``text``, ``date``, ``missing``, ``num_classes``, ``test_share``
                 (``data.formats.table.table``).
 
         Returns:
@@ -359,6 +370,70 @@ class PeerData:
                 **split,
             }
         return cls._shared(dataset, count, partition, seed, split, recipe)
+
+    def with_features(
+        self,
+        extractor: str | Path | Callable[..., Any],
+        *,
+        public: Any = None,
+        **options: Any,
+    ) -> "PeerData":
+        """Return the data as features of a frozen extractor, for the model ``head``.
+
+        A linear head on features is convex, so its forgetting can be certified. What
+        the extractor has seen stands in every certificate.
+
+        Args:
+            extractor: ``random``, which needs no download; ``dinov2-small``,
+                ``all-MiniLM-L6-v2`` or any ``owner/model`` of the model hub;
+                ``timm/model``; ``torchvision/model``; a folder with such a model; or a
+                module or function from a batch of rows, or a list of texts, to
+                features.
+            public: Inputs that are no peer's, to centre and whiten by. None takes the
+                test rows, unless these may be the peers' own.
+            **options: Fields of ``FeatureOptions``, e.g. ``pixels=98``,
+                ``device="cuda"``, ``saw="older_data"``, ``width=256``.
+
+        Returns:
+            The same peers, labels and row numbers. A row is float64, has norm 1 and
+            ends in a constant that stands for a bias.
+
+        Raises:
+            MissingDataError: If the extractor is neither here nor on the model hub.
+            DataError: If it does not take the rows, or mixes those of a batch.
+
+        Example:
+            >>> PeerData.load("digits", peers=4).with_features("random", width=99).store
+            TensorBatch(1438 rows of 100 float64)
+        """
+        from dfl_unlearn.data.extractors.replacing import on_features, options_for
+
+        own = extractor if callable(extractor) else None
+        asked = options_for(extractor, options)
+        return on_features(self, asked, own=own, public=public)
+
+    def dated(self, dates: Collection[Any]) -> "PeerData":
+        """Return the data with the days on which its rows were made.
+
+        ``with_features(..., saw="older_data")`` checks them against the weights' age.
+
+        Args:
+            dates: One for each row of the peers, in any order: dates, times, or texts
+                such as ``2025-03-31``.
+
+        Returns:
+            The same rows; a stored run of them asks for the data again.
+
+        Raises:
+            InvalidArgumentError: If there is not one date for each row.
+        """
+        several = isinstance(dates, Collection) and not isinstance(dates, str)
+        if (count := len(dates) if several else 1) != len(self.store):
+            raise InvalidArgumentError(
+                f"dates: must be {len(self.store)}, one for each row, got {count}; "
+                "leave out those of test rows"
+            )
+        return replace(self, oldest=oldest_of(dates, "dates"), recipe=None)
 
     @property
     def n(self) -> int:

@@ -1,6 +1,7 @@
 """Data sets as tensors; those here need no file and no download."""
 
 from dataclasses import dataclass, replace
+from datetime import date
 from functools import lru_cache
 from hashlib import sha256
 from importlib.util import find_spec
@@ -46,6 +47,8 @@ class Dataset:
             leaves that to a partition.
         test_owner: The same for the rows for tests, -1 for those of no peer.
         peer_names: What the source calls the peers.
+        texts: Whether the rows are texts in UTF-8, which ``with_features`` encodes.
+        oldest: Day on which the oldest row for training was made, where it is known.
     """
 
     train: TensorBatch
@@ -62,6 +65,8 @@ class Dataset:
     owner: NDArray[np.int64] | None = None
     test_owner: NDArray[np.int64] | None = None
     peer_names: tuple[str, ...] | None = None
+    texts: bool = False
+    oldest: date | None = None
 
     def __post_init__(self) -> None:
         """Check the types, number the classes from 0, and fill the hash."""

@@ -70,6 +70,11 @@ def as_model(given: FlatModel | str | nn.Module, data: Labelled) -> FlatModel:
         >>> as_model(nn.Linear(10, 3), data).loss_name
         'cross-entropy'
     """
+    if getattr(data, "texts", False):
+        raise InvalidArgumentError(
+            "data: must be numbers to train on, got texts; encode them first, e.g. by "
+            "data.with_features('all-MiniLM-L6-v2')"
+        )
     inputs, labels = data.store.inputs, data.store.labels
     if isinstance(given, str):
         return models.build(
@@ -113,7 +118,7 @@ def classifies(
     """Tell whether a model can only mean classes by labels of these values."""
     binary = values in ((0, 1), (-1, 1))
     if isinstance(given, str):
-        return given == "logistic" and binary
+        return given in ("logistic", "head") and binary
     with suppress(DflUnlearnError):  # ``as_model`` says what does not fit
         if isinstance(given, nn.Module):
             found = _with_loss(given, inputs, len(values), say=lambda *_: None)

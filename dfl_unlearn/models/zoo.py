@@ -109,6 +109,31 @@ def logistic(
     return FlatModel(module, loss, l2=l2, zero_start=zero_start)
 
 
+@models.register("head")
+def linear_head(
+    input_shape: Sequence[int], num_classes: int, *, l2: float = 1e-4
+) -> FlatModel:
+    """Linear head for the rows of norm 1 that ``PeerData.with_features`` makes; convex.
+
+    It starts at 0 and has no bias, since these rows end in a constant. ``simulate``
+    without a config trains it in double precision.
+
+    Args:
+        input_shape: Shape of one input; it is flattened.
+        num_classes: 0 for a regression, else >= 2.
+        l2: lambda > 0. Choose it without looking at the peers' rows.
+
+    Returns:
+        The model; P = features, times the classes where there are more than two.
+    """
+    validate.number(l2=l2, above=0, why="certificates need a strongly convex objective")
+    outputs, loss = head(num_classes)
+    if num_classes == 2:
+        outputs, loss = 1, "binary-logistic"
+    module = _dense(input_shape, (), outputs, bias=False)
+    return FlatModel(module, loss, l2=l2, zero_start=True)
+
+
 @models.register("mlp")
 def mlp(
     input_shape: Sequence[int],

@@ -13,6 +13,7 @@ from dfl_unlearn._base import validate
 from dfl_unlearn._base.assumption import Assumption
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.formats.own import as_frame, as_labels, features, is_table
+from dfl_unlearn.data.formats.texts import oldest_of, packed
 from dfl_unlearn.data.labels import check_plausible, natural, read_labels, say_alike
 from dfl_unlearn.data.sources import Dataset, held_out
 from dfl_unlearn.errors import DataError
@@ -32,12 +33,16 @@ class Columns:
         features: The inputs; None takes all others.
         one_hot: Columns of texts that become a column of 0 and 1 for each text; True
             takes all of them.
+        text: Texts that are the inputs, in place of ``features``.
+        date: When each row was made.
     """
 
     label: str
     peer: str | None = None
     features: Sequence[str] | None = None
     one_hot: bool | Sequence[str] = False
+    text: str | None = None
+    date: str | None = None
 
 
 def from_frames(
@@ -68,8 +73,15 @@ def from_frames(
         place: _whole(frame, columns, inputs, missing, place)
         for place, frame in frames.items()
     }
-    coded, condition = _one_hot(frames, inputs, columns)
-    parts = [features(place, frame)[0].float() for place, frame in coded.items()]
+    condition, oldest = None, None
+    if columns.text is None:
+        coded, condition = _one_hot(frames, inputs, columns)
+        parts = [features(place, frame)[0].float() for place, frame in coded.items()]
+    else:
+        texts = packed(x for frame in frames.values() for x in frame[columns.text])
+        parts = list(texts.split([len(frame) for frame in frames.values()]))
+    if columns.date is not None:
+        oldest = oldest_of(frames["the table"][columns.date], "date")
     labels, known = read_labels(
         [as_labels(place, frame[columns.label]) for place, frame in frames.items()],
         num_classes=num_classes,
@@ -100,6 +112,8 @@ def from_frames(
         owner=owners[0],
         test_owner=owners[1],
         peer_names=names,
+        texts=columns.text is not None,
+        oldest=oldest,
     )
 
 
@@ -147,11 +161,18 @@ def _resolved(frame: Any, columns: Columns) -> tuple[Columns, list[str]]:
 
     label = found(columns.label, "label")
     peer = None if columns.peer is None else found(columns.peer, "peer")
-    chosen = columns.features
+    text = None if columns.text is None else found(columns.text, "text")
+    date = None if columns.date is None else found(columns.date, "date")
+    if text is not None and (columns.features is not None or columns.one_hot):
+        raise DataError(
+            f"text: must be the only input, got {validate.show(text)} beside features "
+            "or one_hot; leave these out"
+        )
+    chosen = columns.features if text is None else text
     if isinstance(chosen, str):
         chosen = [chosen]
     if chosen is None:
-        names = [str(n) for n in frame.columns if n not in (label, peer)]
+        names = [str(n) for n in frame.columns if n not in (label, peer, date)]
         for name in names:
             if len(frame) >= _FEW and _counts(frame[name]):
                 _LOG.warning(
@@ -170,7 +191,10 @@ def _resolved(frame: Any, columns: Columns) -> tuple[Columns, list[str]]:
     if not isinstance(one_hot, bool):
         one_hot = [one_hot] if isinstance(one_hot, str) else one_hot
         one_hot = [found(name, "one_hot") for name in one_hot]
-    return Columns(label=label, peer=peer, features=names, one_hot=one_hot), names
+    known = Columns(
+        label=label, peer=peer, features=names, one_hot=one_hot, text=text, date=date
+    )
+    return known, names
 
 
 def _whole(
@@ -179,6 +203,8 @@ def _whole(
     """Return the rows without empty cells in the columns that are used."""
     peer = [columns.peer] if columns.peer in frame.columns else []
     needed = [*inputs, columns.label, *peer]
+    if columns.date in frame.columns and columns.date not in needed:
+        needed.append(columns.date)
     absent = [name for name in needed if name not in frame.columns]
     if absent:
         raise DataError(

@@ -32,6 +32,8 @@ def table(
     test_share: float = 0.2,
     decimal: str | None = None,
     feature_bound: float | None = None,
+    text: str | None = None,
+    date: str | None = None,
 ) -> Dataset:
     """A CSV or Parquet table of your own, with a named column of labels.
 
@@ -51,11 +53,16 @@ def table(
             ``peer`` is named, that is held out, always the same rows, in [0, 1).
         decimal: Decimal mark of a CSV file, ``.`` or ``,``; None finds it.
         feature_bound: Public bound on the size of every feature, or None.
+        text: Column of texts that are the inputs, in place of ``features``; they need
+            ``PeerData.with_features``.
+        date: Column that says when a row was made, e.g. ``2025-03-31``; no input.
 
     Returns:
-        The data set; inputs ``(R, F)`` float32.
+        The data set; inputs ``(R, F)`` float32, or texts as bytes.
     """
-    columns = Columns(label=label, peer=peer, features=features, one_hot=one_hot)
+    columns = Columns(
+        label=label, peer=peer, features=features, one_hot=one_hot, text=text, date=date
+    )
     return from_frames(
         read_table(file, columns, decimal=decimal),
         None if test is None else read_table(test, columns, decimal=decimal, test=True),
@@ -96,6 +103,8 @@ def table_source(
         peer=peer,
         features=options.pop("features", None),
         one_hot=options.pop("one_hot", False),
+        text=options.pop("text", None),
+        date=options.pop("date", None),
     )
     decimal = options.pop("decimal", None)
     read = [

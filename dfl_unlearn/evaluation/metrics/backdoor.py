@@ -33,15 +33,17 @@ def attack_success(view: EvaluationView) -> Tensor:
             "data: must have a backdoor for attack-success, got none; plant one with "
             "data.poison.backdoored"
         )
-    tests = view.rows("test")
+    ready = view.data.triggered  # features, which no trigger can be put on
+    tests = view.rows("test") if ready is None else ready
     index = torch.nonzero(tests.labels != backdoor.target)[:, 0]
     if len(index) == 0:
         raise MissingInputError(
             "test: must have rows of other classes than the backdoor's target "
             f"{backdoor.target}, got none; give the data such test rows"
         )
-    batch = thinned(TensorBatch(tests.inputs[index], tests.labels[index]))
-    tried = TensorBatch(backdoor.trigger.apply(batch.inputs), batch.labels)
+    tried = thinned(TensorBatch(tests.inputs[index], tests.labels[index]))
+    if ready is None:
+        tried = TensorBatch(backdoor.trigger.apply(tried.inputs), tried.labels)
     shares = [
         float((view.logits(tried, peer).argmax(-1) == backdoor.target).mean())
         for peer in range(view.n)

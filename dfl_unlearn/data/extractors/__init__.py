@@ -1,0 +1,1 @@
+"""Frozen extractors: where they come from, what they saw, and their features kept."""

@@ -1,0 +1,63 @@
+"""Extractors that follow from a seed: they need no download and saw no data."""
+
+import math
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dfl_unlearn._base.arrays import as_features
+from dfl_unlearn._base.limits import LOAD_BYTES, check_cap
+from dfl_unlearn.data.extractors.contract import Extractor, FeatureOptions, Network
+from dfl_unlearn.data.formats.texts import unpacked
+from dfl_unlearn.rng import RngTree
+
+_WIDTH = 512
+
+
+def fourier(inputs: int, width: int, scale: float, seed: int) -> Network:
+    """Return random Fourier features in float64; see ``data.features``."""
+    generator = RngTree(seed).numpy("init")
+    directions = torch.from_numpy(generator.standard_normal((inputs, width)) / scale)
+    phases = torch.from_numpy(generator.uniform(0, 2 * np.pi, width))
+
+    def network(rows: Tensor) -> Tensor:
+        flat = as_features(rows, torch.float64).flatten(1)
+        return math.sqrt(2 / width) * torch.cos(flat @ directions + phases)
+
+    return network
+
+
+def of_numbers(options: FeatureOptions, rows: Tensor, bound: float | None) -> Extractor:
+    """Return random Fourier features for rows of this shape.
+
+    - bound: Public bound on the norm of a row, or None.
+    """
+    options.only("width", "scale", "seed", of="random features")
+    inputs, width = math.prod(rows.shape[1:]), options.width or _WIDTH
+    check_cap(LOAD_BYTES, 8 * width * (inputs + len(rows)), "width")
+    # Two images lie about a third of the diagonal of their cube apart.
+    scale = options.scale or (math.sqrt(inputs) if bound is None else bound / 3)
+    return Extractor(
+        name=f"{width} random Fourier features",
+        load=lambda: fourier(inputs, width, scale, options.seed or 0),
+        drawn=True,
+        again=options,
+    )
+
+
+def of_texts(options: FeatureOptions, rows: Tensor) -> Extractor:
+    """Return hashed counts of three to five letters, which need no vocabulary."""
+    from sklearn.feature_extraction.text import HashingVectorizer
+
+    options.only("width", of="random features of texts")
+    width = options.width or _WIDTH
+    check_cap(LOAD_BYTES, 8 * width * len(rows), "width")
+    counts = HashingVectorizer(analyzer="char_wb", ngram_range=(3, 5), n_features=width)
+
+    def network(rows: Tensor) -> Tensor:
+        return torch.from_numpy(counts.transform(unpacked(rows)).toarray())
+
+    return Extractor(
+        name=f"{width} hashed n-grams", load=lambda: network, drawn=True, again=options
+    )

@@ -1,0 +1,146 @@
+"""Rows through an extractor: in batches, each different row once, with progress."""
+
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from hashlib import sha256
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dfl_unlearn.data.extractors.cache import FeatureCache
+from dfl_unlearn.data.extractors.contract import (
+    Extractor,
+    FeatureOptions,
+    Network,
+    brief,
+    check_alone,
+)
+from dfl_unlearn.data.formats.texts import PADDING
+from dfl_unlearn.errors import DataError, DflUnlearnError
+
+_KEPT_EVERY = 256  # rows; so many are lost where the process is killed
+_LINE_SECONDS = 30.0
+
+
+def extracted(
+    extractor: Extractor,
+    parts: Sequence[Tensor],
+    options: FeatureOptions,
+    *,
+    texts: bool,
+) -> list[Tensor]:
+    """Return float32 features ``(R, K)`` for each part, the first of which has rows."""
+    keys = [row_keys(part, texts) for part in parts]
+    cache = FeatureCache(extractor.key if options.cache else None)
+    known = cache.read({key for each in keys for key in each})
+    missing: dict[tuple[object, ...], dict[bytes, Tensor]] = {}  # what can be stacked
+    for part, named in zip(parts, keys, strict=True):
+        for row, key in enumerate(named):
+            if key not in known:
+                missing.setdefault((part.dtype, *part.shape[1:]), {})[key] = part[row]
+    if missing:
+        network, total = extractor.load(), sum(map(len, missing.values()))
+        small = options.device == "cpu" and not extractor.drawn
+        size = options.batch_size or (8 if small else 128)
+        shown = options.progress and not extractor.drawn
+        with _progress(f"features of {extractor.name}", total, shown) as advance:
+            for rows in missing.values():
+                known |= _computed(network, rows, size, cache, advance)
+    width = len(known[keys[0][0]]) // 4
+    joined = (bytearray().join(known[key] for key in each) for each in keys)
+    return [
+        torch.from_numpy(np.frombuffer(each, np.float32).reshape(-1, width))
+        for each in joined
+    ]
+
+
+def applied(network: Network, rows: Tensor) -> Tensor:
+    """Return the features of one batch, float32 on the CPU."""
+    try:
+        with torch.no_grad():
+            found = network(rows.clone()).detach().to("cpu", torch.float32)
+    except DflUnlearnError:
+        raise
+    except Exception as error:
+        raise DataError(
+            f"extractor: must take rows of shape {tuple(rows.shape[1:])}, got "
+            f"{brief(error)}; for images give pixels= a size that it takes, and where "
+            "memory ran out a smaller batch_size="
+        ) from error
+    if len(found) != len(rows) or not found.numel() or not found.isfinite().all():
+        raise DataError(
+            f"extractor: must return finite features for each of {len(rows)} rows, got "
+            f"the shape {tuple(found.shape)} with {int((~found.isfinite()).sum())} "
+            "numbers that are not finite; check its weights and its last step"
+        )
+    return found
+
+
+def _computed(
+    network: Network,
+    rows: Mapping[bytes, Tensor],
+    size: int,
+    cache: FeatureCache,
+    advance: Callable[[int], None],
+) -> dict[bytes, bytes]:
+    """Return the features of rows by their keys, and keep them as they come."""
+    keys = list(rows)
+    found: dict[bytes, bytes] = {}
+    waiting: dict[bytes, bytes] = {}
+    try:
+        for begin in range(0, len(keys), size):
+            taken = keys[begin : begin + size]
+            # Full batches only: the last bits of a product can depend on its size.
+            batch = torch.stack([rows[taken[k % len(taken)]] for k in range(size)])
+            features = applied(network, batch)
+            if begin == 0:
+                last = len(taken) - 1
+                alone = applied(network, batch[[last] * size])
+                check_alone(features[last], alone[0], last)
+            for key, row in zip(taken, features.numpy(), strict=False):
+                found[key] = waiting[key] = row.tobytes()
+            if len(waiting) >= _KEPT_EVERY:
+                cache.write(waiting)
+                waiting.clear()
+            advance(len(taken))
+    finally:
+        cache.write(waiting)
+    return found
+
+
+def row_keys(part: Tensor, texts: bool) -> list[bytes]:
+    """Return the digest of every row; that of a text is without its padding."""
+    kind = b"text|" if texts else f"{part.dtype}{tuple(part.shape[1:])}|".encode()
+    padding = PADDING if texts else b""
+    return [sha256(kind + x.tobytes().rstrip(padding)).digest() for x in part.numpy()]
+
+
+@contextmanager
+def _progress(label: str, total: int, shown: bool) -> Iterator[Callable[[int], None]]:
+    """Give what moves a bar on a terminal, and elsewhere writes a line now and then."""
+    if shown and sys.stderr.isatty():
+        from rich.console import Console
+        from rich.markup import escape
+        from rich.progress import MofNCompleteColumn, Progress
+
+        columns = (*Progress.get_default_columns(), MofNCompleteColumn())
+        with Progress(*columns, console=Console(stderr=True)) as bar:
+            task = bar.add_task(escape(label), total=total)
+            yield lambda rows: bar.advance(task, rows)
+        return
+    done, begun = 0, time.monotonic()
+    due = begun + 3
+
+    def advance(rows: int) -> None:
+        nonlocal done, due
+        done, now = done + rows, time.monotonic()
+        if shown and (now >= due or done == total):
+            due, left = now + _LINE_SECONDS, (now - begun) * (total - done) / done
+            rest = f"{left / 60:.0f} min" if left > 90 else f"{left:.0f} s"
+            end = f", about {rest} left" if done < total else ""
+            sys.stderr.write(f"{label}: {done:,} of {total:,} rows{end}\n")
+
+    yield advance

@@ -1,0 +1,107 @@
+"""The folder of a pretrained model: the user's own, or a copy from the model hub."""
+
+import hashlib
+import re
+from contextlib import suppress
+from dataclasses import replace
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+from dfl_unlearn._base import validate
+from dfl_unlearn.data.extractors.contract import FeatureOptions, brief
+from dfl_unlearn.errors import DependencyError, MissingDataError, UnknownNameError
+
+SHORT_NAMES = {
+    "dinov2-small": "facebook/dinov2-small",
+    "dinov2-base": "facebook/dinov2-base",
+    "resnet18": "timm/resnet18.a1_in1k",
+    "resnet50": "timm/resnet50.a1_in1k",
+    "all-MiniLM-L6-v2": "sentence-transformers/all-MiniLM-L6-v2",
+}
+
+_WEIGHTS = "model*.safetensors"
+_SETTINGS = ("*.json", "*.txt", "*.model")  # neither code nor pickles
+_HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*")
+_COMMIT = re.compile(r"[0-9a-f]{40}")
+
+
+def library(name: str) -> Any:
+    """Return a library of the extra ``features``."""
+    try:
+        return import_module(name)
+    except ImportError as error:
+        raise DependencyError(
+            f"{name}: must be installed for this extractor, got {brief(error)}; pip "
+            "install 'dfl-unlearn[features]', or use with_features('random')"
+        ) from error
+
+
+def located(options: FeatureOptions) -> tuple[Path, FeatureOptions]:
+    """Return a model's folder, and options that lead to the same one from anywhere."""
+    name = SHORT_NAMES.get(options.use, options.use)
+    folder = Path(name).expanduser()
+    if name and folder.is_dir():
+        folder = folder.resolve()
+        again = replace(options, use=str(folder), revision=None)
+    elif _HUB_NAME.fullmatch(name):
+        folder = _downloaded(name, options.revision)
+        again = replace(options, revision=folder.name)
+    else:
+        raise UnknownNameError(
+            f"extractor: must be random, {', '.join(SHORT_NAMES)}, owner/model on the "
+            "model hub, timm/model, torchvision/model or a folder that exists, got "
+            f"{validate.show(options.use)}; check the name or the path"
+        )
+    if not _has_model(folder):
+        raise MissingDataError(
+            "extractor: must have config.json and model.safetensors, got "
+            f"{validate.clean(name)} without them; save the model with "
+            "save_pretrained (pickled weights can run code and are not opened)"
+        )
+    return folder, again
+
+
+def digests(folder: Path) -> tuple[str, str]:
+    """Return the SHA-256 of a model's weights, and that of its settings."""
+    patterns = (*_SETTINGS, "*_Pooling/config.json")
+    settings = [path for each in patterns for path in folder.glob(each)]
+    return _digest(list(folder.glob(_WEIGHTS))), _digest(settings)
+
+
+def _digest(paths: list[Path]) -> str:
+    digest = hashlib.sha256()
+    for path in sorted(paths):
+        with path.open("rb") as file:
+            hashlib.file_digest(file, lambda: digest)
+    return digest.hexdigest()
+
+
+def _has_model(folder: Path) -> bool:
+    return (folder / "config.json").is_file() and any(folder.glob(_WEIGHTS))
+
+
+def _downloaded(name: str, revision: str | None) -> Path:
+    """Return the hub's copy on this machine, fetching what it lacks."""
+    download = library("huggingface_hub").snapshot_download
+    wanted = {
+        "revision": revision,
+        "allow_patterns": [_WEIGHTS, *_SETTINGS],
+        "ignore_patterns": ["onnx/*", "openvino/*"],
+    }
+    if _COMMIT.fullmatch(revision or ""):  # it never changes: no need to ask
+        with suppress(OSError):
+            folder = Path(download(name, local_files_only=True, **wanted))
+            if _has_model(folder):
+                return folder
+    try:
+        return Path(download(name, **wanted))
+    except Exception as error:  # each HTTP library has classes of its own
+        short = name.partition("/")[2]
+        raise MissingDataError(
+            f"extractor: {name} must come from the model hub, got "
+            f"{type(error).__name__}; check the name, or bring it as a folder: run "
+            f"`hf download {name} --local-dir {short}` on a machine that reaches the "
+            f"hub, copy the folder here and give './{short}' as the extractor. The "
+            "extractor 'random' needs no download"
+        ) from error

@@ -1,0 +1,184 @@
+"""The peers' data with features in place of its rows: ``PeerData.with_features``."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from dfl_unlearn._base import validate
+from dfl_unlearn._base.assumption import Assumption
+from dfl_unlearn.data.batch import INPUT_TYPES, TensorBatch
+from dfl_unlearn.data.extractors import drawn
+from dfl_unlearn.data.extractors.contract import Extractor, FeatureOptions
+from dfl_unlearn.data.extractors.extraction import extracted, row_keys
+from dfl_unlearn.data.extractors.modules import TORCHVISION, of_torchvision, of_user
+from dfl_unlearn.data.extractors.pretrained import pretrained
+from dfl_unlearn.data.extractors.seen import seen
+from dfl_unlearn.data.extractors.unit_rows import unit_rows
+from dfl_unlearn.data.formats.texts import packed
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidTypeError
+
+_TRIGGERED = 2000  # test images, as many as ``attack-success`` looks at
+
+
+def options_for(extractor: object, given: Mapping[str, Any]) -> FeatureOptions:
+    """Return the options of a call, with a name for whatever the extractor is."""
+    if isinstance(extractor, Path):
+        name = str(extractor.expanduser().absolute())
+    elif isinstance(extractor, str):
+        name = extractor
+    elif callable(extractor):
+        name = getattr(extractor, "__name__", type(extractor).__name__)
+    else:
+        raise InvalidTypeError(
+            "extractor: must be a name, a folder, a module or a function, got "
+            f"{validate.show(extractor)}; give e.g. 'dinov2-small' or 'random'"
+        )
+    return FeatureOptions.of(name, given)
+
+
+def on_features(
+    data: PeerData,
+    options: FeatureOptions,
+    *,
+    own: Callable[..., Any] | None = None,
+    public: Any = None,
+) -> PeerData:
+    """Return the data as features of norm 1.
+
+    - own: A module or function that is used in place of what ``options`` names.
+    - public: Inputs that are no peer's, to centre and whiten by.
+    """
+    if data.extractor is not None:
+        raise DataError(
+            f"data: must be rows as they were loaded, got features of "
+            f"{data.extractor.value}; call with_features once"
+        )
+    options.torch_device()
+    centre = _centre(data, options, public)
+    extractor = _extractor(data, options, own)
+    if options.pixels is not None:
+        extractor = replace(extractor, name=f"{extractor.name}, {options.pixels} px")
+    assumption = seen(extractor, options.saw, data.oldest)
+    if centre is not None and _may_go(data, centre, tests=public is None):
+        assumption = _centred_by_peers(assumption)
+    triggered = _triggered(data)
+    batches = [data.store, data.test, *(data.own_tests or ()), *triggered]
+    parts = [batch.inputs for batch in batches] + ([] if centre is None else [centre])
+    features = extracted(extractor, parts, options, texts=data.texts)
+    mapped = unit_rows(None if centre is None else features.pop(), options.whiten)
+    store, test, *others = (
+        TensorBatch(mapped(x), batch.labels)
+        for x, batch in zip(features, batches, strict=True)
+    )
+    recipe = None
+    if data.recipe is not None and extractor.again is not None and public is None:
+        recipe = {**data.recipe, "features": extractor.again.recipe()}
+    return replace(
+        data,
+        store=store,
+        test=test,
+        triggered=others.pop() if triggered else None,
+        own_tests=tuple(others) or None,
+        name=f"{data.name} ({extractor.name})",
+        feature_bound=None,
+        norm_bound=1.0,
+        recipe=recipe,
+        extractor=assumption,
+        texts=False,
+    )
+
+
+def _extractor(
+    data: PeerData, options: FeatureOptions, own: Callable[..., Any] | None
+) -> Extractor:
+    rows = data.store.inputs
+    if own is not None:
+        probe = data.test.inputs if len(data.test) else rows
+        return of_user(own, options, probe[:8], texts=data.texts)
+    if options.use == "random":
+        if data.texts:
+            return drawn.of_texts(options, rows)
+        radius, known = data.input_radius(bias=False)
+        return drawn.of_numbers(options, rows, radius if known else None)
+    if not options.use.startswith(TORCHVISION):
+        return pretrained(options, texts=data.texts)
+    if data.texts:
+        raise DataError(
+            "extractor: must be a text encoder for texts, got "
+            f"{validate.show(options.use)}; use e.g. all-MiniLM-L6-v2"
+        )
+    return of_torchvision(options)
+
+
+def _centre(data: PeerData, options: FeatureOptions, public: Any) -> Tensor | None:
+    """Return the rows that features are centred by, or None."""
+    if public is not None:
+        if options.centre is False:
+            raise InvalidArgumentError(
+                "public: must be None with centre=False, got rows; leave out one"
+            )
+        return _public_rows(data, public)
+    asked = options.centre or options.whiten is not None
+    if asked and not len(data.test):
+        raise InvalidArgumentError(
+            "public: must be rows to centre by where there are no test rows, got None; "
+            "give some that are no peer's, or leave out centre and whiten"
+        )
+    usual = options.centre is None and len(data.test) and not _tests_are_owned(data)
+    return data.test.inputs if asked or usual else None
+
+
+def _public_rows(data: PeerData, public: Any) -> Tensor:
+    """Return inputs as the peers' are stored."""
+    shape = tuple(data.store.inputs.shape[1:])
+    try:
+        if not data.texts:
+            rows = torch.asarray(public, copy=True, device="cpu", requires_grad=False)
+            if rows.shape[1:] == shape and rows.dtype in INPUT_TYPES and len(rows):
+                return rows
+        elif not isinstance(public, str) and {type(x) for x in public} == {str}:
+            return packed(public)
+    except (TypeError, ValueError, RuntimeError):
+        pass
+    needed = "a list of texts" if data.texts else f"an array of rows of shape {shape}"
+    raise DataError(
+        f"public: must be {needed}, got {validate.show(public)}; give inputs like the "
+        "peers', without labels"
+    )
+
+
+def _tests_are_owned(data: PeerData) -> bool:
+    """Tell whether test rows may be those of somebody who asks to be forgotten."""
+    return data.own_tests is not None or data.peer_names is not None
+
+
+def _may_go(data: PeerData, rows: Tensor, *, tests: bool) -> bool:
+    """Tell whether rows that are to serve as public ones may be a peer's."""
+    if tests and _tests_are_owned(data):
+        return True
+    held = row_keys(data.store.inputs, data.texts)
+    return not set(row_keys(rows, data.texts)).isdisjoint(held)
+
+
+def _centred_by_peers(known: Assumption) -> Assumption:
+    note = (
+        "the features are centred by rows that may be the peers' own, and what these "
+        "did to the centre is not covered (centre=False avoids it)"
+    )
+    return replace(known, source="assumed", note=f"{known.note}; {note}")
+
+
+def _triggered(data: PeerData) -> list[TensorBatch]:
+    """Return test images with the backdoor's trigger, which features cannot get."""
+    if data.backdoor is None:
+        return []
+    index = torch.nonzero(data.test.labels != data.backdoor.target)[:, 0]
+    if len(index) > _TRIGGERED:
+        index = index[torch.arange(_TRIGGERED) * len(index) // _TRIGGERED]
+    images = data.backdoor.trigger.apply(data.test.inputs[index])
+    return [TensorBatch(images, data.test.labels[index])]
