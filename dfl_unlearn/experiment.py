@@ -18,6 +18,8 @@ from dfl_unlearn._base.fields import MEANT, stored_fields, stored_options, to_ta
 from dfl_unlearn._base.strict import declared_settings, read_strict
 from dfl_unlearn._files.config_file import parse_override, read_config_file, to_toml
 from dfl_unlearn._files.files import together
+from dfl_unlearn.data.extractors.contract import FeatureOptions
+from dfl_unlearn.data.extractors.replacing import on_features
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.partition import partitions
 from dfl_unlearn.data.peers import PeerData
@@ -592,6 +594,9 @@ def build_parts(
     if source.backdoor is not None:
         with _naming(**{"data.backdoor": tuple(vars(source.backdoor))}):
             data = source.backdoor.into(data)
+    if source.features is not None:
+        with _naming(**{"data.features": tuple(vars(source.features))}):
+            data = on_features(data, source.features)
     with _naming(model=tuple(experiment.model.fields)):
         model = models.build(
             experiment.model.use,
@@ -663,7 +668,7 @@ def override(table: dict[str, Any], keys: Sequence[str], value: Any) -> None:
         elif index == "use" and at.get("use") not in (None, value):
             # Fields of the former entry would be unknown keys of the new one.
             sized = isinstance(value, str) and value in topologies
-            shared = {"seed", "partition"} | ({"n"} if sized else set())
+            shared = {"seed", "partition", "features"} | ({"n"} if sized else set())
             kept = {k: v for k, v in at.items() if k in shared}
             at.clear()
             at.update({"use": value, **kept})
@@ -678,6 +683,8 @@ def _entries(value: Any) -> Mapping[str, Any]:
         if value.fraction is None:
             kept.pop("seed")
         return kept
+    if isinstance(value, FeatureOptions):
+        return _without_none(stored_fields(value))
     if isinstance(value, Section):
         own = {
             f.name: getattr(value, f.name)

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
 from dfl_unlearn._base import validate
+from dfl_unlearn.data.extractors.contract import FeatureOptions
 from dfl_unlearn.data.forget import Departure, ForgetRequest, Normalization, RowKind
 from dfl_unlearn.data.poison import Planting
 from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
@@ -86,12 +87,14 @@ class DataSection(Section):
         partition: The split.
         seed: Seed of the split; None is the experiment's.
         backdoor: A trigger that is planted in one peer's images, or None.
+        features: An extractor whose features stand in place of the rows, or None.
     """
 
     use: str = "digits"
     partition: PartitionSection = field(default_factory=PartitionSection)
     seed: int | None = None
     backdoor: Planting | None = None
+    features: FeatureOptions | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -202,6 +202,12 @@ def backdoored(
         DataError: If the rows are no images or the labels no classes.
     """
     validate.of_type(Trigger, trigger=trigger)
+    if data.texts or (data.extractor is not None and data.norm_bound is not None):
+        raise DataError(
+            "data: must be images to get a trigger, got "
+            f"{'texts' if data.texts else 'features'}; plant it in images, and call "
+            "with_features afterwards"
+        )
     _check_classes(data)
     validate.integer(target=target, at_least=0, at_most=data.num_classes - 1)
     peer = _only(data, peer)

@@ -161,7 +161,7 @@ def pooled(output: Any) -> Tensor:
         got = tuple(output.shape) if isinstance(output, Tensor) else type(output)
         raise DataError(
             "extractor: must return features of shape (B, K), tokens (B, T, D) or maps "
-            f"(B, K, H, W), got {validate.show(got)}; return one such tensor"
+            f"(B, K, H, W), got {validate.show(got)}; flatten them to one such tensor"
         )
     if output.ndim == 3 and output.shape[1] > 1:
         return torch.cat([output[:, 0], output[:, 1:].mean(1)], dim=1)

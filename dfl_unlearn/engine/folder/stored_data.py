@@ -18,6 +18,9 @@ from dfl_unlearn._base.fields import MEANT
 from dfl_unlearn._base.strict import declared_settings, read_strict
 from dfl_unlearn.data.assembly.arrange import shared_names
 from dfl_unlearn.data.assembly.classes import whole_targets, with_classes
+from dfl_unlearn.data.extractors.cache import features_folder
+from dfl_unlearn.data.extractors.contract import FeatureOptions
+from dfl_unlearn.data.extractors.replacing import on_features
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.data.poison import Planting
 from dfl_unlearn.data.sources import datasets
@@ -93,7 +96,7 @@ def build_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData:
             "data=PeerData.from_tensors(...))"
         )
     recipe = dict(recipe)
-    planted = recipe.pop("backdoor", None)
+    planted, features = recipe.pop("backdoor", None), recipe.pop("features", None)
     options = dict(recipe["dataset_options"])
     if not manifest.get("keyed", False):  # of version 0.1.0, which had other defaults
         options = {**MEANT.get(f"datasets {recipe['dataset']}", {}), **options}
@@ -103,6 +106,9 @@ def build_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData:
         data = PeerData.load(**{**recipe, "dataset_options": options})
         if planted is not None:
             data = read_strict(Planting, planted, "manifest.json").into(data)
+        if features is not None:
+            asked = read_strict(FeatureOptions, features, "manifest.json")
+            data = on_features(data, _found_extractor(folder, asked))
         return data
     # Version 0.1.0 counted classes up to the highest label, whatever the labels.
     options["num_classes"] = (manifest["model"] or {}).get("num_classes")
@@ -127,6 +133,12 @@ def check_same_data(
         if files
         else f"give the data that the run was trained on, {_told(known)}"
     )
+    if "features" in (known["recipe"] or {}):
+        remedy += (
+            "; if rows and extractor are the same, another device or batch size has "
+            "rounded the features otherwise: copy those that the run was trained on "
+            f"into {validate.clean(str(features_folder()))}"
+        )
     raise error(
         f"{folder.root}/manifest.json: data must have the fingerprint "
         f"{known['fingerprint'][:16]}..., got {found[:16]}...; {remedy}"
@@ -161,6 +173,15 @@ def _places(recipe: Mapping[str, Any]) -> dict[str, str]:
         name: str(Path(value).expanduser().absolute())
         for name, value in _files(recipe).items()
     }
+
+
+def _found_extractor(folder: RunFolder, asked: FeatureOptions) -> FeatureOptions:
+    """Return the options with the extractor's folder where it was, or above the run."""
+    path = Path(asked.use)
+    if not path.is_absolute() or path.is_dir():
+        return asked
+    nearby = (above / path.name for above in folder.root.absolute().parents)
+    return replace(asked, use=str(next((p for p in nearby if p.is_dir()), path)))
 
 
 def _found_files(folder: RunFolder, known: Mapping[str, Any]) -> dict[str, str]:

@@ -1,0 +1,183 @@
+"""Extractors of other libraries give what those libraries give."""
+
+import json
+import shutil
+
+import pandas as pd
+import pytest
+import torch
+from torch.nn.functional import interpolate, normalize
+
+from dfl_unlearn import PeerData, load_run, simulate
+from dfl_unlearn.accounting.certificate import status_of
+from dfl_unlearn.data.extractors import hub, pretrained, seen
+from dfl_unlearn.data.extractors.cache import features_folder
+from dfl_unlearn.data.extractors.contract import FeatureOptions
+from dfl_unlearn.errors import DataError, InputFileError, MissingDataError
+
+pytestmark = pytest.mark.long
+
+COARSE = torch.rand(6, 3, 4, 4, generator=torch.Generator().manual_seed(0))
+IMAGES = (255 * interpolate(COARSE, size=(20, 30), mode="bilinear")).to(torch.uint8)
+LABELS = torch.arange(6) % 2
+DATA = PeerData.from_tensors([(IMAGES, LABELS)], test=(255 - IMAGES, LABELS))
+TEXTS = ["a b", "c a b b a c", "b", "c c a"]
+TINY = {
+    "hidden_size": 8,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 2,
+    "intermediate_size": 8,
+}
+
+
+@pytest.fixture(autouse=True)
+def transformers(tmp_path, monkeypatch):
+    found = pytest.importorskip("transformers")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        yield found
+
+
+@pytest.fixture
+def vit(transformers, tmp_path):
+    config = transformers.ViTConfig(image_size=16, patch_size=8, **TINY)
+    transformers.ViTForImageClassification(config).save_pretrained(tmp_path / "vit")
+    transformers.ViTImageProcessor(size=16).save_pretrained(tmp_path / "vit")
+    return tmp_path / "vit"
+
+
+@pytest.fixture
+def bert(transformers, tmp_path):
+    words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "a", "b", "c"]
+    tokenizer = transformers.BertTokenizer(vocab={w: k for k, w in enumerate(words)})
+    tokenizer.save_pretrained(tmp_path / "bert")
+    config = transformers.BertConfig(vocab_size=8, **TINY)
+    transformers.BertModel(config).save_pretrained(tmp_path / "bert")
+    return tmp_path / "bert"
+
+
+def messages():
+    table = pd.DataFrame({"text": TEXTS, "label": [0, 1] * 2, "who": "ada"})
+    return PeerData.from_table(table, "label", peer="who", text="text", test=table)
+
+
+def assert_features(data, extractor, expected, atol=1e-5):
+    found = data.with_features(extractor, centre=False).store.inputs[:, :-1].float()
+    torch.testing.assert_close(normalize(found), normalize(expected), atol=atol, rtol=0)
+
+
+@pytest.mark.parametrize("kind", ["Bit", "ViT", "ConvNext", "CLIP"])
+def test_images_are_prepared_as_their_processor_does(transformers, tmp_path, kind):
+    sized = {"size": {"shortest_edge": 224}} if kind == "ConvNext" else {}
+    processor = getattr(transformers, f"{kind}ImageProcessor")(**sized)
+    processor.save_pretrained(tmp_path)
+    expected = processor(IMAGES, return_tensors="pt")["pixel_values"]
+    found = pretrained.preprocessing_of(tmp_path)(IMAGES)
+    # The processor rounds to bytes twice: 1.2 / 255 over a deviation of 0.22.
+    torch.testing.assert_close(found, expected, atol=0.022, rtol=0)
+
+
+def test_a_folder_and_its_module_give_first_token_and_mean(transformers, vit):
+    module = transformers.AutoModel.from_pretrained(vit)
+    tokens = module(pretrained.preprocessing_of(vit)(IMAGES)).last_hidden_state
+    expected = torch.cat([tokens[:, 0], tokens[:, 1:].mean(1)], dim=1)
+    assert_features(DATA, vit, expected)
+    assert_features(DATA, module, expected)
+
+
+def test_a_run_folder_finds_the_extractor_from_elsewhere(vit, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    data = PeerData.load("digits", peers=3).with_features("./vit", pixels=8)
+    simulate("ring", data, "head", rounds=2, folder=tmp_path / "run")
+    monkeypatch.chdir(vit)
+    shutil.rmtree(features_folder())
+    assert load_run(tmp_path / "run").data.fingerprint() == data.fingerprint()
+    monkeypatch.delattr(pretrained, "_model")  # with a full cache none is loaded
+    assert load_run(tmp_path / "run").data.fingerprint() == data.fingerprint()
+
+
+def test_timm_gives_its_own_features(tmp_path):
+    timm = pytest.importorskip("timm")
+    from timm.models._hub import save_for_hf
+
+    module = timm.create_model("test_vit").eval()
+    save_for_hf(module, tmp_path / "timm", safe_serialization=True)
+    module.reset_classifier(0)
+    prepare = timm.data.create_transform(**timm.data.resolve_model_data_config(module))
+    assert_features(DATA, tmp_path / "timm", module(prepare(IMAGES / 255)), atol=1e-3)
+    assert "32 px" in DATA.with_features(tmp_path / "timm", pixels=32).name
+
+
+def test_torchvision_gives_what_its_classifier_reads(monkeypatch):
+    from torchvision import models
+
+    module, weights = models.resnet18().eval(), models.ResNet18_Weights.DEFAULT
+    state = module.state_dict()
+    monkeypatch.setattr(models.WeightsEnum, "get_state_dict", lambda *a, **k: state)
+    module.fc = torch.nn.Identity()
+    expected = module(weights.transforms()(IMAGES / 255))
+    assert_features(DATA, "torchvision/resnet18", expected)
+
+
+def test_texts_are_pooled_as_the_encoder_says(transformers, bert):
+    tokenizer = transformers.AutoTokenizer.from_pretrained(bert)
+    given = tokenizer(TEXTS, padding=True, return_tensors="pt")
+    tokens = transformers.AutoModel.from_pretrained(bert)(**given).last_hidden_state
+    summed = (tokens * given["attention_mask"][..., None]).sum(1)
+    assert_features(messages(), bert, summed)
+    (bert / "1_Pooling").mkdir()
+    (bert / "1_Pooling" / "config.json").write_text('{"pooling_mode_cls_token": true}')
+    assert_features(messages(), bert, tokens[:, 0])
+
+
+def test_only_rows_younger_than_known_weights_are_certified(bert, monkeypatch):
+    known = seen.Published(name="tiny", year=2023, trained_on="three letters")
+    monkeypatch.setitem(seen.PUBLISHED, hub.digests(bert)[0], known)
+
+    def claim(first, saw="older_data"):
+        data = messages().dated(["2025-05-05"] * 3 + [first])
+        return data.with_features(bert, saw=saw).extractor
+
+    assert status_of([claim("2024-01-01")]) == "certified"
+    assert claim("2024-01-01") == claim("2025-02-02")  # it does not tell the dates
+    assert status_of([claim("2024-01-01", saw=None)]) == "certified_conditional"
+    with pytest.raises(DataError, match="rows made after 2023"):
+        claim("2023-12-31")
+    with pytest.raises(DataError, match="the day on which each row was made"):
+        messages().with_features(bert, saw="older_data")
+
+
+def test_wrong_and_damaged_folders_are_refused(vit, bert):
+    with pytest.raises(DataError, match="must be a text encoder"):
+        messages().with_features(vit)
+    with pytest.raises(DataError, match="must take images"):
+        DATA.with_features(bert)
+    scaled = (IMAGES / 64 - 2, LABELS)
+    with pytest.raises(DataError, match="without Normalize"):
+        PeerData.from_tensors([scaled], scaled).with_features(vit)
+    config = json.loads((vit / "config.json").read_text())
+    (vit / "config.json").write_text(json.dumps(config | {"num_hidden_layers": 2}))
+    with pytest.raises(InputFileError, match="no weights for"):
+        DATA.with_features(vit)
+    (vit / "model.safetensors").rename(vit / "pytorch_model.bin")
+    with pytest.raises(MissingDataError, match="pickled weights"):
+        DATA.with_features(vit)
+
+
+def test_without_the_hub_the_message_says_how_to_bring_a_folder(monkeypatch):
+    def unreachable(*args, **options):
+        raise ConnectionError
+
+    monkeypatch.setattr("huggingface_hub.snapshot_download", unreachable)
+    with pytest.raises(MissingDataError, match="hf download facebook/dinov2-small"):
+        DATA.with_features("dinov2-small")
+
+
+@pytest.mark.parametrize("known", seen.PUBLISHED.values(), ids=lambda k: k.name)
+def test_weights_on_record_are_those_of_the_hub(known):
+    try:
+        folder, _ = hub.located(FeatureOptions(use=known.name))
+    except MissingDataError:
+        pytest.skip(f"needs a copy of {known.name} from the model hub")
+    assert seen.PUBLISHED[hub.digests(folder)[0]] == known
