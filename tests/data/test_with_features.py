@@ -16,7 +16,9 @@ from dfl_unlearn.data.extractors.cache import features_folder
 from dfl_unlearn.data.features import frozen_features, random_features
 from dfl_unlearn.data.formats.texts import packed, unpacked
 from dfl_unlearn.data.poison import Trigger, backdoored
+from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.errors import DataError, DflUnlearnError
+from dfl_unlearn.experiment import build_parts, read_experiment, to_config
 
 DIGITS = PeerData.load("digits", peers=4)
 TABLE = pd.DataFrame(
@@ -215,10 +217,27 @@ def test_a_head_learns_a_backdoor_and_forgets_it_with_a_certificate(tmp_path):
     trigger = Trigger(size=2, corner="top-left")
     data, request = backdoored(DIGITS, trigger=trigger, target=0, peer=1, fraction=0.3)
     data = data.with_features("random", width=128)
-    simulate("ring", data, "head", rounds=100, folder=tmp_path / "run")
+    config = replace(converging(data, "head", rounds=100), dtype="float64")
+    simulate("ring", data, "head", config, folder=tmp_path / "run")
     outcome = unlearn(load_run(tmp_path / "run"), request, "newton-fisher")
     assert outcome.certificate.status == "certified"
     frame = evaluate(outcome, ["attack-success"]).to_frame()
     success = frame.groupby("world")["value"].mean()
     assert success["before"] > 0.9
     assert success["after"] < 0.05
+
+
+def test_a_file_gives_the_features_of_the_call():
+    table = {"data": {"features": {"use": "random", "width": 16, "whiten": 4}}}
+    experiment = read_experiment(table)
+    assert read_experiment(to_config(experiment)) == experiment
+    same = PeerData.load("digits", peers=8).with_features("random", width=16, whiten=4)
+    assert build_parts(experiment)[1].fingerprint() == same.fingerprint()
+    with pytest.raises(DflUnlearnError, match=r"data\.features\.pixels"):
+        read_experiment({"data": {"features": {"use": "resnet18", "pixels": 0}}})
+
+
+def test_a_trigger_is_planted_in_images_and_not_in_their_features():
+    data = DIGITS.with_features("random", width=63)
+    with pytest.raises(DataError, match="call with_features afterwards"):
+        backdoored(data, trigger=Trigger(), target=0, peer=1, fraction=0.3)
