@@ -42,7 +42,7 @@ SIDEWAYS = {"baselines": "dfl_unlearn.unlearning.contracts"}
 # beside the folders hold what all of them use, and what puts them together.
 FOLDERS = {
     "accounting": ("books", "bounds", "noise"),
-    "data": ("formats", "requests", "assembly"),
+    "data": ("formats", "requests", "assembly", "extractors"),
     "models": ("stacks", "modules"),
     "engine": (
         "kernels",

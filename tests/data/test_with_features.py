@@ -221,7 +221,7 @@ def test_a_head_learns_a_backdoor_and_forgets_it_with_a_certificate(tmp_path):
     simulate("ring", data, "head", config, folder=tmp_path / "run")
     outcome = unlearn(load_run(tmp_path / "run"), request, "newton-fisher")
     assert outcome.certificate.status == "certified"
-    frame = evaluate(outcome, ["attack-success"]).to_frame()
+    frame = pd.DataFrame(evaluate(outcome, ["attack-success"]).rows)
     success = frame.groupby("world")["value"].mean()
     assert success["before"] > 0.9
     assert success["after"] < 0.05
