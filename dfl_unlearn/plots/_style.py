@@ -137,18 +137,6 @@ def _letters(fonts: tuple[str, ...]) -> frozenset[int]:
     return frozenset().union(*(get_font(file).get_charmap() for file in files))
 
 
-def two_lines(name: str) -> str:
-    """Return an outcome's name with its settings, if any, on a second line.
-
-    A long name goes on there, from its last dot.
-    """
-    first, _, rest = name.partition(" ")
-    if len(first) > 30 and "." in first:
-        first, _, more = first.rpartition(".")
-        rest = f"{more} {rest}".strip()
-    return label(first, 30) + (f"\n{label(rest, 34)}" if rest else "")
-
-
 def short(value: float) -> str:
     """Return a count with three digits and k, M or G, e.g. ``"1.2 M"``."""
     for size, unit in ((1e9, " G"), (1e6, " M"), (1e3, " k")):

@@ -25,6 +25,7 @@ from dfl_unlearn.plots._style import (
     percent,
     spread_out,
 )
+from dfl_unlearn.plots.paper.figure import keep_rows
 from dfl_unlearn.results.figures.series import CLAIM_WORDS
 
 DUAL = " + dual"
@@ -37,6 +38,7 @@ _MARKS = {
     "heuristic": {"marker": "x", "color": GREY},
     "none": {"marker": "o", "color": "white"},
 }
+_DATA = ("setting", "method", "certificate", "gap", "paired_gap", "to_retrain")
 _LOWEST = 0.1  # points; a smaller gap is drawn there
 _MARGIN = 0.30  # of a panel's width, for the names
 _ENDS = (0.03, 0.97)  # of its height: middles of the lowest and the highest name
@@ -94,6 +96,8 @@ def gap_against_cost(
         ncols=len(_MARKS),
         handletextpad=0.2,
     )
+    drawn = [row for row in comparison.rows if row.setting in chosen]
+    keep_rows(figure, lambda: ({k: getattr(r, k) for k in _DATA} for r in drawn))
 
 
 def _panel(axes: Axes, rows: list[Row]) -> None:

@@ -4,14 +4,21 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from dfl_unlearn.plots import plots
-from dfl_unlearn.plots._style import INK, WIDTH, label, log_axis, numbered, percent
+from dfl_unlearn.plots._style import INK, log_axis, numbered, percent
 from dfl_unlearn.plots.influence import EVEN, draw_hops, name_lines
+from dfl_unlearn.plots.paper.figure import Rows, heading, keep_rows, resize, room
+from dfl_unlearn.plots.paper.text import (
+    scaled,
+    small,
+    whole,
+)
 from dfl_unlearn.results.figures.dilution import (
+    ChangeShares,
     ForgetLosses,
     change_shares,
     forget_losses,
 )
-from dfl_unlearn.results.figures.series import evenly_spaced
+from dfl_unlearn.results.figures.series import evenly_spaced, series_rows
 from dfl_unlearn.results.view import ResultsView
 
 _MOST_DOTS = 40
@@ -30,18 +37,32 @@ def dilution(view: ResultsView, figure: Figure) -> None:
         view: Gives the network, and the outcomes.
         figure: The figure to fill.
     """
-    figure.set_size_inches(WIDTH, 3.4)
-    if losses := forget_losses(view):
-        left, right = figure.subplots(1, 2, width_ratios=[1.25, 1])
-        _forgetting(right, view, losses)
+    width, narrow = room(figure)
+    shares, losses = change_shares(view), forget_losses(view)
+    high = (5.0 if losses else 2.3) if narrow else 3.1
+    resize(figure, width, scaled(high))
+    if losses:
+        first, second = figure.subplots(2, 1) if narrow else figure.subplots(1, 2)
+        _forgetting(second, losses)
     else:
-        left = figure.subplots()
-    _shares(left, view)
+        first = figure.subplots()
+    _shares(first, shares, 1 / len(view.topology.members))
+    who = numbered(view.topology.labels, shares.source)
+    heading(figure, f"What is left of peer {who}'s change")
+    keep_rows(figure, lambda: _rows(shares, losses))
 
 
-def _shares(axes: Axes, view: ResultsView) -> None:
+def _rows(shares: ChangeShares, losses: ForgetLosses | None) -> Rows:
+    yield from series_rows(shares.predicted, "round", "value", kind="predicted share")
+    yield from series_rows(shares.measured, "round", "value", kind="measured share")
+    if losses:
+        yield from series_rows(losses.curves, "round", "value", kind="loss")
+        for name, value in losses.levels.items():
+            yield {"kind": "loss", "series": name, "value": value}
+
+
+def _shares(axes: Axes, shown: ChangeShares, even: float) -> None:
     """Draw the powers of W by hop, and what was measured on top."""
-    shown, even = change_shares(view), 1 / view.topology.n
     rounds = shown.predicted[0].x
     draw_hops(axes, shown.predicted)
     axes.axhline(even, label=f"1/N = {percent(even)}", **EVEN)
@@ -54,20 +75,17 @@ def _shares(axes: Axes, view: ResultsView) -> None:
     axes.grid(axis="y")
     axes.set_xlabel("round of mixing after the correction")
     axes.set_ylabel("share of the change")
-    who = label(f"peer {numbered(view.topology.labels, shown.source)}")
-    axes.set_title(f"What is left of {who}'s change")
 
 
-def _forgetting(axes: Axes, view: ResultsView, shown: ForgetLosses) -> None:
+def _forgetting(axes: Axes, shown: ForgetLosses) -> None:
     """Draw the loss on the forgotten rows by hop over the rounds."""
-    who = numbered(view.topology.labels, shown.source)
     draw_hops(axes, shown.curves)
     for (name, value), style in zip(shown.levels.items(), (":", "--"), strict=False):
-        text = label(f"{name}, peer {who}")
+        text = f"{name}, peer {shown.source}"
         axes.axhline(value, color=INK, linewidth=1, linestyle=style, label=text)
     axes.set_xlim(0, max(shown.curves[0].x[-1], 1))
     axes.grid(axis="y")
     axes.set_xlabel("round of gossip after the correction")
     axes.set_ylabel("loss on forgotten rows")
-    axes.set_title(label(shown.name, 34))
+    axes.set_title(whole(shown.name), fontsize=small(), fontweight="normal")
     name_lines(axes)

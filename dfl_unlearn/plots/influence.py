@@ -15,29 +15,38 @@ from dfl_unlearn.plots._style import (
     INFLUENCE,
     INK,
     ORANGE,
-    WIDTH,
-    label,
     log_axis,
     numbered,
     percent,
     spread_out,
 )
+from dfl_unlearn.plots.paper.figure import (
+    heading,
+    keep_rows,
+    legend_below,
+    resize,
+    room,
+)
+from dfl_unlearn.plots.paper.layout import LINE_NAME
+from dfl_unlearn.plots.paper.text import scaled, small, whole, width_of
 from dfl_unlearn.plots.topology import influence_scale, share_ticks
 from dfl_unlearn.record.influence import InfluenceTrace
+from dfl_unlearn.record.reach import MEASURED
 from dfl_unlearn.results.figures.influence import (
     arrivals,
     hop_shares,
     lowest_share,
     share_map,
+    share_rows,
+    spaced_rows,
 )
-from dfl_unlearn.results.figures.series import Series, evenly_spaced
+from dfl_unlearn.results.figures.series import Series, evenly_spaced, series_rows
 from dfl_unlearn.results.view import ResultsView
 
 EVEN: Any = {"color": GREY, "linewidth": 1, "linestyle": (0, (4, 3)), "zorder": 1}
 """The line at the even share."""
 _MOST_COLUMNS = 600
 _ROW_LABELS = 40
-_TITLE = 76  # letters
 _FRONTS = ((ORANGE, "o"), (BLUE, "s"))
 
 
@@ -52,10 +61,13 @@ def influence_hops(view: ResultsView, figure: Figure) -> None:
         view: Gives the influence.
         figure: The figure to fill.
     """
-    trace, n, labels = view.influence(), view.topology.n, view.topology.labels
-    figure.set_size_inches(WIDTH, 3.4)
+    trace, labels = view.influence(), view.topology.labels
+    n = len(view.topology.members)
+    width, narrow = room(figure)
+    curves = hop_shares(trace)
+    resize(figure, width, scaled(max(2.3 if narrow else 3.1, 0.8 + 0.15 * len(curves))))
     axes = figure.subplots()
-    draw_hops(axes, hop_shares(trace))
+    draw_hops(axes, curves)
     axes.axhline(1 / n, label=f"even {percent(1 / n)}", **EVEN)
     axes.set_ylim(lowest_share(n), 1.3)
     axes.set_xlim(trace.rounds[0], max(trace.rounds[-1], trace.rounds[0] + 1))
@@ -65,30 +77,35 @@ def influence_hops(view: ResultsView, figure: Figure) -> None:
     axes.set_xlabel("round")
     axes.set_ylabel("mean share per peer")
     title = trace_title(trace, "share of peer {}'s influence by hop distance", labels)
-    axes.set_title(label(title, _TITLE))
+    heading(figure, title)
     name_lines(axes)
+    keep_rows(figure, lambda: series_rows(curves, "round", "share"))
 
 
 @plots.register("influence-heatmap")
 def influence_heatmap(view: ResultsView, figure: Figure) -> None:
     """Share of the influence at every peer over the rounds, peers sorted by hop.
 
-    White is outside the light cone: no message can have carried the data there.
+    White is where no message can have carried the data yet.
 
     Args:
         view: Gives the influence.
         figure: The figure to fill.
     """
-    trace, n, labels = view.influence(), view.topology.n, view.topology.labels
+    trace, labels = view.influence(), view.topology.labels
+    n = len(view.topology.members)
     shown = share_map(trace, _MOST_COLUMNS)
     order, shares = shown.peers, shown.shares
     # The palest colour is the scale's lowest; white is left to what is exactly 0.
     shares = np.where(shares > 0, np.maximum(shares, lowest_share(n)), np.nan)
-    figure.set_size_inches(WIDTH, float(np.clip(1.5 + 0.14 * n, 2.6, 4.6)))
+    width, narrow = room(figure)
+    names = _peer_names(labels, order, 0.36 * width)
+    height = 0.9 + 0.135 * len(names) if names else 2.8 if narrow else 4.3
+    resize(figure, width, scaled(max(height, 2.3)))
     axes = figure.subplots()
     image = axes.pcolormesh(
         shown.edges,
-        np.arange(n + 1),
+        np.arange(len(order) + 1),
         np.ma.masked_invalid(shares),
         cmap=INFLUENCE,
         norm=influence_scale(n),
@@ -100,19 +117,20 @@ def influence_heatmap(view: ResultsView, figure: Figure) -> None:
     borders = np.flatnonzero(np.diff(trace.hops[order])) + 1
     for border in borders if len(borders) <= _ROW_LABELS else ():
         axes.axhline(float(border), color="white", linewidth=1.2)
-    _name_rows(axes, labels, trace, order)
+    _name_rows(axes, names, trace, order)
     title = trace_title(trace, "share of peer {}'s influence at every peer", labels)
-    axes.set_title(label(title, _TITLE))
+    heading(figure, title)
     bar = figure.colorbar(image, ax=axes, aspect=28, pad=0.02, fraction=0.05)
     bar.outline.set_visible(False)
     share_ticks(bar.ax, n, which="y")
+    keep_rows(figure, lambda: share_rows(view, spaced_rows(trace, _MOST_COLUMNS)))
 
 
 @plots.register("influence-front")
 def influence_front(view: ResultsView, figure: Figure) -> None:
     """Rounds until a peer holds a tenth, and half, of its even share, by hop distance.
 
-    Nothing can lie below the light cone: it takes at least one round per hop. Where
+    Nothing can lie below the dashed line: it takes at least one round per hop. Where
     the network changed with the round there is none, and hops are those of the
     topology that the run names.
 
@@ -121,7 +139,8 @@ def influence_front(view: ResultsView, figure: Figure) -> None:
         figure: The figure to fill.
     """
     trace, labels = view.influence(), view.topology.labels
-    figure.set_size_inches(WIDTH * 0.72, 3.3)
+    width, narrow = room(figure, 5.5)
+    resize(figure, width, scaled(2.1 if narrow else 2.8))
     axes = figure.subplots()
     shown, far = arrivals(view), int(trace.hops.max())
     for (_, front), (colour, marker) in zip(shown.fronts, _FRONTS, strict=True):
@@ -134,17 +153,31 @@ def influence_front(view: ResultsView, figure: Figure) -> None:
     axes.set_xticks(evenly_spaced(far + 1, 11))
     axes.set_xlim(-0.4, far + 0.4)
     axes.grid(axis="y")
-    axes.set_xlabel(label(f"hops from peer {numbered(labels, trace.source)}"))
+    axes.set_xlabel(f"hops from peer {trace.source}")
     axes.set_ylabel("first round")
     title = trace_title(trace, "when peer {}'s influence arrives", labels)
-    axes.set_title(label(title, _TITLE))
-    axes.legend(loc="lower right")
+    heading(figure, title)
+    legend_below(figure, axes.get_legend_handles_labels()[0])
+    keep_rows(
+        figure,
+        lambda: (
+            {
+                "series": front.name,
+                "peer": peer,
+                "name": labels[peer],
+                "hops": trace.hops[peer],
+                "round": int(t),
+            }
+            for peers, front in shown.fronts
+            for peer, t in zip(peers, front.y, strict=True)
+        ),
+    )
 
 
 def trace_title(
     trace: InfluenceTrace, words: str, labels: Sequence[str] | None = None
 ) -> str:
-    """Return a title that names the source and how its influence was measured.
+    """Return a title that names the source and says if its influence is estimated.
 
     Args:
         trace: Whose influence.
@@ -153,12 +186,7 @@ def trace_title(
     """
     source = trace.source
     text = words.format(numbered(labels, source) if labels else source)
-    how = {
-        "exact": "exact",
-        "norm_bound": "norm bound",
-        "mixing_power": "mixing matrix",
-    }[trace.mode]
-    return f"{text[0].upper()}{text[1:]} ({how})"
+    return f"{text[0].upper()}{text[1:]}{MEASURED[trace.mode]}"
 
 
 def draw_hops(axes: Axes, curves: Sequence[Series], **look: Any) -> None:
@@ -174,7 +202,7 @@ def name_lines(axes: Axes) -> None:
     low, high = scale.transform(np.array(axes.get_ylim()))
     ends = scale.transform(np.array([np.ravel(line.get_ydata())[-1] for line in lines]))
     wanted = np.nan_to_num((ends - low) / (high - low)).clip(0, 1)
-    for line, y in zip(lines, spread_out(wanted, 0.06, 0, 1), strict=True):
+    for line, y in zip(lines, spread_out(wanted, 0.05, 0, 1), strict=True):
         axes.annotate(
             str(line.get_label()),
             (1.0, y),
@@ -182,22 +210,33 @@ def name_lines(axes: Axes) -> None:
             xytext=(5, 0),
             textcoords="offset points",
             va="center",
-            fontsize=8,
+            fontsize=small(),
+            label=LINE_NAME,
             color=line.get_color(),
         )
 
 
+def _peer_names(
+    labels: Sequence[str], order: NDArray[np.int64], width: float
+) -> list[str]:
+    """Return a line per peer: its name if all fit, else its number; none of many."""
+    if len(order) > _ROW_LABELS:
+        return []
+    names = [whole(numbered(labels, i)) for i in order]
+    fit = max(width_of(name, small()) for name in names) <= width
+    return names if fit else list(map(str, order))
+
+
 def _name_rows(
     axes: Axes,
-    labels: Sequence[str],
+    names: Sequence[str],
     trace: InfluenceTrace,
     order: NDArray[np.int64],
 ) -> None:
     """Label peers where they fit, else the hop distances."""
-    if len(order) <= _ROW_LABELS:
-        names = [label(numbered(labels, i), 16) for i in order]
+    if names:
         axes.set_yticks(np.arange(len(order)) + 0.5, names)
-        axes.tick_params(axis="y", length=0, labelsize=8 if len(order) <= 20 else 6)
+        axes.tick_params(axis="y", length=0, labelsize=small())
         axes.set_ylabel("peer, nearest first")
         return
     hops = trace.hops[order]
@@ -207,4 +246,4 @@ def _name_rows(
         if not shown or middle - middles[shown[-1]] > 0.04 * len(order):
             shown.append(hop)
     axes.set_yticks([middles[h] + 0.5 for h in shown], [str(h) for h in shown])
-    axes.set_ylabel("hops from the requester")
+    axes.set_ylabel(f"hops from peer {trace.source}")

@@ -1,5 +1,7 @@
 """Protocols side by side: accuracy kept, data forgotten, work done."""
 
+from dataclasses import asdict
+
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -8,13 +10,24 @@ from matplotlib.ticker import MaxNLocator
 
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.plots import plots
-from dfl_unlearn.plots._style import GREY, INK, STATUS, WIDTH, short, size, two_lines
+from dfl_unlearn.plots._style import GREY, INK, STATUS, short, size
+from dfl_unlearn.plots.paper.figure import (
+    Rows,
+    keep_rows,
+    legend_below,
+    resize,
+    room,
+)
+from dfl_unlearn.plots.paper.text import (
+    row_names,
+    scaled,
+    small,
+)
 from dfl_unlearn.results.figures.methods import RetrainingGaps, retraining_gaps
 from dfl_unlearn.results.figures.series import CLAIM_WORDS
 from dfl_unlearn.results.view import ResultsView
 
 _HEIGHT = 0.58
-_TEXT = 7.8
 
 
 @plots.register("methods")
@@ -40,27 +53,39 @@ def methods(view: ResultsView, figure: Figure) -> None:
     count = len(view.outcomes)
     test = retraining_gaps(view, "test")
     claims = [gap.claim for gap in test.gaps]
-    figure.set_size_inches(WIDTH, 1.45 + 0.42 * count)
-    kept, forgotten, work = figure.subplots(1, 3, sharey=True)
+    forget = retraining_gaps(view, "forget")
+    width, narrow = room(figure)
+    names, row = row_names(view.labels, (0.4 if narrow else 0.22) * width)
+    high = scaled(0.95) + count * max(row, scaled(0.32))
+    resize(figure, width, 3 * high if narrow else high)
+    panels = figure.subplots(3 if narrow else 1, 1 if narrow else 3, sharey=True)
+    kept, forgotten, work = panels
     _differences(kept, test)
-    _differences(forgotten, retraining_gaps(view, "forget"))
+    _differences(forgotten, forget)
     _work(work, view, claims)
-    kept.set_yticks(range(count), [two_lines(name) for name in view.labels])
-    kept.set_ylim(count - 0.45, -0.55)
-    for axes in (kept, forgotten, work):
+    kept.set_yticks(range(count), names)
+    kept.set_ylim(count - 0.5, -0.5)
+    for axes in panels:
         axes.tick_params(axis="y", length=0)
         axes.spines["left"].set_visible(False)
-    figure.legend(
-        handles=[
-            Patch(**STATUS[name], label=CLAIM_WORDS[name])
-            for name in STATUS
-            if name in claims
-        ],
-        loc="outside lower left",
-        ncols=len(STATUS),
-        handlelength=1.6,
-        handleheight=0.9,
-    )
+    shown = [claim for claim in STATUS if claim in claims]
+    legend_below(figure, [Patch(**STATUS[c], label=CLAIM_WORDS[c]) for c in shown])
+    keep_rows(figure, lambda: _rows(view, test, forget))
+
+
+def _rows(view: ResultsView, *panels: RetrainingGaps) -> Rows:
+    for shown in panels:
+        for gap, score, outcome in zip(
+            shown.gaps, shown.scores, view.outcomes, strict=True
+        ):
+            yield {
+                "metric": shown.metric,
+                **asdict(gap),
+                "unit": shown.unit,
+                "score": score,
+                "gradients": outcome.cost.gradient_evaluations,
+                "bytes": outcome.cost.payload_bytes,
+            }
 
 
 def _differences(axes: Axes, shown: RetrainingGaps) -> None:
@@ -81,8 +106,9 @@ def _differences(axes: Axes, shown: RetrainingGaps) -> None:
     axes.xaxis.set_major_locator(MaxNLocator(nbins=4, steps=[1, 2, 5, 10]))
     axes.locator_params(axis="x", nbins=5)
     axes.grid(axis="x")
-    axes.set_xlabel(shown.unit, fontsize=8)
-    axes.set_title(shown.metric.replace("-", " ").capitalize())
+    axes.set_xlabel(shown.unit, fontsize=small())
+    rows, score = shown.metric.replace("mse", "squared error").split("-", 1)
+    axes.set_title(f"Test {score}" if rows == "test" else "Forgotten rows")
 
 
 def _work(axes: Axes, view: ResultsView, claims: list[str]) -> None:
@@ -104,9 +130,10 @@ def _work(axes: Axes, view: ResultsView, claims: list[str]) -> None:
     axes.set_xscale("log")
     axes.set_xlim(floor, 1.3 * max(max(known), 10 * floor))
     axes.xaxis.set_major_formatter(lambda value, _: short(value))
+    axes.minorticks_off()
     axes.grid(axis="x")
     axes.set_title("Work")
-    axes.set_xlabel("gradient evaluations", fontsize=8)
+    axes.set_xlabel("gradient evaluations", fontsize=small())
 
 
 def _beside(axes: Axes, row: int, text: str) -> None:
@@ -118,8 +145,8 @@ def _beside(axes: Axes, row: int, text: str) -> None:
         xytext=(4, 0),
         textcoords="offset points",
         va="center",
-        fontsize=_TEXT,
+        fontsize=small(),
         color=GREY if text == "not measured" else INK,
-        linespacing=1.25,
+        linespacing=1.1,
         annotation_clip=False,
     )

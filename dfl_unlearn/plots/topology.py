@@ -1,87 +1,137 @@
 """The network, once per chosen round, every peer coloured by its share of influence."""
 
-import networkx as nx
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Any
+
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.cm import ScalarMappable
-from matplotlib.collections import LineCollection
 from matplotlib.colors import LogNorm
 from matplotlib.figure import Figure
-from numpy.typing import NDArray
 
-from dfl_unlearn._base.naming import peer_labels
+from dfl_unlearn._base import validate
+from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.plots import plots
 from dfl_unlearn.plots._style import (
     GREY,
     INFLUENCE,
-    INK,
-    WIDTH,
-    drawable,
-    label,
     numbered,
     percent,
 )
+from dfl_unlearn.plots.paper.figure import (
+    MARGIN,
+    heading,
+    keep_rows,
+    resize,
+    room,
+)
+from dfl_unlearn.plots.paper.network import draw_network, layout
+from dfl_unlearn.plots.paper.text import (
+    height_of,
+    scaled,
+    small,
+    whole,
+    wrapped,
+)
 from dfl_unlearn.record.influence import InfluenceTrace
-from dfl_unlearn.results.figures.influence import lowest_share
+from dfl_unlearn.record.reach import MEASURED
+from dfl_unlearn.results.figures.influence import lowest_share, share_rows
 from dfl_unlearn.results.view import ResultsView
 from dfl_unlearn.topology.graph import Topology
 
+__all__ = [
+    "given_rows",
+    "influence_scale",
+    "layout",
+    "share_bar",
+    "share_ticks",
+    "shown_rounds",
+    "topology",
+]
+
 _SMALL = 24  # as many fit side by side; larger networks get two rows of panels
-_LABELLED = 64
-_NAMED = 16  # of a network that has the figure to itself
-_KAMADA = 100
-_SPRING = 1500
+_MOST_PANELS = 24
 
 
 @plots.register("topology")
-def topology(view: ResultsView, figure: Figure) -> None:
+def topology(
+    view: ResultsView, figure: Figure, *, rounds: Sequence[int] | None = None
+) -> None:
     """The network in some rounds, each peer coloured by its share of the influence.
 
-    The requester has a ring. White peers have not been reached by any message that
+    The source has a ring. White peers have not been reached by any message that
     could carry its data. The colour scale is logarithmic and ends at the share that
-    the requester starts with.
+    the source starts with.
 
     Args:
         view: Gives network and influence.
         figure: The figure to fill.
+        rounds: Which rounds to show, ascending; None chooses four to six. One round
+            alone has room for the peers' names.
     """
     network, trace = view.topology, view.influence()
-    small = network.n <= _SMALL
-    shown = shown_rounds(trace, 5 if small else 6)
-    shares, spread = trace.shares(), trace.effective_spread()
-    columns = min(len(shown), 5 if small else 3)
+    width, narrow = room(figure)
+    few = network.n <= _SMALL and network.positions is None
+    columns, count = (2, 4) if narrow else (5, 5) if few else (3, 6)
+    if rounds is None:
+        shown = shown_rounds(trace, count)
+    else:
+        shown = given_rows(trace, rounds, 1, _MOST_PANELS)
     rows = -(-len(shown) // columns)
-    figure.set_size_inches(WIDTH, 2.55 if small else 0.9 + 2.55 * rows)
-    panels = figure.subplots(rows, columns, squeeze=False).ravel()
-    for axes in panels[len(shown) :]:
-        axes.axis("off")
-    norm = influence_scale(network.n)
-    places = layout(network, trace.source)
-    for axes, k in zip(panels, shown, strict=False):
-        draw_network(axes, network, places, shares[k], norm, trace.source)
-        axes.set_title(f"round {trace.rounds[k]}", fontsize=9.5, loc="center", pad=4)
-        axes.text(
-            0.5,
-            -0.04,
-            f"on {spread[k]:.1f} of {network.n} peers",
-            transform=axes.transAxes,
-            ha="center",
-            va="top",
-            fontsize=8,
-            color=GREY,
-        )
-    bar = figure.colorbar(
-        ScalarMappable(norm=norm, cmap=INFLUENCE),
-        ax=list(panels),
-        location="bottom",
-        shrink=0.62,
-        aspect=42,
-        pad=0.1 if small else 0.04,
+    columns = -(-len(shown) // rows)
+    places, norm = layout(network, trace.source), influence_scale(network.n)
+    shares, spread = trace.shares(), trace.effective_spread()
+    wide = width / columns - 2 * MARGIN
+    notes = [
+        wrapped(f"spread over {spread[k]:.1f} peers", wide, small()) for k in shown
+    ]
+    who = whole(f"peer {numbered(network.labels, trace.source)}")
+    key = f"share of {who}'s influence{MEASURED[trace.mode]}; white: not reached"
+    key = wrapped(key, 0.85 * width, small())
+    # Placed by hand: which labels have room depends on the size of a panel.
+    above = scaled(0.2) + height_of(notes, small())
+    below = scaled(0.42) + height_of([key], small()) + 2 * MARGIN
+    across, up = np.ptp(places, axis=0) + 0.25
+    tall = min(wide * float(np.clip(up / across, 0.3, 1.3)), scaled(4.5))
+    resize(figure, width, rows * (tall + above + MARGIN) + below)
+    top = heading(figure, "")
+    height = figure.get_figheight()
+    tall = max((height - top - below) / rows - above - MARGIN, 0.1)
+    figure.set_layout_engine("none")
+
+    def panel(x: float, y: float, dx: float, dy: float) -> Axes:
+        return figure.add_axes((x / width, y / height, dx / width, dy / height))
+
+    for place, (k, note) in enumerate(zip(shown, notes, strict=True)):
+        row, column = divmod(place, columns)
+        y = below + (rows - 1 - row) * (tall + above + MARGIN)
+        axes = panel(MARGIN + column * width / columns, y, wide, tall)
+        look: Any = {"inches": (wide, tall), "named": len(shown) == 1}
+        draw_network(axes, network, places, shares[k], norm, trace.source, **look)
+        lift = 72 * (above - scaled(0.13))
+        axes.set_title(f"round {trace.rounds[k]}", loc="center", y=1, pad=lift)
+        text = axes.text(0.5, 1, note, transform=axes.transAxes, size=small())
+        text.set(ha="center", va="bottom", color=GREY)
+    long = (0.8 if narrow else 0.6) * width
+    bar = panel((width - long) / 2, below - scaled(0.16), long, scaled(0.09))
+    share_bar(figure, bar, network, key)
+    own = places if network.positions is None else network.positions
+    keep_rows(
+        figure,
+        lambda: (
+            one | dict(zip("xy", own[one["peer"]], strict=True))
+            for one in share_rows(view, shown)
+        ),
     )
-    share_ticks(bar.ax, network.n, which="x")
-    bar.outline.set_visible(False)
-    who = label(f"peer {numbered(network.labels, trace.source)}")
-    bar.ax.set_xlabel(f"share of {who}'s influence", fontsize=8.5)
+
+
+def share_bar(figure: Figure, axes: Axes, network: Topology, key: str) -> None:
+    """Draw the scale of shares into a flat panel, with a text below it."""
+    scale = ScalarMappable(norm=influence_scale(network.n), cmap=INFLUENCE)
+    figure.colorbar(scale, axes, orientation="horizontal").outline.set_visible(False)
+    share_ticks(axes, len(network.members), which="x")
+    axes.set_xlabel(key, fontsize=small())
 
 
 def influence_scale(n: int) -> LogNorm:
@@ -100,13 +150,16 @@ def share_ticks(axes: Axes, n: int, which: str) -> None:
     low = lowest_share(n)
     ticks = [t for t in (1.0, 0.1, 0.01, 1e-3, 1e-4, 1e-5) if t >= low]
     # The even share is labelled; a round tick too near to it would overlap.
-    near = 0.45 if which == "x" else 0.35
+    near = 0.35
+    if which == "x":
+        inches = axes.bbox.width / axes.figure.dpi
+        near = -np.log10(low) * scaled(0.62) / inches
     ticks = [t for t in ticks if abs(np.log10(t * n)) > near]
     texts = [percent(t) for t in ticks] + [f"even: {percent(1 / n)}"]
     axis = axes.xaxis if which == "x" else axes.yaxis
     axis.set_ticks([*ticks, 1 / n], texts)
     axis.set_ticks([], minor=True)
-    axis.set_tick_params(labelsize=8)
+    axis.set_tick_params(labelsize=small())
 
 
 def shown_rounds(trace: InfluenceTrace, count: int) -> list[int]:
@@ -134,120 +187,27 @@ def shown_rounds(trace: InfluenceTrace, count: int) -> list[int]:
     return sorted(rows)
 
 
-def layout(topology: Topology, top: int) -> NDArray[np.float64]:
-    """Place the peers where their graph has them, else the same way every time.
-
-    Args:
-        topology: The network.
-        top: Peer at the top of a circle.
-
-    Returns:
-        Positions in the unit square's scale, shape ``(N, 2)``.
-    """
-    if topology.positions is not None:
-        return _centred(topology.positions)
-    graph, n = topology.graph, topology.n
-    degrees = np.array([d for _, d in sorted(graph.degree())])
-    dense = graph.number_of_edges() > 0.35 * n * (n - 1) / 2
-    if n < 4 or (degrees == 2).all() or (dense and n <= _SPRING):
-        angle = np.pi / 2 - 2 * np.pi * (np.arange(n) - top) / n
-        return np.stack([np.cos(angle), np.sin(angle)], axis=1)
-    plain = nx.Graph(topology.edges.tolist())
-    if n <= _KAMADA:
-        found = nx.kamada_kawai_layout(plain, weight=None)
-    elif n <= _SPRING:
-        found = nx.spring_layout(plain, seed=0, iterations=60)
-    else:
-        found = nx.spectral_layout(plain, weight=None)
-    return _centred(np.array([found[i] for i in range(n)], dtype=np.float64))
-
-
-def _centred(places: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Move and scale places, both directions alike, to reach from -1 to 1."""
-    places = places - (places.max(axis=0) / 2 + places.min(axis=0) / 2)
-    centred: NDArray[np.float64] = places / (float(np.abs(places).max()) or 1.0)
-    return centred
-
-
-def draw_network(
-    axes: Axes,
-    network: Topology,
-    places: NDArray[np.float64],
-    shares: NDArray[np.float64],
-    norm: LogNorm,
-    source: int,
-    *,
-    zoom: float = 1.0,
-) -> None:
-    """Draw the network once, every peer coloured by its share.
-
-    Args:
-        axes: Empty; they get equal scales and no frame.
-        network: The network.
-        places: Of the peers, as ``layout`` gives them, shape ``(N, 2)``.
-        shares: Of the influence, shape ``(N,)``; exactly 0 is drawn white.
-        norm: The colour scale.
-        source: The peer that gets a ring.
-        zoom: How much larger than in one of several panels the peers are drawn.
-    """
-    n = network.n
-    edges = network.edges
-    thin = zoom * float(np.clip(60 / max(len(edges), 1), 0.15, 1.0))
-    axes.add_collection(
-        LineCollection(list(places[edges]), colors="#aab1bb", linewidths=thin, zorder=1)
-    )
-    scale = 1.0 if n <= _SMALL and zoom == 1 else 2.6  # area of a panel
-    size = zoom**2 * float(np.clip(1500 * scale / n, 5, 190))
-    # A share below the scale still was reached; 0 is outside the light cone.
-    reached = np.where(shares > 0, np.maximum(shares, lowest_share(n)), 1e-300)
-    levels = norm(reached)
-    # The most influenced last, so that a crowd does not hide them.
-    order = np.argsort(shares, kind="stable")
-    axes.scatter(
-        places[order, 0],
-        places[order, 1],
-        s=size,
-        c=INFLUENCE(levels)[order],
-        edgecolors="#7b828d",
-        linewidths=0.25 if n > _LABELLED else 0.7,
-        zorder=2,
-    )
-    axes.scatter(
-        places[source, :1],
-        places[source, 1:],
-        s=size + (10 if n > _LABELLED else 75) * zoom,
-        facecolors="none",
-        edgecolors=INK,
-        linewidths=1.4,
-        zorder=4,
-    )
-    if n <= _LABELLED:
-        for i, (x, y) in enumerate(places):
-            dark = shares[i] > 0 and levels[i] > 0.55
-            axes.text(
-                x,
-                y,
-                str(i),
-                ha="center",
-                va="center_baseline",
-                fontsize=zoom * (7 if n <= 16 else 6 if n <= 40 else 5),
-                color="white" if dark else INK,
-                zorder=3,
-            )
-    names = peer_labels(network.labels) if n <= _NAMED and zoom > 1 else ()
-    for name, place in zip(names, places, strict=bool(names)):
-        axes.annotate(
-            label(name, 12) if drawable(name) else "",
-            place,
-            xytext=(0, -np.sqrt(size) / 2 - 1.5),
-            textcoords="offset points",
-            ha="center",
-            va="top",
-            fontsize=5.5 * zoom,
-            color=INK,
-            zorder=5,
+def given_rows(
+    trace: InfluenceTrace, rounds: Sequence[int], least: int, most: int
+) -> list[int]:
+    """Return the rows of the trace that hold the given rounds."""
+    place = {int(t): row for row, t in enumerate(trace.rounds)}
+    if not isinstance(rounds, (list, tuple, range, np.ndarray)):
+        validate.of_type((list, tuple), rounds=rounds)
+    if not least <= len(rounds) <= most:
+        raise InvalidArgumentError(
+            f"rounds: must be {least}..{most} rounds, got {len(rounds)}; leave them "
+            "out to have them chosen"
         )
-    axes.set_xlim(-1.22, 1.22)
-    axes.set_ylim(-1.22, 1.22)
-    axes.set_aspect("equal")
-    axes.axis("off")
+    for t in rounds:
+        validate.integer(rounds=t)
+        if int(t) not in place:
+            raise InvalidArgumentError(
+                f"rounds: must be among the trace's {len(place)} rounds from "
+                f"{trace.rounds[0]} to {trace.rounds[-1]}, got {t}; leave it out"
+            )
+    if any(b <= a for a, b in pairwise(rounds)):
+        raise InvalidArgumentError(
+            f"rounds: must be ascending, got {validate.show(list(rounds))}; sort them"
+        )
+    return [place[int(t)] for t in rounds]

@@ -1,6 +1,7 @@
 """Training over the rounds: accuracy of the peers and how far apart they are."""
 
 from collections.abc import Sequence
+from dataclasses import asdict
 from typing import Any
 
 from matplotlib.axes import Axes
@@ -13,18 +14,35 @@ from dfl_unlearn.plots._style import (
     INK,
     SHAPES,
     STATUS,
-    WIDTH,
-    label,
     log_axis,
     percent_axis,
-    two_lines,
 )
-from dfl_unlearn.results.figures.series import CLAIM_WORDS, PeerRange, Series
-from dfl_unlearn.results.figures.training import consensus_curve, score_curves
+from dfl_unlearn.plots.paper.figure import (
+    Rows,
+    heading,
+    keep_rows,
+    legend_below,
+    resize,
+    room,
+)
+from dfl_unlearn.plots.paper.text import (
+    row_names,
+    scaled,
+    whole,
+)
+from dfl_unlearn.results.figures.series import (
+    CLAIM_WORDS,
+    PeerRange,
+    Series,
+    series_rows,
+)
+from dfl_unlearn.results.figures.training import (
+    Consensus,
+    Scores,
+    consensus_curve,
+    score_curves,
+)
 from dfl_unlearn.results.view import ResultsView
-
-_ROW = 0.36  # inches: two lines of a name, and the space below them
-_ENTRY = 0.185  # inches: a line of a legend
 
 
 @plots.register("accuracy")
@@ -38,11 +56,21 @@ def accuracy(view: ResultsView, figure: Figure) -> None:
         figure: The figure to fill.
     """
     scores = score_curves(view)
-    figure.set_size_inches(WIDTH, max(3.2, 1.3 + _ROW * len(scores.final)))
+    width, narrow = room(figure)
+    high = scaled(2.3 if narrow else 2.9)
+    resize(figure, width, high)
     if scores.final:
-        left, right = figure.subplots(1, 2, width_ratios=[1.5, 1])
-        _in_the_end(right, scores.final)
-        _claim_key(figure, [one.claim for one in scores.final])
+        part = 0.36 if narrow else 0.24
+        names, row = row_names((one.name for one in scores.final), part * width)
+        rows, frame = row * len(names), scaled(0.75)  # of title, ticks and label
+        if narrow:
+            left, right = figure.subplots(2, 1, height_ratios=[high - frame, rows])
+        else:
+            left, right = figure.subplots(1, 2, width_ratios=[1.5, 1])
+        resize(
+            figure, width, high + rows + frame if narrow else max(high, rows + frame)
+        )
+        _in_the_end(right, scores.final, names)
         if scores.fraction:
             percent_axis(right, "x")
     else:
@@ -54,7 +82,18 @@ def accuracy(view: ResultsView, figure: Figure) -> None:
     if scores.fraction:
         percent_axis(left)
     left.set_title("Training")
-    left.legend(loc="lower right")
+    claims = [c for c in CLAIM_WORDS if c in {one.claim for one in scores.final}]
+    keys = [Line2D([], [], label=CLAIM_WORDS[c], **_mark(c, 0)) for c in claims]
+    legend_below(figure, [left.lines[0], band, *keys])
+    keep_rows(figure, lambda: _score_rows(scores))
+
+
+def _score_rows(scores: Scores) -> Rows:
+    for t, *values in zip(
+        scores.mean.x, scores.mean.y, scores.worst.y, scores.best.y, strict=True
+    ):
+        yield {"round": t, **asdict(PeerRange("training", "", *values))}
+    yield from map(asdict, scores.final)
 
 
 @plots.register("consensus")
@@ -66,13 +105,16 @@ def consensus(view: ResultsView, figure: Figure) -> None:
         figure: The figure to fill.
     """
     shown = consensus_curve(view)
-    figure.set_size_inches(WIDTH, max(2.9, 0.9 + _ENTRY * (1 + len(shown.after))))
+    width, narrow = room(figure)
+    resize(figure, width, scaled(2.1 if narrow else 2.5))
     axes = figure.subplots()
     _over_rounds(axes, shown.training)
+    keys = [axes.lines[0]]
     for k, (claim, point) in enumerate(shown.after):
-        name = label(view.labels[k], 44) + point.name.removeprefix(view.labels[k])
+        name = whole(point.name)
         axes.plot(point.x, point.y, label=name, clip_on=False, **_mark(claim, k))
-    _claim_key(figure, [claim for claim, _ in shown.after])
+        name = f"{name} ({CLAIM_WORDS[claim]})"
+        keys.append(Line2D([], [], label=name, **_mark(claim, k)))
     if shown.log_range:
         axes.set_ylim(shown.log_range)
         log_axis(axes, "y", lambda value: f"{value:.3g}")
@@ -80,8 +122,17 @@ def consensus(view: ResultsView, figure: Figure) -> None:
         highest = axes.dataLim.y1
         axes.set_ylim(0, 1.08 * highest if highest > 0 else 1.0)
     axes.set_ylabel("mean squared distance")
-    axes.set_title("Distance of the peers to their average")
-    axes.legend(loc="upper left", bbox_to_anchor=(1.02, 1.02))
+    heading(figure, "Distance of the peers to their average")
+    legend_below(figure, keys)
+    keep_rows(figure, lambda: _distance_rows(shown, view.labels))
+
+
+def _distance_rows(shown: Consensus, names: Sequence[str]) -> Rows:
+    yield from series_rows([shown.training], "round", "distance", claim="")
+    for (claim, _), name, value in zip(
+        shown.after, names, shown.distances, strict=True
+    ):
+        yield {"claim": claim, "series": name, "distance": value}
 
 
 def _over_rounds(axes: Axes, series: Series) -> None:
@@ -91,13 +142,13 @@ def _over_rounds(axes: Axes, series: Series) -> None:
     axes.grid(axis="y")
 
 
-def _in_the_end(axes: Axes, shown: Sequence[PeerRange]) -> None:
+def _in_the_end(axes: Axes, shown: Sequence[PeerRange], names: list[str]) -> None:
     """Draw the mean and the range over peers of each network, side by side."""
     for k, one in enumerate(shown):
         mark = _mark(one.claim, k - 1)
         axes.hlines(k, one.low, one.high, color=mark["color"], linewidth=6, alpha=0.28)
         axes.plot(one.mean, k, **mark)
-    axes.set_yticks(range(len(shown)), [two_lines(one.name) for one in shown])
+    axes.set_yticks(range(len(shown)), names)
     axes.tick_params(axis="y", length=0)
     axes.set_ylim(len(shown) - 0.4, -0.6)
     axes.margins(x=0.12)
@@ -118,10 +169,3 @@ def _mark(claim: str, place: int) -> dict[str, Any]:
         "markerfacecolor": STATUS[claim]["facecolor"],
         "zorder": 4,
     }
-
-
-def _claim_key(figure: Figure, claims: Sequence[str]) -> None:
-    shown = [claim for claim in CLAIM_WORDS if claim in claims]
-    keys = [Line2D([], [], label=CLAIM_WORDS[c], **_mark(c, 0)) for c in shown]
-    if keys:
-        figure.legend(handles=keys, loc="outside lower right", ncols=len(keys))

@@ -1,5 +1,6 @@
 """What a verification of a graph network saw; each function fills an empty figure."""
 
+from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
@@ -22,6 +23,10 @@ from dfl_unlearn.plots._style import (
     WIDTH,
     log_axis,
     percent,
+)
+from dfl_unlearn.plots.paper.figure import (
+    Rows,
+    keep_rows,
 )
 
 _MOST_NODES = 60
@@ -65,6 +70,7 @@ def attribution(report: VerificationReport, figure: Figure) -> None:
         Line2D([], [], marker="o", linestyle="", color=PALE, mec=GREY, markersize=3),
     ]
     both[0].legend(marks, ["in the request", "other nodes"], loc="upper left")
+    keep_rows(figure, lambda: _node_rows(seen, range(len(usual)), usual))
 
 
 def neighbourhood(report: VerificationReport, figure: Figure) -> None:
@@ -114,6 +120,7 @@ def neighbourhood(report: VerificationReport, figure: Figure) -> None:
     ticks = [top - _DECADES, top - _DECADES / 2, top]
     bar.set_ticks(ticks, labels=[percent(10**tick) for tick in ticks])
     bar.set_label("share of attribution")
+    keep_rows(figure, lambda: _node_rows(seen, nodes, heats[2]))
 
 
 def distances(report: VerificationReport, figure: Figure) -> None:
@@ -150,6 +157,17 @@ def distances(report: VerificationReport, figure: Figure) -> None:
     ]
     names = ["before", "after"]
     figure.legend(marks, names, loc="outside upper right", ncols=2)
+    keep_rows(
+        figure,
+        lambda: (
+            {
+                "measure": name,
+                "before": m.z_before / m.limit,
+                "after": m.z_after / m.limit,
+            }
+            for name, m in report.measures.items()
+        ),
+    )
 
 
 def explanations(report: VerificationReport, figure: Figure) -> None:
@@ -178,6 +196,26 @@ def explanations(report: VerificationReport, figure: Figure) -> None:
     ]
     names = ["in both", "only before", "only after"]
     figure.legend(marks, names, loc="outside lower center", ncols=3)
+    keep_rows(
+        figure,
+        lambda: (
+            {"node": one.anchor, "world": world, "from": u, "to": v}
+            for pair in shown
+            for world, one in zip(("before", "after"), pair, strict=True)
+            for u, v in sorted(one.edges)
+        ),
+    )
+
+
+def _node_rows(seen: Evidence, nodes: Iterable[int], retrained: NDArray[Any]) -> Rows:
+    for node in nodes:
+        yield {
+            "node": node,
+            "requested": node in seen.touched,
+            "before": seen.before.heat[node],
+            "after": seen.after.heat[node],
+            "retrained": retrained[node],
+        }
 
 
 def _explained(

@@ -2,11 +2,12 @@
 
 from dataclasses import dataclass
 
-_MEASURED = {
+MEASURED = {
     "exact": "",
     "norm_bound": " (estimated from an upper bound)",
     "mixing_power": " (estimated from the mixing weights)",
 }
+"""What follows a statement about influence, by the mode of its trace."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,7 +39,7 @@ class Reach:
 
     def __str__(self) -> str:
         """Return the rounds as a sentence, which says if they are estimates."""
-        return f"{self.who} has reached {self._whom()}{_MEASURED[self.mode]}"
+        return f"{self.who} has reached {self._whom()}{MEASURED[self.mode]}"
 
     def _whom(self) -> str:
         end = f"by round {self.rounds}, the last"

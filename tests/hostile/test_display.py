@@ -17,7 +17,8 @@ from dfl_unlearn._base import validate
 from dfl_unlearn.cli import main
 from dfl_unlearn.cli.output import CleanFormatter
 from dfl_unlearn.plots import draw, render
-from dfl_unlearn.plots._style import STYLE, label, two_lines
+from dfl_unlearn.plots._style import STYLE, label
+from dfl_unlearn.plots.paper.text import wrapped
 from dfl_unlearn.results.view import ResultsView
 from dfl_unlearn.store.table import COLUMNS, ResultsTable
 from dfl_unlearn.topology.files import save_graph
@@ -118,8 +119,9 @@ def test_log_lines_hold_no_escape_sequences():
 
 
 @given(TEXTS)
+@pytest.mark.filterwarnings("ignore:Glyph")
 def test_no_label_is_a_formula(text):
-    for shown in (label(text), two_lines(text)):
+    for shown in (label(text), *wrapped(label(text), 0.3, 9).split("\n")):
         assert not is_math_text(shown)
         assert len(shown.replace(r"\$", "$")) <= 53
 

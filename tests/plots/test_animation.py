@@ -12,6 +12,7 @@ from dfl_unlearn.plots import animation
 from dfl_unlearn.plots._style import INFLUENCE
 from dfl_unlearn.plots.animation import write_influence_gif
 from dfl_unlearn.plots.influence import trace_title
+from dfl_unlearn.plots.paper import film
 from dfl_unlearn.record.influence import InfluenceTrace, mixing_power
 from dfl_unlearn.topology.files import load_topology
 
@@ -120,13 +121,13 @@ def test_rounds_before_any_influence_are_skipped(ring):
 
 
 def test_colours_are_found_exactly():
-    palette = animation._palette()
+    palette = film._palette()
     assert palette.shape == (256, 3)
     picture = np.random.default_rng(0).integers(0, 256, (40, 50, 3), dtype=np.uint8)
-    got = animation._Nearest(palette)(picture)
+    got = film._Nearest(palette)(picture)
     apart = np.linalg.norm(picture[:, :, None].astype(float) - palette, axis=-1)
     np.testing.assert_array_equal(got, apart.argmin(axis=-1))
-    assert palette[animation._Nearest(palette)(np.full((1, 1, 3), 255, np.uint8))].min()
+    assert palette[film._Nearest(palette)(np.full((1, 1, 3), 255, np.uint8))].min()
 
 
 def test_a_hostile_title_is_drawn_as_it_is_written(ring, tmp_path):
@@ -193,9 +194,9 @@ def test_networks_of_any_size_stay_small_files(family, n, tmp_path):
 @pytest.mark.parametrize(
     ("mode", "words"),
     [
-        ("exact", "exact"),
-        ("norm_bound", "norm bound"),
-        ("mixing_power", "mixing matrix"),
+        ("exact", ""),
+        ("norm_bound", " (estimated from an upper bound)"),
+        ("mixing_power", " (estimated from the mixing weights)"),
     ],
 )
 def test_the_title_says_how_influence_was_measured(mode, words):
@@ -208,4 +209,4 @@ def test_the_title_says_how_influence_was_measured(mode, words):
         vacuous=np.zeros(3, dtype=bool),
     )
     title = trace_title(trace, "peer {}'s influence on every peer")
-    assert title == f"Peer 1's influence on every peer ({words})"
+    assert title == f"Peer 1's influence on every peer{words}"

@@ -22,8 +22,8 @@ from dfl_unlearn.plots._style import (
     short,
     size,
     spread_out,
-    two_lines,
 )
+from dfl_unlearn.plots.paper.text import wrapped
 from dfl_unlearn.plots.topology import layout, shown_rounds
 from dfl_unlearn.record.influence import mixing_power
 from dfl_unlearn.results.figures.training import score_curves
@@ -216,8 +216,9 @@ def test_bytes_have_one_form_of_unit():
 
 def test_a_long_name_keeps_what_tells_it_apart():
     name = "at-peer.influence-unlearning"
-    assert two_lines(f"{name}.pinned r0") == f"{name}\npinned r0"
-    assert two_lines(f"{name}.delta") == f"{name}\ndelta"
+    assert wrapped(f"{name} r0", 1.85, 9) == f"{name}\nr0"
+    assert wrapped(f"{name}.delta", 1.2, 9) == "at-peer.influence-\nunlearning.delta"
+    assert wrapped(label("$$$"), 0.1, 9).split() == [r"\$"] * 3
 
 
 def many_trials():
@@ -231,7 +232,7 @@ def many_trials():
 def test_the_legend_of_many_trials_stays_inside_the_figure():
     figure = draw("consensus", many_trials())
     figure.canvas.draw()
-    legend = figure.axes[0].get_legend()
+    (legend,) = figure.legends
     assert len(legend.get_texts()) == 19
     assert legend.get_window_extent().y0 >= 0
 

@@ -130,7 +130,7 @@ def test_the_rank_correlation_is_in_the_title(networks):
     assert "1.00 (N=6), 1.00 (N=9)" in right
     words = texts(figure)
     assert all(name in words for name in (*FAMILIES, "N = 6", "N = 9"))
-    assert "front time, rounds" in words
+    assert "rounds until influence has arrived" in words
 
 
 def test_a_metric_of_the_network_alone_is_one_line(networks):

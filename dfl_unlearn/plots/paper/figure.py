@@ -155,14 +155,18 @@ def grow(figure: Figure, height: float) -> None:
     resize(figure, figure.get_figwidth(), figure.get_figheight() + height)
 
 
-def heading(figure: Figure, text: str) -> None:
-    """Write a title, or the author's, over the figure, which grows by it."""
+def heading(figure: Figure, text: str) -> float:
+    """Write a title, or the author's, over the figure; return by how much it grows."""
     asked, width = sheet_of(figure).title, figure.get_figwidth()
-    if text := text if asked is None else asked:
-        font = FontProperties(size=scaled(9.5), weight=rcParams["axes.titleweight"])
-        text = wrapped(whole(text), width - 2 * MARGIN, font)
-        figure.suptitle(text, x=MARGIN / width, ha="left", fontproperties=font)
-        grow(figure, height_of([text], font.get_size()) + 2 * MARGIN)
+    if not (text := text if asked is None else asked):
+        return 0.0
+    font = FontProperties(size=scaled(9.5), weight=rcParams["axes.titleweight"])
+    text = wrapped(whole(text), width - 2 * MARGIN, font)
+    height = height_of([text], font.get_size()) + 2 * MARGIN
+    grow(figure, height)
+    title = figure.suptitle(text, x=MARGIN / width, ha="left", fontproperties=font)
+    title.set_y(1 - MARGIN / figure.get_figheight())
+    return height
 
 
 def legend_below(figure: Figure, keys: Sequence[Artist]) -> None:

@@ -10,7 +10,7 @@ from matplotlib.axes import Axes
 from matplotlib.axis import Axis
 from matplotlib.cbook import is_math_text
 from matplotlib.figure import Figure
-from matplotlib.layout_engine import ConstrainedLayoutEngine
+from matplotlib.layout_engine import ConstrainedLayoutEngine, PlaceHolderLayoutEngine
 from matplotlib.text import Annotation, Text
 from matplotlib.ticker import FixedFormatter, FixedLocator
 
@@ -44,7 +44,7 @@ class FittingLayout(ConstrainedLayoutEngine):
 def laid_out(figure: Figure) -> Iterator[None]:
     """Lay a figure out and hold it so: saving would draw it once more for that."""
     engine = figure.get_layout_engine()
-    if not isinstance(engine, FittingLayout):
+    if not isinstance(engine, FittingLayout | PlaceHolderLayoutEngine):
         yield
         return
     engine.execute(figure)

@@ -13,7 +13,7 @@ from dfl_unlearn.plots._style import SMALLEST, STYLE, label
 Font = FontProperties | float
 """A font, or a size in points of the figure's own."""
 
-_LONGEST = 200  # letters of a user's text
+_LONGEST = 400  # letters of a user's text
 _LEADING = 1.25
 _WORD = re.compile(r"\S+(?: %| = \S+)? *")
 _PART = re.compile(r".+?(?:[-_/=,]|\.(?!\d)|$) *")
@@ -62,6 +62,13 @@ def wrapped(text: str, width: float, font: Font) -> str:
             line += piece
         lines.append(line.rstrip())
     return "\n".join(lines)
+
+
+def row_names(names: Iterable[str], width: float) -> tuple[list[str], float]:
+    """Return users' names for the rows of a panel, and the height of a row."""
+    size = FontProperties(size=rcParams["ytick.labelsize"]).get_size()
+    texts = [wrapped(whole(name), width, size) for name in names]
+    return texts, height_of(texts, size) + scaled(0.07)
 
 
 def _pieces(

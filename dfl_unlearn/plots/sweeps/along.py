@@ -14,17 +14,38 @@ from dfl_unlearn.plots._style import (
     COLUMN,
     INFLUENCE,
     INK,
-    SMALLEST,
     TWO_COLUMNS,
-    label,
-    two_lines,
+)
+from dfl_unlearn.plots.paper.figure import (
+    MARGIN,
+    Rows,
+    grow,
+    keep_rows,
+    legend_below,
+    resize,
+    room,
+)
+from dfl_unlearn.plots.paper.text import (
+    height_of,
+    row_names,
+    scaled,
+    small,
+    whole,
+    width_of,
+    wrapped,
 )
 from dfl_unlearn.plots.sweeps.parts import (
+    curve_rows,
     draw_curve,
     seeds_in,
     value_axis,
 )
-from dfl_unlearn.results.figures.sweep_axes import Scale, axis_curves, heat_grids
+from dfl_unlearn.results.figures.sweep_axes import (
+    AxisCurves,
+    Scale,
+    axis_curves,
+    heat_grids,
+)
 from dfl_unlearn.results.figures.sweep_lines import (
     SweepLines,
     cell_text,
@@ -65,7 +86,8 @@ def axis_lines(
             f"axis: must give at most {MOST_LINES} lines, got {len(lines)}, because "
             "other axes vary too; fix one with where={axis: value}, or draw a heat map"
         )
-    figure.set_size_inches(COLUMN, 2.6)
+    width, narrow = room(figure, COLUMN)
+    resize(figure, width, scaled(2.4 if narrow else 2.9))
     axes = figure.subplots()
     names, handles = scale.kind == "names", []
     for k, line in enumerate(lines):
@@ -79,23 +101,22 @@ def axis_lines(
         else:
             axes.plot(again.x, again.y, zorder=1, **look)
         handles.append(Line2D([], [], label=again.name, **look))
-    _scale_axis(axes, scale, axis)
+    grow(figure, _scale_axis(axes, scale, width - scaled(1.0)))
     value_axis(axes, metric, lines[0].lines[0].unit)
     words = "" if world == "after" else f", {world}"
-    axes.set_title(f"{seeds_in(lines)}{words}", fontsize=SMALLEST, fontweight="normal")
+    axes.set_title(f"{seeds_in(lines)}{words}", fontsize=small(), fontweight="normal")
     if len(handles) > 1:
-        longest = max(len(str(handle.get_label())) for handle in handles)
-        columns = 1 if longest > 20 else 2
-        down = -(-len(handles) // columns)
-        tall = 0.5 if names else 0.0
-        figure.set_size_inches(COLUMN, 2.4 + tall + 0.17 * down)
-        figure.legend(
-            handles=handles,
-            loc="outside lower left",
-            fontsize=SMALLEST,
-            ncols=columns,
-            columnspacing=1,
-        )
+        legend_below(figure, handles)
+    keep_rows(figure, lambda: _line_rows(shown, metric, axis))
+
+
+def _line_rows(shown: AxisCurves, metric: str, axis: str) -> Rows:
+    yield from curve_rows(shown.curves)
+    if again := shown.retrained:
+        values = {shown.scale.place(value): value for value in shown.scale.values}
+        same = {"series": again.name, "metric": metric, "claim": ""}
+        for x, mean in zip(again.x.tolist(), again.y, strict=True):
+            yield {**same, axis: values[x], "mean": mean}
 
 
 def heat(
@@ -121,38 +142,58 @@ def heat(
     across, up = axes
     shown = heat_grids(SweepLines(view), metric, axes, where)
     cells = list(shown.grids.values())
-    columns = min(3, len(cells))
+    width, narrow = room(figure, COLUMN if len(cells) == 1 else TWO_COLUMNS)
+    columns = 1 if narrow else min(3, len(cells))
     down = -(-len(cells) // columns)
-    width = COLUMN if columns == 1 else TWO_COLUMNS
-    figure.set_size_inches(width, 1.0 + 1.9 * down)
+    names, row = row_names(_texts(shown.up), 0.22 * width)
+    beside = scaled(1.3) + max(width_of(name, scaled(8.5)) for name in names)
+    wide = (width - beside) / columns - 2 * MARGIN
+    titles = [wrapped(whole(name or "network"), wide, small()) for name in shown.grids]
+    high = max(scaled(1.5), row * len(names)) + height_of(titles, small()) + scaled(0.3)
     panels = figure.subplots(down, columns, squeeze=False, sharex=True, sharey=True)
     low, high = float(np.nanmin(cells)), float(np.nanmax(cells))
-    for panel, (name, grid) in zip(panels.flat, shown.grids.items(), strict=False):
+    for panel, title, grid in zip(panels.flat, titles, cells, strict=False):
         image = panel.imshow(grid, origin="lower", aspect="auto", cmap=INFLUENCE)
         image.set_clim(low, high if high > low else low + 1)
-        _in_cells(panel, grid, low, high, shown.unit == "fraction")
-        panel.set_title(
-            two_lines(name or "network"), fontsize=SMALLEST, fontweight="normal"
-        )
-        for axis, scale in ((panel.xaxis, shown.across), (panel.yaxis, shown.up)):
-            axis.set_ticks(range(len(scale.values)), _texts(scale))
-        _turn_names(panel, shown.across, 40 // columns)
+        _in_cells(panel, grid, low, high, shown.unit == "fraction", wide)
+        panel.set_title(title, fontsize=small(), fontweight="normal")
+        panel.set_yticks(range(len(names)), names)
+        below = _name_places(panel, shown.across, wide)
         panel.tick_params(length=0)
         panel.spines[:].set_visible(False)
     for panel in list(panels.flat)[len(cells) :]:
         panel.set_axis_off()
     for panel in panels[-1]:
-        panel.set_xlabel(label(across, 30))
+        panel.set_xlabel(whole(shown.across.name))
     for panel in panels[:, 0]:
-        panel.set_ylabel(label(up, 30))
-    bar = figure.colorbar(image, ax=panels, shrink=0.9)
+        panel.set_ylabel(whole(shown.up.name))
+    bar = figure.colorbar(image, ax=panels, shrink=0.9, aspect=20 * down)
     value_axis(bar.ax, metric, shown.unit)
     bar.outline.set_visible(False)
+    resize(figure, width, down * high + below + scaled(0.5))
+    keep_rows(
+        figure,
+        lambda: (
+            {
+                "series": name,
+                across: shown.across.values[i],
+                up: shown.up.values[j],
+                "metric": metric,
+                "mean": mean,
+            }
+            for name, grid in shown.grids.items()
+            for (j, i), mean in np.ndenumerate(grid)
+        ),
+    )
 
 
-def _in_cells(panel: Axes, grid: Any, low: float, high: float, fraction: bool) -> None:
-    """Write each value into its cell, light on dark."""
-    if grid.size > 36:
+def _in_cells(
+    panel: Axes, grid: Any, low: float, high: float, fraction: bool, width: float
+) -> None:
+    """Write each value into its cell, light on dark, if a panel so wide has room."""
+    texts = np.char.mod("%.1f", 100 * grid) if fraction else np.char.mod("%.3g", grid)
+    cell = width / grid.shape[1] - 0.03
+    if grid.size > 36 or any(width_of(text, small()) > cell for text in texts.flat):
         return
     for (j, i), value in np.ndenumerate(grid):
         if np.isfinite(value):
@@ -160,35 +201,43 @@ def _in_cells(panel: Axes, grid: Any, low: float, high: float, fraction: bool) -
             panel.text(
                 i,
                 j,
-                f"{100 * value:.1f}" if fraction else f"{value:.3g}",
+                texts[j, i],
                 ha="center",
                 va="center",
-                fontsize=SMALLEST,
+                fontsize=small(),
                 color="white" if dark else INK,
             )
 
 
 def _texts(scale: Scale) -> list[str]:
-    return [label(cell_text(value), 22) or "-" for value in scale.values]
+    return [cell_text(value) or "-" for value in scale.values]
 
 
-def _scale_axis(axes: Axes, scale: Scale, name: str) -> None:
-    """Set scale, ticks and name of a panel's horizontal axis."""
+def _scale_axis(axes: Axes, scale: Scale, width: float) -> float:
+    """Set a panel's horizontal axis; return the height that names along it take."""
     places = [scale.place(value) for value in scale.values]
+    axes.set_xlabel(whole(scale.name))
+    if scale.kind == "names":
+        axes.set_xlim(-0.5, len(places) - 0.5)
+        return _name_places(axes, scale, width)
     if scale.kind == "log":
         axes.set_xscale("log")
-    step = -(-len(places) // _MOST_TICKS) if scale.kind != "names" else 1
+    step = -(-len(places) // _MOST_TICKS)
     axes.xaxis.set_minor_locator(NullLocator())
     axes.set_xticks(places[::step], _texts(scale)[::step])
-    if scale.kind == "names":
-        _turn_names(axes, scale, 36)
-        axes.set_xlim(-0.5, len(places) - 0.5)
-    axes.set_xlabel(label(name, 48))
+    return 0.0
 
 
-def _turn_names(axes: Axes, scale: Scale, room: int) -> None:
-    """Turn the names below a panel where they are longer than its room, in letters."""
-    if sum(map(len, _texts(scale))) > room:
-        axes.tick_params(axis="x", labelrotation=40)
-        for text in axes.get_xticklabels():
-            text.set(ha="right", rotation_mode="anchor")
+def _name_places(axes: Axes, scale: Scale, width: float) -> float:
+    """Name the places below a panel, upright if they must; return the names' height."""
+    size, texts = scaled(8.5), list(map(whole, _texts(scale)))
+    slot = width / len(texts) - 0.03
+    words = (word for text in texts for word in text.replace("-", "- ").split())
+    if all(width_of(word, size) <= slot for word in words):
+        texts = [wrapped(text, slot, size) for text in texts]
+        axes.set_xticks(range(len(texts)), texts)
+        return height_of(texts, size)
+    broken = ([wrapped(t, scaled(most), size) for t in texts] for most in (1, 1.6, 2.2))
+    texts = next((some for some in broken if height_of(some, size) <= slot), texts)
+    axes.set_xticks(range(len(texts)), texts, rotation=90, multialignment="right")
+    return max(width_of(text, size) for text in texts)

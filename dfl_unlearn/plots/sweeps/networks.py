@@ -9,10 +9,14 @@ from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.plots._style import (
     COLUMN,
     GREY,
-    SMALLEST,
     TWO_COLUMNS,
-    label,
     log_axis,
+)
+from dfl_unlearn.plots.paper.figure import Rows, keep_rows, legend_below, resize, room
+from dfl_unlearn.plots.paper.text import (
+    scaled,
+    small,
+    whole,
 )
 from dfl_unlearn.plots.sweeps.parts import (
     ink_and_shape,
@@ -24,6 +28,11 @@ from dfl_unlearn.results.figures.sweep_lines import (
 )
 from dfl_unlearn.results.figures.sweep_networks import GapPanel, gap_panels
 from dfl_unlearn.results.sweep import SweepView
+
+_AXES = {
+    "rounds": "rounds until influence has arrived",
+    "peers": "peers that share the influence",
+}
 
 
 def front_against_gap(view: SweepView, figure: Figure) -> None:
@@ -49,7 +58,9 @@ def front_against_gap(view: SweepView, figure: Figure) -> None:
             f"effective-spread of at least two networks, got {networks} with a gap "
             "and one of them; name these metrics under evaluation.metrics"
         )
-    figure.set_size_inches(TWO_COLUMNS if len(panels) > 1 else COLUMN, 3.4)
+    width, narrow = room(figure, TWO_COLUMNS if len(panels) > 1 else COLUMN)
+    down = len(panels) if narrow else 1
+    resize(figure, width, scaled(2.5 if narrow else 2.9) * down)
     points = [point for panel in panels for point in panel.points]
     families = list(dict.fromkeys(point.family for point in points))
     sizes = sorted({point.peers for point in points})
@@ -62,7 +73,7 @@ def front_against_gap(view: SweepView, figure: Figure) -> None:
         return {"linestyle": "", "color": ink, "marker": shape, "markersize": size}
 
     for k, panel in enumerate(panels):
-        axes = figure.add_subplot(1, len(panels), k + 1)
+        axes = figure.add_subplot(down, len(panels) // down, k + 1)
         for point in panel.points:
             x, y = point.gap, point.value
             look = mark(point.family, point.peers) | {"mec": "white", "mew": 0.6}
@@ -71,20 +82,28 @@ def front_against_gap(view: SweepView, figure: Figure) -> None:
             log_axis(axes, "x", "{:g}".format)
         if spans_magnitudes([point.value.mean for point in panel.points]):
             log_axis(axes, "y", "{:g}".format)
-        axes.set_xlabel("spectral gap")
-        value_axis(axes, panel.name, panel.unit)
-        axes.set_title(_correlations(panel), fontsize=SMALLEST, fontweight="normal")
-    small = sizes[-1] / 25
-    handles = [Line2D([], [], label=label(f, 22), **mark(f, small)) for f in families]
+        axes.set_xlabel("spectral gap (larger mixes faster)")
+        value_axis(axes, _AXES[panel.unit], "")
+        axes.set_title(_correlations(panel), fontsize=small(), fontweight="normal")
+    few = sizes[-1] / 25
+    handles = [Line2D([], [], label=whole(f), **mark(f, few)) for f in families]
     handles += [Line2D([], [], label=f"N = {n}", **mark(None, n)) for n in sizes]
-    figure.legend(
-        handles=handles,
-        loc="outside lower left",
-        ncols=5 if len(panels) > 1 else 2,
-        fontsize=SMALLEST,
-        handletextpad=0.2,
-        columnspacing=1,
-    )
+    legend_below(figure, handles)
+    keep_rows(figure, lambda: (row for panel in panels for row in _rows(panel)))
+
+
+def _rows(panel: GapPanel) -> Rows:
+    for point in panel.points:
+        yield {
+            "metric": panel.name,
+            "family": point.family,
+            "peers": point.peers,
+            "gap": point.gap.mean,
+            "gap_spread": point.gap.spread,
+            "mean": point.value.mean,
+            "spread": point.value.spread,
+            "seeds": point.value.count,
+        }
 
 
 def _correlations(panel: GapPanel) -> str:

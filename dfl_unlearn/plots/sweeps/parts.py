@@ -6,9 +6,14 @@ from typing import Any
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
+from matplotlib.transforms import ScaledTranslation
 
 from dfl_unlearn.accounting.certificate import CLAIMED
-from dfl_unlearn.plots._style import CURVES, GREY, INK, SHAPES, label, percent_axis
+from dfl_unlearn.plots._style import CURVES, GREY, INK, SHAPES, percent_axis
+from dfl_unlearn.plots.paper.figure import Rows
+from dfl_unlearn.plots.paper.text import (
+    whole,
+)
 from dfl_unlearn.results.figures.sweep_lines import BASELINES, SweepCurve
 from dfl_unlearn.results.sweep_protocols import CLAIMS
 
@@ -37,7 +42,13 @@ def draw_curve(
     mean, spread = np.array([(v.mean, v.spread or 0) for v in curve.values]).T
     if shift is None and curve.joined and len(x) > 1:
         axes.plot(x, mean, zorder=2, **look)
-        axes.fill_between(x, mean - spread, mean + spread, color=ink, alpha=0.13, lw=0)
+        low, high = mean - spread, mean + spread
+        if curve.band:
+            axes.fill_between(x, low, high, color=ink, alpha=0.13, lw=0)
+        else:
+            step = ScaledTranslation(curve.aside / 36, 0, axes.figure.dpi_scale_trans)
+            whiskers = axes.vlines(x, low, high, color=ink, linewidth=0.9)
+            whiskers.set_transform(axes.transData + step)
     else:
         look["linestyle"] = ""
         axes.errorbar(x, mean, spread, elinewidth=0.9, **look)
@@ -45,7 +56,7 @@ def draw_curve(
         at = claims == claim
         axes.plot(x[at], mean[at], ls="", zorder=3, **claim_mark(claim, ink, shape))
     key = claim_mark(min(curve.claims, key=("", *CLAIMS).index), ink, shape)
-    return Line2D([], [], label=label(curve.name, 34), **look, **key)
+    return Line2D([], [], label=whole(curve.name), **look, **key)
 
 
 def claim_mark(claim: str, ink: str, shape: str) -> dict[str, Any]:
@@ -57,6 +68,26 @@ def claim_mark(claim: str, ink: str, shape: str) -> dict[str, Any]:
         "markerfacecolor": ink if claim in ("", "exact", "certified") else "white",
         "markeredgecolor": ink if claim in ("", *CLAIMED) else GREY,
     }
+
+
+def curve_rows(curves: Iterable[SweepCurve], **same: object) -> Rows:
+    """Yield a row per point; ``epsilon`` is empty where no guarantee is claimed."""
+    for curve in curves:
+        for line, value, claim in zip(
+            curve.lines, curve.values, curve.claims, strict=True
+        ):
+            yield {
+                **same,
+                "series": curve.name,
+                **line.setting,
+                "metric": line.metric,
+                "mean": value.mean,
+                "spread": value.spread,
+                "seeds": value.count,
+                "claim": claim,
+                "epsilon": line.claim.epsilon if claim else None,
+                "nominal_epsilon": line.claim.nominal if claim else None,
+            }
 
 
 def seeds_in(curves: Iterable[SweepCurve]) -> str:
@@ -75,5 +106,5 @@ def value_axis(axes: Axes, metric: str, unit: str) -> None:
         percent_axis(axes)
     elif unit and unit not in words:
         words = f"{words}, {unit}"
-    axes.set_ylabel(label(words, 60))
+    axes.set_ylabel(whole(words))
     axes.grid(axis="y")

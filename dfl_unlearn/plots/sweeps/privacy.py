@@ -6,14 +6,29 @@ from matplotlib.lines import Line2D
 from matplotlib.ticker import NullLocator
 
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.plots._style import GREY, INK, SMALLEST, TWO_COLUMNS, label, log_axis
+from dfl_unlearn.plots._style import GREY, INK, TWO_COLUMNS, log_axis
+from dfl_unlearn.plots.paper.figure import (
+    Rows,
+    heading,
+    keep_rows,
+    legend_below,
+    resize,
+    room,
+)
+from dfl_unlearn.plots.paper.text import (
+    scaled,
+    small,
+    whole,
+)
 from dfl_unlearn.plots.sweeps.parts import (
     claim_mark,
+    curve_rows,
     draw_curve,
     ink_and_shape,
     seeds_in,
     value_axis,
 )
+from dfl_unlearn.results.figures.series import series_rows
 from dfl_unlearn.results.figures.sweep_lines import (
     UTILITY,
     SweepCurve,
@@ -65,9 +80,11 @@ def privacy_utility(view: SweepView, figure: Figure) -> None:
     retrained = [
         *dict.fromkeys(s.name for p in panels for s in p.yardsticks("reference"))
     ]
-    down, keys, axes = (len(panels) + 1) // 2, {}, None
+    width, narrow = room(figure, TWO_COLUMNS)
+    columns = 1 if narrow else min(len(panels), 2)
+    down, keys, axes = -(-len(panels) // columns), {}, None
     for k, panel in enumerate(panels):
-        axes = figure.add_subplot(down, min(len(panels), 2), k + 1, sharey=axes)
+        axes = figure.add_subplot(down, columns, k + 1, sharey=axes)
         for curve in panel.curves:
             draw = draw_curve if curve.x else _draw_levels
             key = draw(axes, curve, protocols.index(curve.name))
@@ -76,22 +93,28 @@ def privacy_utility(view: SweepView, figure: Figure) -> None:
         for series in panel.yardsticks("reference"):
             (key,) = axes.plot(series.x, series.y, color=INK, linewidth=1, zorder=1)
             key.set_dashes(_DASHES[retrained.index(series.name) % len(_DASHES)])
-            key.set_label(label(series.name, 56))
+            key.set_label(whole(series.name))
             keys[series.name] = key
         for series in panel.yardsticks("before"):
             (keys["before"],) = axes.plot(series.x, series.y, label="before")
             keys["before"].set(color=GREY, linewidth=0.6, zorder=0.9)
         _name_axes(axes, panel)
-    figure.set_size_inches(TWO_COLUMNS, 0.7 + 2.3 * down + 0.09 * len(keys))
-    title = f"Utility against the guarantee ({seeds_in(curves)})"
-    figure.suptitle(title, x=0.01, ha="left", fontsize=9.5, fontweight="bold")
-    figure.legend(
-        handles=keys.values(), loc="outside lower left", ncols=2, fontsize=SMALLEST
-    )
+    resize(figure, width, scaled(2.4) * down)
+    score = panels[0].metric.replace("-", " ").capitalize()
+    heading(figure, f"{score} against the guarantee ({seeds_in(curves)})")
+    legend_below(figure, list(keys.values()))
+    keep_rows(figure, lambda: (row for panel in panels for row in _rows(panel)))
+
+
+def _rows(panel: PrivacyPanel) -> Rows:
+    yield from curve_rows(panel.curves, panel=panel.name)
+    yardsticks = (*panel.yardsticks("reference"), *panel.yardsticks("before"))
+    same = {"panel": panel.name, "metric": panel.metric, "claim": ""}
+    yield from series_rows(yardsticks, "drawn_at", "mean", **same)
 
 
 def _legend_name(curve: SweepCurve) -> str:
-    name, status = label(curve.name, 34), curve.claims[0]
+    name, status = whole(curve.name), curve.claims[0]
     if status in ("exact", "certified"):  # on paper no caption explains the marks
         return f"{name} ({status})"
     return with_claim(
@@ -103,10 +126,15 @@ def _draw_levels(axes: Axes, curve: SweepCurve, number: int) -> Line2D:
     """Draw results without an epsilon as lines over the whole width."""
     mark = claim_mark(curve.claims[0], *ink_and_shape(number))
     mark |= {"color": mark["markeredgecolor"], "lw": 1.1, "ls": (0, (1, 2))}
+    end = min(0.96 + 0.015 * curve.aside, 0.995)
     for value in curve.values:
-        line = axes.axhline(value.mean, xmax=0.985, markevery=[1], **mark)
+        line = axes.axhline(value.mean, xmax=end, markevery=[1], **mark)
         low, high = (value.mean + side * (value.spread or 0) for side in (-1, 1))
-        axes.axhspan(low, high, color=mark["color"], alpha=0.1, linewidth=0)
+        if curve.band:
+            axes.axhspan(low, high, color=mark["color"], alpha=0.1, linewidth=0)
+        else:
+            across = axes.get_yaxis_transform()
+            axes.vlines(end, low, high, color=mark["color"], lw=0.9, transform=across)
     return line
 
 
@@ -118,5 +146,5 @@ def _name_axes(axes: Axes, panel: PrivacyPanel) -> None:
         axes.xaxis.set_minor_locator(NullLocator())
     axes.set_xlabel("epsilon of the certificate")
     value_axis(axes, panel.metric, panel.unit)
-    setting = "\n".join(label(part, 50) for part in panel.name.split(", "))
-    axes.set_title(setting, fontsize=SMALLEST, fontweight="normal")
+    setting = "\n".join(whole(part) for part in panel.name.split(", "))
+    axes.set_title(setting, fontsize=small(), fontweight="normal")

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from dfl_unlearn.results.figures.focus import chosen_peer
 from dfl_unlearn.results.figures.series import Series, hop_means
 from dfl_unlearn.results.view import ResultsView
 from dfl_unlearn.unlearning.contracts import Outcome
@@ -55,6 +56,8 @@ def change_shares(view: ResultsView) -> ChangeShares:
         if change is not None and np.count_nonzero(change[0]) == 1:
             source = int(change[0].argmax())
             measured = change / change[0].max()
+    if chosen_peer(view) not in (None, source):
+        source, measured = view.source_peer, None
     rounds = np.arange(_ROUNDS + 1 if measured is None else len(measured))
     weights = dilution_weights(view.topology, source, len(rounds) - 1)
     hops = view.topology.hops(source)
@@ -93,4 +96,6 @@ def forget_losses(view: ResultsView) -> ForgetLosses | None:
 
 def _followed_by_gossip(view: ResultsView) -> Outcome | None:
     followed = [o for o in view.outcomes if "peers_forget_loss" in o.trace]
+    if (peer := chosen_peer(view)) is not None:
+        followed = [o for o in followed if o.request.requester == peer]
     return followed[-1] if followed else None

@@ -1,6 +1,8 @@
 """How the requester's influence travels: by hop, by peer, and when it arrives."""
 
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
@@ -49,6 +51,21 @@ def spaced_rows(trace: InfluenceTrace, most: int) -> Integers:
     return np.unique(np.geomspace(1, count, most).round().astype(np.int64)) - 1
 
 
+def share_rows(view: ResultsView, rows: Iterable[int]) -> Iterator[dict[str, Any]]:
+    """Yield every peer's share in some rows of the view's trace."""
+    trace = view.influence()
+    shares = trace.shares()
+    for row in rows:
+        for peer, name in enumerate(view.topology.labels):
+            yield {
+                "round": trace.rounds[row],
+                "peer": peer,
+                "name": name,
+                "hops": trace.hops[peer],
+                "share": shares[row, peer],
+            }
+
+
 def hop_shares(trace: InfluenceTrace) -> tuple[Series, ...]:
     """Return the mean share per peer over the rounds, a curve per hop distance."""
     lowest = lowest_share(len(trace.hops)) / 10
@@ -73,7 +90,7 @@ def arrivals(view: ResultsView, trace: InfluenceTrace | None = None) -> Arrivals
         places = trace.hops[peers].astype(np.float64) + shift
         fronts.append((peers, Series(name, places, rounds[peers])))
     hops = np.arange(trace.hops.max() + 1)
-    cone = Series("light cone", hops, np.maximum(hops, 1.0))
+    cone = Series("earliest possible", hops, np.maximum(hops, 1.0))
     latest = max(front.y.max(initial=cone.y[-1]) for _, front in fronts)
     return Arrivals(
         fronts=tuple(fronts),

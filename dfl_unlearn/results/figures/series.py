@@ -1,6 +1,6 @@
 """What figures are made of: curves, ranges over the peers, and words for claims."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
 import numpy as np
@@ -40,6 +40,15 @@ class PeerRange:
     mean: float
     low: float
     high: float
+
+
+def series_rows(
+    curves: Iterable[Series], x: str, y: str, **same: object
+) -> Iterator[dict[str, object]]:
+    """Yield a row per point: ``same``, the ``series``, and the columns x and y."""
+    for curve in curves:
+        for at, value in zip(curve.x.tolist(), curve.y.tolist(), strict=True):
+            yield {**same, "series": curve.name, x: at, y: value}
 
 
 def peer_range(name: str, claim: str, values: Floats) -> PeerRange:

@@ -1,0 +1,122 @@
+"""Pictures as a film: a GIF by Pillow, an MP4 by the program ffmpeg.
+
+A GIF has 256 colours. All frames share one palette, half of it samples of the scale of
+influence, so that a colour means the same share in every frame and nothing flickers.
+"""
+
+import io
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from itertools import chain
+from pathlib import Path
+
+import numpy as np
+from matplotlib import rcParams
+from matplotlib.colors import LinearSegmentedColormap
+from numpy.typing import NDArray
+
+from dfl_unlearn._base import validate
+from dfl_unlearn.errors import DependencyError
+from dfl_unlearn.plots._style import INFLUENCE, INK
+
+_TICK = 20  # milliseconds of a frame of an MP4; a picture is repeated for its time
+
+
+def gif(pictures: Iterable[NDArray[np.uint8]], times: Sequence[int]) -> bytes:
+    """Return an endless GIF of pictures ``(H, W, 3)``, each for its milliseconds."""
+    from PIL import Image
+
+    colours, frames = _palette(), []
+    nearest = _Nearest(colours)
+    for picture in pictures:
+        frame = Image.fromarray(nearest(picture))
+        frame.putpalette(colours.tobytes())
+        frames.append(frame)
+    buffer = io.BytesIO()
+    frames[0].save(
+        buffer,
+        format="GIF",
+        save_all=True,
+        append_images=frames[1:],
+        duration=list(times),
+        loop=0,
+        optimize=False,
+    )
+    return buffer.getvalue()
+
+
+def ffmpeg() -> str:
+    """Return the program that writes an MP4, where Matplotlib would look for it."""
+    name = str(rcParams["animation.ffmpeg_path"])
+    if (program := shutil.which(name)) is None:
+        raise DependencyError(
+            f"path: an .mp4 needs the program ffmpeg, got no {validate.show(name)} on "
+            "the PATH; install it (apt install ffmpeg, brew install ffmpeg or conda "
+            "install -c conda-forge ffmpeg), or write a .gif, which needs nothing"
+        )
+    return program
+
+
+def mp4(pictures: Iterable[NDArray[np.uint8]], times: Sequence[int]) -> bytes:
+    """Return the same as ``gif`` in H.264, which slides play; H and W are even."""
+    rest = iter(pictures)
+    first = next(rest)
+    options = (
+        f"-loglevel error -f rawvideo -pix_fmt rgb24 -framerate {1000 // _TICK} "
+        f"-video_size {first.shape[1]}x{first.shape[0]} -i pipe:0 -c:v h264 "
+        "-pix_fmt yuv420p -colorspace smpte170m -threads 1 -movflags +faststart"
+    )
+    repeats = np.diff(np.cumsum(times) // _TICK, prepend=0)
+    with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryFile() as log:
+        film = Path(folder) / "film.mp4"
+        command = [ffmpeg(), *options.split(), str(film)]
+        process = subprocess.Popen(command, stdin=subprocess.PIPE, stderr=log)
+        with suppress(BrokenPipeError), process:  # its own message says more
+            assert process.stdin is not None
+            for picture, count in zip(chain([first], rest), repeats, strict=True):
+                process.stdin.writelines([picture.tobytes()] * count)
+        if process.wait() or not film.is_file():
+            log.seek(0)
+            said = log.read().decode(errors="replace").strip()
+            raise DependencyError(
+                f"path: an .mp4 needs an ffmpeg that writes H.264, got exit code "
+                f"{process.returncode} and {validate.show(said)}; install a build with "
+                "libx264, or write a .gif"
+            )
+        return film.read_bytes()
+
+
+def _palette() -> NDArray[np.uint8]:
+    """Return 256 colours: white, the scale of influence, and greys for lines and text.
+
+    The scale comes also mixed with white, for the smooth edges of letters.
+    """
+    scale = INFLUENCE(np.linspace(0, 1, 144))[:, :3]
+    pale = 0.5 + INFLUENCE(np.linspace(0.3, 1, 47))[:, :3] / 2
+    greys = LinearSegmentedColormap.from_list("greys", ["white", INK])
+    colours = np.concatenate([greys(np.linspace(0, 1, 65))[:, :3], scale, pale])
+    return np.round(255 * colours).astype(np.uint8)
+
+
+class _Nearest:
+    """Finds each pixel's nearest colour, exactly; Pillow's own search is not exact."""
+
+    def __init__(self, colours: NDArray[np.uint8]) -> None:
+        self._colours = colours.astype(np.int32)
+        # Pictures repeat few colours of the 2**24: what was found once is kept.
+        self._known = np.full(2**24, -1, dtype=np.int16)
+
+    def __call__(self, picture: NDArray[np.uint8]) -> NDArray[np.uint8]:
+        """Return indices into the colours, ``(H, W)``, for pixels ``(H, W, 3)``."""
+        red, green, blue = (picture[..., k].astype(np.int32) for k in range(3))
+        packed = red << 16 | green << 8 | blue
+        new = np.unique(packed[self._known[packed] < 0])
+        for part in np.array_split(new, len(new) // 4096 + 1):
+            each = (part[:, None] >> np.array([16, 8, 0], dtype=np.int32)) & 255
+            apart = ((each[:, None] - self._colours) ** 2).sum(axis=2)
+            self._known[part] = apart.argmin(axis=1)
+        indices: NDArray[np.uint8] = self._known[packed].astype(np.uint8)
+        return indices

@@ -1,0 +1,181 @@
+"""A network in one panel: where its peers stand, and as many labels as have room."""
+
+import logging
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import networkx as nx
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.collections import LineCollection
+from matplotlib.colors import LogNorm
+from matplotlib.transforms import Bbox
+from numpy.typing import NDArray
+
+from dfl_unlearn._base.naming import peer_labels
+from dfl_unlearn.plots._style import (
+    INFLUENCE,
+    INK,
+    drawable,
+)
+from dfl_unlearn.plots.paper.text import (
+    height_of,
+    scaled,
+    small,
+    whole,
+    width_of,
+    wrapped,
+)
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.positions import node_position
+
+_LOG = logging.getLogger(__name__)
+_LABELLED = 64
+_KAMADA = 100
+_SPRING = 1500
+_TINY = 4.5  # points; smaller numbers are left out
+
+
+def layout(topology: Topology, top: int) -> NDArray[np.float64]:
+    """Place the peers where their graph has them, else the same way every time.
+
+    Args:
+        topology: The network.
+        top: Peer at the top of a circle.
+
+    Returns:
+        Positions in the unit square's scale, shape ``(N, 2)``.
+    """
+    if topology.positions is not None:
+        return _centred(topology.positions)
+    graph, n = topology.graph, topology.n
+    if 0 < (placed := sum(map(bool, map(node_position, graph.nodes.values())))) < n:
+        _LOG.warning(
+            "only %d of %d peers have a position, so none is used; give every node one",
+            placed,
+            n,
+        )
+    degrees = np.array([d for _, d in sorted(graph.degree())])
+    dense = graph.number_of_edges() > 0.35 * n * (n - 1) / 2
+    if n < 4 or (degrees == 2).all() or (dense and n <= _SPRING):
+        angle = np.pi / 2 - 2 * np.pi * (np.arange(n) - top) / n
+        return np.stack([np.cos(angle), np.sin(angle)], axis=1)
+    plain = nx.Graph(topology.edges.tolist())
+    if n <= _KAMADA:
+        found = nx.kamada_kawai_layout(plain, weight=None)
+    elif n <= _SPRING:
+        found = nx.spring_layout(plain, seed=0, iterations=60)
+    else:
+        found = nx.spectral_layout(plain, weight=None)
+    # A peer that has left has no link, and stands below the others.
+    places = _centred(np.array([found.get(i, (2 * i / n - 1, -1.2)) for i in range(n)]))
+    return _parted(places, 1.45 / np.sqrt(n)) if n <= _LABELLED else places
+
+
+def _centred(places: NDArray[np.float64]) -> NDArray[np.float64]:
+    """Move and scale places, both directions alike, to reach from -1 to 1."""
+    places = places - (places.max(axis=0) / 2 + places.min(axis=0) / 2)
+    centred: NDArray[np.float64] = places / (float(np.abs(places).max()) or 1.0)
+    return centred
+
+
+def _parted(places: NDArray[np.float64], least: float) -> NDArray[np.float64]:
+    """Push apart the peers that are nearer to each other than ``least``."""
+    turn = np.arange(len(places))
+    places = places + 1e-6 * np.stack([np.cos(turn), np.sin(turn)], axis=1)
+    for _ in range(60):
+        apart = places[:, None] - places
+        distance = np.linalg.norm(apart, axis=2, keepdims=True).clip(min=1e-9)
+        push = 0.4 * apart / distance * (least - distance).clip(min=0)
+        places = _centred(places + push.sum(axis=1))
+    return places
+
+
+def draw_network(
+    axes: Axes,
+    network: Topology,
+    places: NDArray[np.float64],
+    shares: NDArray[np.float64],
+    norm: LogNorm,
+    source: int,
+    *,
+    inches: tuple[float, float],
+    named: bool = False,
+) -> None:
+    """Draw the network once, every peer coloured by its share.
+
+    - places: As ``layout`` gives them, shape ``(N, 2)``.
+    - shares: Of the influence, shape ``(N,)``; exactly 0 is drawn white.
+    - source: The peer that gets a ring.
+    - inches: Width and height that the empty panel has at least.
+    - named: Whether peers' names stand beside their numbers.
+    """
+    n, edges, half = network.n, network.edges, 36 * np.array(inches)
+    names = peer_labels(network.labels) if named and n <= _LABELLED else ()
+    dot = float(np.clip(np.sqrt(1.1 * half.prod() / n), 2, scaled(19 if named else 14)))
+    inner = (half - dot / 2 - 2.5 - (1.6 * small() if any(names) else 0)).clip(min=1)
+    unit = float((inner / np.abs(places).max(axis=0).clip(min=1e-9)).min())  # points
+    if 1 < n <= _LABELLED:
+        nearest = np.sort(np.linalg.norm(places[:, None] - places, axis=2))[:, 1]
+        dot = float(np.clip(0.9 * unit * np.median(nearest), min(dot, 8), dot))
+    thin = float(np.clip(3.5 * dot / max(len(edges), 1), 0.15, 1.0))
+    lines = LineCollection(list(places[edges]), colors="#aab1bb", linewidths=thin)
+    axes.add_collection(lines).set_zorder(1)
+    # A share below the scale still was reached; 0 is where no message has come.
+    levels = norm(np.where(shares > 0, np.maximum(shares, norm.vmin or 0), 1e-300))
+    # The most influenced last, so that a crowd does not hide them.
+    order = np.argsort(shares, kind="stable")
+    x, y = places.T
+    dots = axes.scatter(x[order], y[order], dot**2, INFLUENCE(levels)[order], zorder=2)
+    dots.set(edgecolor="#7b828d", linewidth=min(0.7, dot / 16))
+    ring = axes.scatter(x[source], y[source], (dot + 2.5) ** 2, "none", zorder=4)
+    ring.set(edgecolor=INK, linewidth=1.2)
+    axes.set(xlim=(-half[0] / unit, half[0] / unit), aspect="equal")
+    axes.set(ylim=(-half[1] / unit, half[1] / unit))
+    axes.set_axis_off()
+    size, at = min(0.6 * dot, scaled(9)), unit * places
+    if n > _LABELLED or size < _TINY:
+        return
+    look: Any = {"ha": "center", "in_layout": False, "zorder": 5}
+    taken: list[Bbox] = []
+    for i in order[::-1]:
+        if not (box := _box(at[i], str(i), size)).count_overlaps(taken):
+            taken.append(box)
+            ink = "white" if shares[i] > 0 and levels[i] > 0.55 else INK
+            axes.text(
+                x[i], y[i], str(i), size=size, c=ink, va="center_baseline", **look
+            )
+    for name, middle in _name_places(names, at, dot, half, source):
+        text = axes.text(middle[0] / unit, middle[1] / unit, name, va="center", **look)
+        text.set(size=small(), bbox={"fc": "white", "alpha": 0.7, "lw": 0, "pad": 0})
+
+
+def _name_places(
+    names: Sequence[str],
+    at: NDArray[np.float64],
+    dot: float,
+    half: NDArray[np.float64],
+    source: int,
+) -> Iterator[tuple[str, NDArray[np.float64]]]:
+    """Yield the names that have room on a side of their dot, with their middles.
+
+    Lengths are in points from the middle of the panel, whose corner is at ``half``.
+    """
+    taken = [Bbox([point - dot / 2, point + dot / 2]) for point in at]
+    for i in sorted(range(len(names)), key=lambda peer: peer != source):
+        if not names[i] or not drawable(names[i]):
+            continue
+        name = wrapped(whole(names[i]), scaled(0.9), small())
+        reach = _box(at[i], name, small()).size / 2
+        for side in ((0, -1), (0, 1), (1, 0), (-1, 0)):
+            middle = at[i] + np.array(side) * (reach + dot / 2 + 1)
+            middle = middle.clip(reach - half, half - reach)
+            if not (box := _box(middle, name, small())).count_overlaps(taken):
+                taken.append(box)
+                yield name, middle
+                break
+
+
+def _box(middle: NDArray[np.float64], text: str, size: float) -> Bbox:
+    reach = 36 * np.array([width_of(text, size) + 0.01, height_of([text], size)])
+    return Bbox([middle - reach, middle + reach])

@@ -1,0 +1,262 @@
+"""The comparison of protocols as a table of bars, made for one column of a paper.
+
+Everything is placed in inches from the upper left corner, after measuring the texts.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from matplotlib import rcParams
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.font_manager import FontProperties
+from matplotlib.lines import Line2D
+from matplotlib.patches import Rectangle
+
+from dfl_unlearn._base import validate
+from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.plots import plots
+from dfl_unlearn.plots._style import GREY, INK, STATUS, TWO_COLUMNS, short, size
+from dfl_unlearn.plots.paper.figure import MARGIN, heading, keep_rows, resize, room
+from dfl_unlearn.plots.paper.text import (
+    height_of,
+    scaled,
+    small,
+    whole,
+    width_of,
+    wrapped,
+)
+from dfl_unlearn.results.side_by_side import Column, Row, SideBySide, side_by_side
+from dfl_unlearn.results.view import ResultsView
+
+_YARDSTICK = {"facecolor": "#a3aab4", "edgecolor": "#a3aab4"}
+_TRACK = {"facecolor": "#eef0f3", "edgecolor": "none"}
+
+
+@dataclass(frozen=True)
+class _Bars:
+    """A column: a value per row, NaN for none, and the value of a full bar if fixed."""
+
+    title: str
+    values: Sequence[float]
+    text: Callable[[float], str]
+    full: float | None = None
+
+    def place(self, value: float) -> float:
+        """Return where a finite value lies in the column's width, from 0 to 1."""
+        ends = [0.0, self.full or 0.0, *filter(math.isfinite, self.values)]
+        return (value - min(ends)) / (max(ends) - min(ends) or 1.0)
+
+
+@plots.register("comparison")
+def comparison(
+    view: ResultsView,
+    figure: Figure,
+    *,
+    metrics: Sequence[str] | None = None,
+    notes: bool = True,
+) -> None:
+    """Protocols beside the network before and the retrained one: scores, cost, claim.
+
+    All bars are linear and start at 0; a stroke marks the retrained network's value.
+    Only a result with a guarantee is blue, an exact one black.
+
+    Args:
+        view: Gives the outcomes and their metrics; each request gets a table.
+        figure: The figure to fill.
+        metrics: The scores to show; None is the one that tells most about what was
+            forgotten, the test score, and those that ``compare`` was asked for.
+        notes: Whether to write below what holds for the whole table, such as that
+            training had not converged.
+
+    Raises:
+        MissingInputError: If there is no outcome to compare.
+    """
+    validate.of_type(bool, notes=notes)
+    if not (tables := side_by_side(view)):
+        raise MissingInputError(
+            "comparison: needs at least one outcome, got none; plot what compare or "
+            "unlearn returns"
+        )
+    width, narrow = room(figure, TWO_COLUMNS)
+    pen = _Pen(figure.subplots(), width - 2 * MARGIN, narrow)
+    for table in tables:
+        if len(tables) > 1:
+            pen.caption(f"Forgetting {table.what}")
+        scores = _scores(
+            table, metrics, (f"test-{view.run.score}", *view.shown_metrics)
+        )
+        columns = list(_columns(table.rows, scores, narrow))
+        parts = math.ceil(len(columns) / max(2, int(width / scaled(1.15))))
+        each = math.ceil(len(columns) / parts)
+        for first in range(0, len(columns), each):  # more go on in a table below
+            pen.table(table.rows, columns[first : first + each])
+        of_rows = tuple(f"{row.name}: " for row in table.rows)
+        for note in table.notes if notes else ():
+            if not note.startswith(of_rows):
+                pen.note(note)
+    pen.axes.set(xlim=(0, pen.width), ylim=(pen.y, 0))
+    pen.axes.set_axis_off()
+    resize(figure, width, pen.y + 2 * MARGIN)
+    heading(figure, f"Forgetting {tables[0].what}" if len(tables) == 1 else "")
+    keep_rows(figure, lambda: (_data(t, row) for t in tables for row in t.rows))
+
+
+def _scores(
+    table: SideBySide, names: Sequence[str] | None, usual: Sequence[str]
+) -> list[Column]:
+    known = {column.metric: column for column in table.columns}
+    if names is None:
+        return [c for k, c in enumerate(table.columns) if k == 0 or c.metric in usual]
+    validate.of_type((list, tuple), why=f"e.g. [{usual[0]!r}]", metrics=names)
+    for name in names:
+        validate.one_of(tuple(known), metrics=name)
+    return [known[name] for name in names]
+
+
+def _columns(
+    rows: Sequence[Row], scores: Sequence[Column], narrow: bool
+) -> Iterator[_Bars]:
+    for column in scores:
+        values = [row.scores.get(column.metric, math.nan) for row in rows]
+        title = column.title
+        if title.endswith(" rows"):  # on paper no legend says what is measured on them
+            title = column.meaning.replace(" the ", " ")
+        full = 1.0 if column.unit == "fraction" else None
+        yield _Bars(title, values, column.shown, full)
+    costs = [row.cost for row in rows]
+    work = [cost.gradient_evaluations if cost else math.nan for cost in costs]
+    yield _Bars("gradients computed", work, short)
+    if not narrow:
+        sent = [cost.payload_bytes if cost else math.nan for cost in costs]
+        yield _Bars("data sent", sent, size)
+
+
+def _data(table: SideBySide, row: Row) -> dict[str, Any]:
+    certificate = row.outcome.certificate if row.outcome else None
+    return {
+        "forgotten": table.what,
+        "name": row.name,
+        **{column.metric: row.scores.get(column.metric) for column in table.columns},
+        "gradients": row.cost.gradient_evaluations if row.cost else None,
+        "bytes": row.cost.payload_bytes if row.cost else None,
+        "claim": row.status,
+        "epsilon": certificate.epsilon if certificate else None,
+        "delta": certificate.delta if certificate else None,
+    }
+
+
+class _Pen:
+    """Writes tables downwards; where it is narrow a claim stands under its name."""
+
+    def __init__(self, axes: Axes, width: float, narrow: bool) -> None:
+        self.axes, self.width, self.narrow = axes, width, narrow
+        self.y = 0.0
+        self._size = scaled(9)
+        self._line = height_of([""], self._size)
+        self._gap = (0.65 if narrow else 1.1) * self._line  # between columns
+        self._air = 0.3 * self._line  # between rows
+
+    def caption(self, text: str) -> None:
+        """Write a table's title."""
+        font = FontProperties(size=self._size, weight=rcParams["axes.titleweight"])
+        self.y += self._line if self.y else 0
+        text = wrapped(whole(text), self.width, font)
+        self.y += self._write(0, self.y, text, self._size, font=font) + self._air
+
+    def note(self, text: str) -> None:
+        """Write a sentence under a table."""
+        self.y += self._air
+        text = wrapped(whole(text), self.width, small())
+        self.y += self._write(0, self.y, text, small(), color=GREY)
+
+    def table(self, rows: Sequence[Row], columns: Sequence[_Bars]) -> None:
+        """Write the head, the yardsticks and the protocols between rules."""
+        words = (w for c in columns for w in c.title.replace("-", "- ").split())
+        least = max(width_of(word, small()) for word in (*words, "-0.00000"))
+        free = self.width - len(columns) * (least + self._gap) - 0.01
+        most = max(free, 0.2 * self.width) if self.narrow else 0.24 * self.width
+        names = [wrapped(whole(row.name), most, self._size) for row in rows]
+        claims = [wrapped(whole(row.claim), most, small()) for row in rows]
+        left = max(width_of(name, self._size) for name in names)
+        right = max(width_of(claim, small()) for claim in claims)
+        left, end = (
+            (max(left, right), self.width)
+            if self.narrow
+            else (left, self.width - right - self._gap)
+        )
+        step = (end - left) / len(columns)
+        starts = [left + self._gap + k * step for k in range(len(columns) + 1)]
+        titles = [wrapped(c.title, step - 0.4 * self._gap, small()) for c in columns]
+        titles[-1] = wrapped(columns[-1].title, step - self._gap, small())
+        self._head(starts, [*titles, "" if self.narrow else "claim"])
+        for k, row in enumerate(rows):
+            if row.outcome and not rows[k - 1].outcome:
+                self._rule(0.3)
+            self.y += self._air
+            for x, column in zip(starts, columns, strict=False):
+                self._cell(x, step - self._gap, column, rows, k)
+            self.y += self._name(names[k], claims[k], starts[-1])
+        self._rule(0.8)
+
+    def _head(self, starts: Sequence[float], titles: Sequence[str]) -> None:
+        self._rule(0.8, after=0)
+        self.y += self._air + height_of(titles, small())
+        for x, title in zip(starts, titles, strict=True):
+            self._write(x, self.y - height_of([title], small()), title, small())
+        self._rule(0.5)
+
+    def _name(self, name: str, claim: str, x: float) -> float:
+        """Write a row's name and claim, and return the row's height."""
+        named, claimed = height_of([name], self._size), height_of([claim], small())
+        if self.narrow and claim:
+            self._write(0, self.y, name, self._size)
+            self._write(0, self.y + named, claim, small(), color=GREY)
+            return named + claimed
+        height = max(named, claimed, 1.65 * self._line)
+        self._write(0, self.y + (height - named) / 2, name, self._size)
+        self._write(x, self.y + (height - claimed) / 2, claim, small())
+        return height
+
+    def _cell(
+        self, x: float, width: float, column: _Bars, rows: Sequence[Row], k: int
+    ) -> None:
+        """Write a value, with its bar below."""
+        value, row = column.values[k], rows[k]
+        if math.isnan(value):
+            self._write(x, self.y, "no value" if row.outcome else "", small(), c=GREY)
+            return
+        self._write(x, self.y, column.text(value), self._size)
+        if math.isinf(value):
+            return
+        top, thick = self.y + 1.1 * self._line, 0.46 * self._line
+        bars = [(column.full, _TRACK)] if column.full else []
+        bars.append((value, dict(STATUS.get(row.status, _YARDSTICK))))
+        for end, look in bars:
+            start, stop = (x + column.place(at) * width for at in (0, end))
+            bar = Rectangle((start, top), stop - start, thick, linewidth=0.6)
+            bar.update(look | {"hatch": 2 * look.get("hatch", "") or None})
+            bar.set_hatch_linewidth(0.4)
+            self.axes.add_artist(bar).set(clip_on=False, in_layout=False)
+        for other, aim in zip(rows, column.values, strict=True):
+            if other.world == "reference" and math.isfinite(aim):
+                at = x + column.place(aim) * width
+                self._stroke([at, at], [top - 0.25 * thick, top + 1.25 * thick], 0.8)
+
+    def _rule(self, points: float, after: float = 1) -> None:
+        self.y += after * self._air
+        self._stroke([0, self.width], [self.y, self.y], points)
+
+    def _stroke(self, x: list[float], y: list[float], points: float) -> None:
+        line = Line2D(x, y, color=INK, linewidth=points, solid_capstyle="butt")
+        self.axes.add_artist(line).set(clip_on=False, in_layout=False)
+
+    def _write(self, x: float, y: float, text: str, size: float, **look: Any) -> float:
+        """Write a text downwards from ``y``, and return its height."""
+        height = height_of([text], size)
+        if text:
+            look |= {"fontsize": size, "va": "center", "in_layout": False}
+            self.axes.text(x, y + height / 2, text, linespacing=1.15, **look)
+        return height
