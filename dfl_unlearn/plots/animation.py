@@ -214,7 +214,7 @@ def _pictures(
     places, norm = layout(topology, trace.source), influence_scale(topology.n)
     # Fixed places: a layout that follows the text would make the network jump.
     figure.set_layout_engine("none")
-    title = trace_title(trace, "peer {}'s influence on every peer", topology.labels)
+    title = trace_title(trace, "influence of peer {} on every peer", topology.labels)
     top = max(0.96 - heading(figure, title) / height, 0.4)
     axes = figure.add_axes((0.03, 0.145, 0.94, top - 0.17))
     bar = figure.add_axes((0.17, 0.105, 0.66, 0.018))

@@ -48,7 +48,7 @@ def dilution(view: ResultsView, figure: Figure) -> None:
         first = figure.subplots()
     _shares(first, shares, 1 / len(view.topology.members))
     who = numbered(view.topology.labels, shares.source)
-    heading(figure, f"What is left of peer {who}'s change")
+    heading(figure, f"What is left of a change at peer {who}")
     keep_rows(figure, lambda: _rows(shares, losses))
 
 
@@ -72,6 +72,7 @@ def _shares(axes: Axes, shown: ChangeShares, even: float) -> None:
     some = evenly_spaced(len(rounds), _MOST_DOTS).tolist()
     dots = {"marker": "o", "markersize": 4, "mec": "white", "mew": 0.6}
     draw_hops(axes, shown.measured, linestyle="", markevery=some, **dots)
+    axes.locator_params(axis="x", integer=True)
     axes.grid(axis="y")
     axes.set_xlabel("round of mixing after the correction")
     axes.set_ylabel("share of the change")
@@ -84,6 +85,7 @@ def _forgetting(axes: Axes, shown: ForgetLosses) -> None:
         text = f"{name}, peer {shown.source}"
         axes.axhline(value, color=INK, linewidth=1, linestyle=style, label=text)
     axes.set_xlim(0, max(shown.curves[0].x[-1], 1))
+    axes.locator_params(axis="x", integer=True)
     axes.grid(axis="y")
     axes.set_xlabel("round of gossip after the correction")
     axes.set_ylabel("loss on forgotten rows")

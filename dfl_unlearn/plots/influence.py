@@ -40,7 +40,7 @@ from dfl_unlearn.results.figures.influence import (
     share_rows,
     spaced_rows,
 )
-from dfl_unlearn.results.figures.series import Series, evenly_spaced, series_rows
+from dfl_unlearn.results.figures.series import Series, series_rows
 from dfl_unlearn.results.view import ResultsView
 
 EVEN: Any = {"color": GREY, "linewidth": 1, "linestyle": (0, (4, 3)), "zorder": 1}
@@ -76,7 +76,7 @@ def influence_hops(view: ResultsView, figure: Figure) -> None:
     axes.grid(axis="y")
     axes.set_xlabel("round")
     axes.set_ylabel("mean share per peer")
-    title = trace_title(trace, "share of peer {}'s influence by hop distance", labels)
+    title = trace_title(trace, "influence of peer {} by hop distance", labels)
     heading(figure, title)
     name_lines(axes)
     keep_rows(figure, lambda: series_rows(curves, "round", "share"))
@@ -118,9 +118,10 @@ def influence_heatmap(view: ResultsView, figure: Figure) -> None:
     for border in borders if len(borders) <= _ROW_LABELS else ():
         axes.axhline(float(border), color="white", linewidth=1.2)
     _name_rows(axes, names, trace, order)
-    title = trace_title(trace, "share of peer {}'s influence at every peer", labels)
+    title = trace_title(trace, "influence of peer {} on every peer", labels)
     heading(figure, title)
     bar = figure.colorbar(image, ax=axes, aspect=28, pad=0.02, fraction=0.05)
+    bar.set_label("share of the influence; white: not reached", size=small())
     bar.outline.set_visible(False)
     share_ticks(bar.ax, n, which="y")
     keep_rows(figure, lambda: share_rows(view, spaced_rows(trace, _MOST_COLUMNS)))
@@ -150,12 +151,12 @@ def influence_front(view: ResultsView, figure: Figure) -> None:
         axes.plot(cone.x, cone.y, color=INK, lw=1.2, ls=(0, (4, 3)), label=cone.name)
     axes.set_ylim(shown.log_range)
     log_axis(axes, "y")
-    axes.set_xticks(evenly_spaced(far + 1, 11))
+    axes.set_xticks(range(0, far + 1, far // 11 + 1))
     axes.set_xlim(-0.4, far + 0.4)
     axes.grid(axis="y")
     axes.set_xlabel(f"hops from peer {trace.source}")
     axes.set_ylabel("first round")
-    title = trace_title(trace, "when peer {}'s influence arrives", labels)
+    title = trace_title(trace, "when the influence of peer {} arrives", labels)
     heading(figure, title)
     legend_below(figure, axes.get_legend_handles_labels()[0])
     keep_rows(
@@ -197,8 +198,9 @@ def draw_hops(axes: Axes, curves: Sequence[Series], **look: Any) -> None:
 
 
 def name_lines(axes: Axes) -> None:
-    """Write the name of every line drawn so far at its right end, none over another."""
-    lines, scale = axes.get_lines(), axes.yaxis.get_transform()
+    """Write the name of every line that is seen at its right end, none over another."""
+    bottom, scale = axes.get_ylim()[0], axes.yaxis.get_transform()
+    lines = [one for one in axes.lines if (np.ravel(one.get_ydata()) >= bottom).any()]
     low, high = scale.transform(np.array(axes.get_ylim()))
     ends = scale.transform(np.array([np.ravel(line.get_ydata())[-1] for line in lines]))
     wanted = np.nan_to_num((ends - low) / (high - low)).clip(0, 1)

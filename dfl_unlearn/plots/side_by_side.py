@@ -89,7 +89,7 @@ def comparison(
             table, metrics, (f"test-{view.run.score}", *view.shown_metrics)
         )
         columns = list(_columns(table.rows, scores, narrow))
-        parts = math.ceil(len(columns) / max(2, int(width / scaled(1.15))))
+        parts = math.ceil(len(columns) / max(2, int(width / scaled(0.98))))
         each = math.ceil(len(columns) / parts)
         for first in range(0, len(columns), each):  # more go on in a table below
             pen.table(table.rows, columns[first : first + each])
@@ -121,9 +121,9 @@ def _columns(
 ) -> Iterator[_Bars]:
     for column in scores:
         values = [row.scores.get(column.metric, math.nan) for row in rows]
-        title = column.title
+        title = whole(column.title)
         if title.endswith(" rows"):  # on paper no legend says what is measured on them
-            title = column.meaning.replace(" the ", " ")
+            title = column.metric.replace("-", " ").replace("mse", "error")
         full = 1.0 if column.unit == "fraction" else None
         yield _Bars(title, values, column.shown, full)
     costs = [row.cost for row in rows]

@@ -87,7 +87,8 @@ def topology(
         wrapped(f"spread over {spread[k]:.1f} peers", wide, small()) for k in shown
     ]
     who = whole(f"peer {numbered(network.labels, trace.source)}")
-    key = f"share of {who}'s influence{MEASURED[trace.mode]}; white: not reached"
+    key = f"share of the influence of {who}{MEASURED[trace.mode]}"
+    key += "\nwhite: not reached" if (shares[shown] == 0).any() else ""
     key = wrapped(key, 0.85 * width, small())
     # Placed by hand: which labels have room depends on the size of a panel.
     above = scaled(0.2) + height_of(notes, small())
@@ -170,16 +171,15 @@ def shown_rounds(trace: InfluenceTrace, count: int) -> list[int]:
         count: How many rows at most.
 
     Returns:
-        Ascending row numbers: the first round with any influence, those where it has
-        spread over given parts of the network, and the last; filled up evenly on a
-        logarithmic scale.
+        Ascending row numbers: the first round with any influence, others on a
+        logarithmic scale while it spreads, and the last.
     """
     spread = trace.effective_spread()
     last = len(spread) - 1
     begin = int((spread > 0).argmax()) if (spread > 0).any() else 0
-    parts = np.linspace(0.3, 0.9, count - 2)
-    reach = spread[begin] + (spread.max() - spread[begin]) * parts
-    rows = {begin, last, *(int((spread >= r).argmax()) for r in reach)}
+    wide = int((spread >= 0.9 * spread.max()).argmax())
+    steps = np.geomspace(1, wide - begin + 1, count)[:-1]
+    rows = {last, *(begin + round(step) - 1 for step in steps)}
     for step in np.geomspace(1, max(last - begin, 1) + 1, 4 * count):
         if len(rows) >= min(count, last - begin + 1):
             break

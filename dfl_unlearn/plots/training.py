@@ -139,6 +139,7 @@ def _over_rounds(axes: Axes, series: Series) -> None:
     dot = "o" if len(series.x) < 3 else ""  # a line alone would not show single points
     axes.plot(series.x, series.y, color=BLUE, marker=dot, label=series.name)
     axes.set_xlabel("round")
+    axes.locator_params(axis="x", integer=True, steps=[1, 2, 5, 10])
     axes.grid(axis="y")
 
 

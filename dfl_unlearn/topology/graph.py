@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 from scipy.sparse import coo_array, csgraph, csr_array
 
 from dfl_unlearn._base import validate
+from dfl_unlearn._base.naming import called, peer_number
 from dfl_unlearn.errors import (
     ResourceError,
     TopologyError,
@@ -232,6 +233,16 @@ class Topology:
     def members(self) -> NDArray[np.int64]:
         """The peers that have not left, ascending."""
         return np.delete(np.arange(self.n, dtype=np.int64), list(self.left))
+
+    def member(self, peer: int | str) -> int:
+        """Return the number of a peer, given by number or name, that has not left."""
+        number = peer_number(peer, self.labels)
+        if number in self.left:
+            raise UnknownPeerError(
+                f"peer: must be in the network, got {called(self.labels, number)}, "
+                "which has left; ask the run from before it left"
+            )
+        return number
 
     def of_members(self) -> "Topology":
         """Return the network of the peers that have not left, numbered from 0 again."""

@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 from dfl_unlearn._base import validate
-from dfl_unlearn._base.naming import peer_number
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.tracing.influence import best_influence, track_influence
 from dfl_unlearn.record.influence import InfluenceMode, InfluenceTrace
@@ -29,7 +28,7 @@ def influence(
     """
     validate.of_type(TrainedRun, why="e.g. simulate(...) or load_run(folder)", run=run)
     labels = run.topology.labels
-    source = peer_number(peer, labels)
+    source = run.topology.member(peer)
     if mode is None:
         return replace(best_influence(run, source), labels=labels)
     return replace(track_influence(run, source, mode), labels=labels)

@@ -15,6 +15,7 @@ from matplotlib.backend_bases import RendererBase
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties
+from matplotlib.lines import Line2D
 
 from dfl_unlearn._base import validate
 from dfl_unlearn._files.files import make_folder, write_file
@@ -173,8 +174,9 @@ def legend_below(figure: Figure, keys: Sequence[Artist]) -> None:
     """Put a legend of as many columns as fit under the figure, which grows by it."""
     if not keys:
         return
-    em = small() / 72
-    width, mark = figure.get_figwidth() - 1.5 * em, 3.3 * em
+    dashed = sum(isinstance(key, Line2D) and key.is_dashed() for key in keys)
+    em, sample = small() / 72, 3.2 if dashed > 2 else 1.8  # to tell dashes apart
+    width, mark = figure.get_figwidth() - 1.5 * em, (1.5 + sample) * em
     names = [wrapped(str(key.get_label()), width - mark, small()) for key in keys]
     widths = np.array([width_of(name, small()) + mark for name in names])
     heights = np.array([height_of([name], small()) + 0.2 * em for name in names])
@@ -188,7 +190,7 @@ def legend_below(figure: Figure, keys: Sequence[Artist]) -> None:
         loc="outside lower left",
         ncols=count,
         fontsize=small(),
-        handlelength=1.8,
+        handlelength=sample,
         handletextpad=0.5,
         columnspacing=1,
         labelspacing=0.35,

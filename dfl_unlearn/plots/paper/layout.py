@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from itertools import pairwise
 from typing import Any
 
 import numpy as np
@@ -129,15 +128,16 @@ def _ticks(axis: Axis) -> dict[float, Text]:
 
 
 def _thin_ticks(axis: Axis, gap: float) -> None:
-    """Keep every second or third number where all would touch; names all stay."""
+    """Leave out the numbers that would touch the one before; names all stay."""
     ticks = _ticks(axis)
     if isinstance(axis.get_major_formatter(), FixedFormatter) or any(
         text.get_text()[:1].isalpha() or text.get_rotation() for text in ticks.values()
     ):
         return
-    boxes = [text.get_window_extent().padded(gap) for text in ticks.values()]
-    step = 1
-    while any(a.fully_overlaps(b) for a, b in pairwise(boxes[::step])):
-        step += 1
-    if step > 1:
-        axis.set_major_locator(FixedLocator(list(ticks)[::step]))
+    boxes = {at: text.get_window_extent().padded(gap) for at, text in ticks.items()}
+    kept: list[float] = []
+    for at, box in boxes.items():
+        if not kept or not box.fully_overlaps(boxes[kept[-1]]):
+            kept.append(at)
+    if len(kept) < len(ticks):
+        axis.set_major_locator(FixedLocator(kept))

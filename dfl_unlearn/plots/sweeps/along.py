@@ -163,7 +163,8 @@ def heat(
         panel.spines[:].set_visible(False)
     for panel in list(panels.flat)[len(cells) :]:
         panel.set_axis_off()
-    for panel in panels[-1]:
+    for panel in list(panels.flat)[len(cells) - columns : len(cells)]:
+        panel.tick_params(labelbottom=True)
         panel.set_xlabel(whole(shown.across.name))
     for panel in panels[:, 0]:
         panel.set_ylabel(whole(shown.up.name))

@@ -18,6 +18,8 @@ from dfl_unlearn.results.figures.sweep_lines import BASELINES, SweepCurve
 from dfl_unlearn.results.sweep_protocols import CLAIMS
 
 _PALETTE = (*CURVES, "#8c6d31", "#7f3c8d", INK)
+# Curves without a guarantee are all grey.
+_DASHES = ((2, 2), (0.8, 1.2), (4, 1, 1, 1), (1, 3), (3.5, 1))
 
 
 def ink_and_shape(number: int) -> tuple[str, str]:
@@ -34,7 +36,9 @@ def draw_curve(
     """
     ink, shape = ink_and_shape(number)
     claims, coloured = np.array(curve.claims), {"", *CLAIMED} & {*curve.claims}
-    ink, dashes = (ink, "-") if coloured else (GREY, (0, (2, 2)))
+    ink, dashes = (
+        (ink, "-") if coloured else (GREY, (0, _DASHES[number % len(_DASHES)]))
+    )
     if curve.name.startswith(BASELINES):
         dashes = (0, (6, 2))
     look: Any = {"color": ink, "linewidth": 1.3, "linestyle": dashes}

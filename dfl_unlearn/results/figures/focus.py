@@ -2,7 +2,6 @@
 
 from dataclasses import dataclass, fields
 
-from dfl_unlearn._base.naming import peer_number
 from dfl_unlearn.results.view import ResultsView
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.positions import Positions
@@ -35,7 +34,7 @@ def focused(
     network = view.topology
     new = FocusedView(
         **{field.name: getattr(view, field.name) for field in fields(ResultsView)},
-        chosen=chosen_peer(view) if peer is None else peer_number(peer, network.labels),
+        chosen=chosen_peer(view) if peer is None else network.member(peer),
         network=network if positions is None else network.with_positions(positions),
     )
     vars(new).update(vars(view) | vars(new))  # what was computed holds for both

@@ -75,6 +75,7 @@ def hop_shares(trace: InfluenceTrace) -> tuple[Series, ...]:
 def share_map(trace: InfluenceTrace, most_rounds: int) -> ShareMap:
     """Return every peer's share; it is 0 only outside the light cone."""
     rows, peers = spaced_rows(trace, most_rounds), np.argsort(trace.hops, kind="stable")
+    peers = peers[trace.hops[peers] >= 0]  # without those that have left
     edges = np.append(trace.rounds[rows], trace.rounds[-1] + 1)
     return ShareMap(edges, peers, trace.shares()[rows][:, peers].T)
 
