@@ -20,7 +20,7 @@ from dfl_unlearn.engine.folder.stored_influence import keep_influence
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.tracing.influence import leave_out
 from dfl_unlearn.engine.tracking import TensorBoard
-from dfl_unlearn.errors import RefusedError
+from dfl_unlearn.errors import DflUnlearnError, NumericalError, RefusedError
 from dfl_unlearn.results.view import ResultsView
 from dfl_unlearn.sections import ReportSection
 from dfl_unlearn.store.folder import RunFolder
@@ -48,7 +48,7 @@ class Refusal:
 
     request_id: str
     protocol: str
-    error: RefusedError
+    error: DflUnlearnError
 
     def __str__(self) -> str:
         """Return request, protocol and reason in one line."""
@@ -137,7 +137,9 @@ def try_all(
                     reference=yardstick if reference and yardstick else False,
                     folder=folder,
                 )
-            except RefusedError as error:
+            except (RefusedError, NumericalError) as error:
+                if folder is not None and isinstance(error, NumericalError):
+                    raise  # the others' outcomes are safe there
                 refused = Refusal(
                     request_id=request.request_id, protocol=name, error=error
                 )
@@ -198,13 +200,12 @@ def write_results(
 
         figures = folder.path("figures")
         figures.mkdir(exist_ok=True)
-        still = [kind for kind in report.figures if kind != "gif"]
+        still = [kind for kind in report.figures if kind != "gif" and kind != "mp4"]
         save_figures(view, figures, formats=still)
-        if "gif" in report.figures:
-            from dfl_unlearn.plots.animation import write_influence_gif
+        for kind in sorted(set(report.figures) - set(still)):
+            from dfl_unlearn.plots.animation import animate
 
-            trace = view.influence()
-            write_influence_gif(view.topology, trace, figures / "influence.gif")
+            animate(view, figures / f"influence.{kind}")
     if not report.html:
         return None
     from dfl_unlearn.report import write_report

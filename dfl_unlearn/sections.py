@@ -135,13 +135,14 @@ class ReportSection:
 
     Attributes:
         figures: File formats of the figures; none are drawn without one. ``gif`` adds
-            ``influence.gif``, the network moving through the rounds.
+            ``influence.gif``, the network moving through the rounds; ``mp4`` the same
+            as a film, by ffmpeg.
         html: Whether ``report.html`` is written.
         tensorboard: Whether event files are written to ``tensorboard/`` in the run
             folder; see ``engine.tracking``.
     """
 
-    figures: tuple[Literal["png", "svg", "pdf", "gif"], ...] = ("png",)
+    figures: tuple[Literal["png", "svg", "pdf", "gif", "mp4"], ...] = ("png",)
     html: bool = True
     tensorboard: bool = False
 

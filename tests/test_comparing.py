@@ -21,6 +21,7 @@ from dfl_unlearn.engine import simulator
 from dfl_unlearn.engine.rounds.history import peer_scores
 from dfl_unlearn.errors import (
     DflUnlearnError,
+    NumericalError,
     ResidualExceedsCapError,
     UnknownNameError,
 )
@@ -162,6 +163,16 @@ def test_the_headline_is_about_a_trigger_only_where_its_rows_go():
     assert (
         "trigger" not in compare(run, ForgetRequest.whole_peer(2), "retrain").headline
     )
+
+
+def test_a_solver_that_fails_costs_no_other_outcome(run, monkeypatch):
+    def fail(*_):
+        raise NumericalError("diverged")
+
+    monkeypatch.setattr(NewtonFisher, "unlearn", fail)
+    found = compare(run, PEER, ["newton-fisher", "fine-tune"], reference=False)
+    assert found.labels == ("fine-tune",)
+    assert "diverged" in found.notes[0]
 
 
 def test_a_regression_has_errors_and_names_stay_text():

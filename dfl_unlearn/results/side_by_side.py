@@ -255,6 +255,9 @@ def _notes(
             "other rows teach the same. That column cannot show forgetting here; a "
             "planted trigger or a whole class can."
         )
+    extractor = run.data.extractor
+    if extractor is not None and extractor.source == "assumed":
+        yield f"About the extractor {extractor.value}: {extractor.note}."
     for row in tried:
         assert row.outcome is not None
         for key, text in row.outcome.info.items():

@@ -120,9 +120,9 @@ class ResultsView:
 
     @property
     def source_peer(self) -> int:
-        """Whose influence is shown: the requester, or peer 0 of a run alone."""
+        """Whose influence is shown: the requester, or the first peer of a run alone."""
         if self.request is None or self.request.is_nothing:
-            return 0
+            return int(self.topology.members[0])
         return self.request.requester
 
     def called(self, peer: int) -> str:

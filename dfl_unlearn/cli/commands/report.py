@@ -27,7 +27,7 @@ def report(
         str,
         typer.Option(
             help="Formats of the figures: png, svg, pdf, or several as png,pdf; gif "
-            "adds the influence moving through the network."
+            "or mp4 adds the influence moving through the network."
         ),
     ] = "png",
     runs: Runs = None,
@@ -47,10 +47,10 @@ def report(
 
     formats = tuple(part.strip() for part in figures.split(","))
     for kind in formats:
-        if kind not in ("png", "svg", "pdf", "gif"):
+        if kind not in ("png", "svg", "pdf", "gif", "mp4"):
             raise InvalidArgumentError(
-                "--figures: must be png, svg, pdf, gif or several with commas, got "
-                f"{show(kind)}"
+                "--figures: must be png, svg, pdf, gif, mp4 or several with commas, "
+                f"got {show(kind)}"
             )
     folder = find_run_folder(run_name)
     if (folder / PLAN).is_file():
@@ -82,10 +82,10 @@ def report_sweep(folder: Path, formats: Sequence[str], out: Path | None) -> None
     from dfl_unlearn.report import write_report
     from dfl_unlearn.results.sweep import SweepView
 
-    if "gif" in formats:
+    if moving := sorted({"gif", "mp4"} & set(formats)):
         raise InvalidArgumentError(
-            "--figures: must be png, svg or pdf for a sweep, got gif; give the name of "
-            "one of its cases to see the influence moving"
+            f"--figures: must be png, svg or pdf for a sweep, got {moving[0]}; give "
+            "the name of one of its cases to see the influence moving"
         )
     view = SweepView.open(folder)
     view.write_tables()

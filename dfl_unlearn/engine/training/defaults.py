@@ -65,7 +65,8 @@ def converging(
     usual = CONVEX_ROUNDS if model.convex else NETWORK_ROUNDS
     rounds = usual if rounds is None else rounds
     validate.integer(rounds=rounds, at_least=1, at_most=MAX_ROUNDS)
-    steps = min(max(STEPS, STEPS * usual // rounds), MOST_STEPS)
+    least = 1 if _is_head(model) else STEPS
+    steps = min(max(least, least * usual // rounds), MOST_STEPS)
     optimizer, rate, momentum = _steps(data, model, steps * rounds)
     fall = {math.ceil(share * rounds): factor for share, factor in FALL}
     local = LocalSteps(
@@ -77,8 +78,16 @@ def converging(
         lr_steps=tuple(fall.items()),
     )
     return SimulationConfig(
-        rounds=rounds, seed=seed, local=local, evaluate_every=max(1, rounds // 20)
+        rounds=rounds,
+        seed=seed,
+        local=local,
+        dtype="float64" if _is_head(model) else "float32",
+        evaluate_every=max(1, rounds // 20),
     )
+
+
+def _is_head(model: FlatModel) -> bool:
+    return (model.recipe or {}).get("use") == "head"
 
 
 def _steps(data: PeerData, model: FlatModel, count: int) -> tuple[str, float, float]:
@@ -89,6 +98,8 @@ def _steps(data: PeerData, model: FlatModel, count: int) -> tuple[str, float, fl
         curvature = scale[1] + (len(model.segments) > 1)  # a bias is one more input
         # The logistic losses curve far less than their worst case, and never diverge.
         rate = 1 / ((0.2 if classifies else 4.0) * curvature + 4 * model.l2)
+        if classifies and _is_head(model) and data.norm_bound == 1:
+            rate = 1 / (1 / 32 + 4 * model.l2)
         if model.l2:  # this leaves e^-10 of the start; more only keeps peers apart
             rate = min(rate, 20 / (count * model.l2))
         return "sgd", 2.0 ** round(math.log2(rate)), 0.0
