@@ -24,7 +24,8 @@ from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.models.zoo import models
+from dfl_unlearn.models import linearized
+from dfl_unlearn.models.zoo import mlp, models
 from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.unlearning.apply import unlearn
 
@@ -52,7 +53,7 @@ SETTINGS = {
 
 
 @lru_cache(maxsize=256)
-def trained(setting, size=1.0, label=0, twin=False):
+def trained(setting, size=1.0, label=0, twin=False, hidden=False):
     """A network whose peer 1 holds these two rows, which ``REQUEST`` lets go.
 
     Args:
@@ -60,6 +61,7 @@ def trained(setting, size=1.0, label=0, twin=False):
         size: Length of the rows, at most ``BOUND``.
         label: Their class.
         twin: Whether they are copies of a row that stays.
+        hidden: Whether the model is a linearized network with a hidden layer.
     """
     draws = np.random.default_rng(0)
     n = 1 if setting == "alone" else 4
@@ -79,6 +81,8 @@ def trained(setting, size=1.0, label=0, twin=False):
     model = models.build(
         "logistic", input_shape=(WIDTH,), num_classes=CLASSES, l2=0.1, bias=False
     )
+    if hidden:
+        model = linearized(mlp((WIDTH,), CLASSES, hidden=(3,)), l2=0.1, bound=1.2)
     config = SimulationConfig(
         dtype="float64", record=RECORD, evaluate_every=0, **SETTINGS[setting]
     )

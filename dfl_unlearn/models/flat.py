@@ -113,6 +113,8 @@ class FlatModel:
         reads_texts: Whether inputs stand for texts, as in ``language``.
         cpu_only: What models of this kind are called where a GPU is refused; "" where
             they run on one.
+        jacobian_bound: Public bound that the model itself keeps on the norm of its
+            outputs' derivative in the parameters, whatever the inputs; else None.
         mix_block: How peers' rows ``(h, P)`` are averaged by rows of the mixing matrix
             ``(n, h)``, a torch CSR matrix, where that is not their product; else None.
 
@@ -125,6 +127,7 @@ class FlatModel:
     rows_at_a_time = 1024
     reads_texts = False
     cpu_only = ""
+    jacobian_bound: float | None = None
     mix_block: Callable[[Tensor, Tensor], Tensor] | None = None
 
     def __init__(

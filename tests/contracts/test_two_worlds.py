@@ -100,6 +100,18 @@ def test_nothing_published_tells_the_forgotten_rows(name):
     compare()
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("name", ENTRIES)
+def test_a_linearized_network_has_every_claim_of_a_linear_model(name):
+    protocol = ENTRIES[name]
+    one, other = {"size": 0.0, "hidden": True}, {"size": BOUND, "hidden": True}
+    for setting in SETTINGS:
+        _, plain, _ = carried_out(protocol, setting, size=1.0)
+        if plain and plain.certificate and plain.certificate.status in CLAIMED:
+            assert same_but_for_noise(protocol, setting, one, other)
+            break
+
+
 def test_a_number_of_the_rows_in_a_note_is_found(monkeypatch):
     unlearn = NewtonFisher.unlearn
 

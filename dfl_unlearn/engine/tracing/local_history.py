@@ -105,6 +105,8 @@ def known_constants(
         bias=bias, peer=None if none_stay else peer, gone=gone
     )
     longest, _ = run.data.input_radius(bias=bias, peer=peer)
+    if model.jacobian_bound is not None:
+        radius, public = model.jacobian_bound, True
     if radius == 0:
         return {}
     known = dict(model.constants(radius, clip_norm))

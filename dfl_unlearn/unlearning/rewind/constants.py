@@ -172,8 +172,8 @@ def stated(name: str, value: float, model: FlatModel, decay: float) -> Assumptio
 
 
 def _kinked(model: FlatModel) -> bool:
-    if model.structure is not None:
-        return len(model.structure.layers) > 1
+    if model.convex or model.structure is not None:
+        return not model.convex
     return any(isinstance(module, _KINKS) for _, module in model.modules())
 
 

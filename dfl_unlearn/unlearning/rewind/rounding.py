@@ -139,7 +139,8 @@ def rounding_of_training(
             regime=regime,
             strong_convexity=strong_convexity,
         )
-    return Rounding(distance=distance, ulp=epsilon * radius, proven=model.convex)
+    linear = model.convex and structure is not None
+    return Rounding(distance=distance, ulp=epsilon * radius, proven=linear)
 
 
 def _reach(

@@ -1,0 +1,209 @@
+"""``linearized``: where a network is expanded, and what those weights have seen."""
+
+from dataclasses import dataclass
+from typing import Any, get_args
+
+import torch
+from torch import Tensor, nn
+
+from dfl_unlearn._base import validate
+from dfl_unlearn._base.arrays import as_features
+from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
+from dfl_unlearn.models.flat import FlatModel, Rows
+from dfl_unlearn.models.given import as_model
+from dfl_unlearn.models.modules.inherited import Saw
+from dfl_unlearn.models.modules.trial import brief
+from dfl_unlearn.models.tangent import Expansion, LinearizedModel, Origin, said
+from dfl_unlearn.rng import RngTree
+
+_BOUND = 10.0  # where no public rows show what is usual
+_BATCH, _RATE, _DECAY = 128, 1e-2, 1e-4  # of Adam on the public rows
+_STEPS = 300
+
+
+def linearized(
+    model: FlatModel | nn.Module | str,
+    start: Tensor | None = None,
+    *,
+    public: tuple[Any, Any] | Rows | None = None,
+    saw: Saw | None = None,
+    l2: float = 1e-3,
+    bound: float | None = None,
+    steps: int | None = None,
+    seed: int = 0,
+) -> LinearizedModel:
+    """Return a network linearized in all of its weights: a strongly convex model.
+
+    Peers train the change of every weight, and all that certifies linear models
+    certifies this one, provided that the start saw none of their rows. A start that has
+    seen some other rows is far better than a drawn one; see ``docs/linearized.md``.
+
+    Args:
+        model: The network: a model with one of the named losses, a module, or with
+            ``public`` a registered name. A module's loss follows from ``public``, and
+            is the cross-entropy without. Dropout is left out.
+        start: Its weights, shape ``(P,)``. None takes those that the module came with,
+            or draws them.
+        public: Inputs and labels of rows that no peer holds and nobody will ask to
+            forget, scaled like the peers' rows. Claims are conditional on that.
+        saw: What given weights were made from: ``no_data``, ``other_data`` than the
+            peers' (claims are conditional) or ``these_data`` (heuristic). It is your
+            statement; drawn weights need none.
+        l2: lambda > 0, on the change of the weights.
+        bound: B > 0; a row's Jacobian is scaled down to this spectral norm. None is the
+            largest among ``public``, or 10 without. Never take it from the peers' rows.
+        steps: Steps of Adam on ``public`` before the network is linearized, >= 0. None
+            is 300, or 0 where ``start`` is given or weights are said to have seen data.
+        seed: Of drawn weights and of the batches of these steps.
+
+    Returns:
+        The model; its parameters are the change, and start at 0.
+
+    Raises:
+        InvalidArgumentError: If start or public rows do not fit the network.
+        UnsupportedModelError: If the loss is one of your own.
+
+    Example:
+        >>> from dfl_unlearn.models.zoo import mlp
+        >>> model = linearized(mlp((64,), 10, hidden=(32,)))
+        >>> model.size, model.convex
+        (2410, True)
+    """
+    validate.number(l2=l2, above=0, why="certificates rest on strong convexity")
+    if bound is not None:
+        validate.number(bound=bound, above=0)
+    if saw is not None:
+        validate.one_of(get_args(Saw), saw=saw)
+    if steps is not None:
+        most = 0 if public is None else None
+        validate.integer(steps=steps, at_least=0, at_most=most, why="0 without public")
+    rng, rows = RngTree(seed), None if public is None else _Public.of(public)
+    network = _network(model, rows)
+    point = _point(network, start, rng)
+    origin = _origin(network, saw, given=start is not None)
+    if rows is None:
+        return LinearizedModel(
+            network, point, l2=l2, bound=bound or _BOUND, origin=origin
+        )
+    if steps is None:
+        trained = start is not None or origin in ("other_data", "these_data")
+        steps = 0 if trained else _STEPS
+    origin = _worst(origin, "other_data")
+    trial = LinearizedModel(network, point, l2=l2, bound=_BOUND, origin=origin)
+    trial.check_data(rows.inputs, rows.num_classes)
+    point = _trained(network, point, rows, steps, rng)
+    if bound is None:
+        norms = Expansion(network, point).norms
+        parts = rows.inputs.split(network.rows_at_a_time)
+        bound = max(float(norms(as_features(x, torch.float64)).max()) for x in parts)
+    return LinearizedModel(
+        network, point, l2=l2, bound=bound, origin=origin, public=rows.inputs
+    )
+
+
+@dataclass(frozen=True, eq=False)
+class _Public:
+    """Public rows, with what ``as_model`` reads of data."""
+
+    inputs: Tensor
+    labels: Tensor
+
+    @classmethod
+    def of(cls, given: Any) -> "_Public":
+        """Return a pair of arrays, or rows that have both, checked."""
+        try:
+            pair = (given.inputs, given.labels) if hasattr(given, "inputs") else given
+            x, y = (
+                torch.asarray(part, copy=True, requires_grad=False) for part in pair
+            )
+        except (TypeError, ValueError, RuntimeError) as error:
+            raise InvalidArgumentError(
+                f"public: must be a pair of arrays, got a {type(given).__name__} "
+                f"({brief(error)}); give (inputs, labels)"
+            ) from error
+        if x.ndim < 2 or not len(x) or y.shape != (len(x),):
+            raise InvalidArgumentError(
+                "public: must be inputs (R, ...) and labels (R,) with R >= 1, got "
+                f"{tuple(x.shape)} and {tuple(y.shape)}; give one label per row"
+            )
+        wrong = ~x.flatten(1).isfinite().all(1)
+        wrong |= ~y.isfinite() if y.is_floating_point() else y < 0
+        if bool(wrong.any()):
+            raise InvalidArgumentError(
+                "public: must be finite, with classes counted from 0, got row "
+                f"{int(wrong.nonzero()[0])} that is not; mend it or leave it out"
+            )
+        return cls(x.cpu(), (y if y.is_floating_point() else y.long()).cpu())
+
+    @property
+    def store(self) -> "_Public":
+        return self
+
+    @property
+    def num_classes(self) -> int:
+        classes = not self.labels.is_floating_point()
+        return max(2, int(self.labels.max()) + 1) if classes else 0
+
+
+def _network(model: FlatModel | nn.Module | str, rows: _Public | None) -> FlatModel:
+    """Return whatever was given as an ordinary network with a convex loss."""
+    if rows is not None:
+        model = as_model(model, rows)
+    elif isinstance(model, nn.Module):
+        model = FlatModel.from_module(model, "cross-entropy")
+    if type(model) is not FlatModel:
+        raise InvalidArgumentError(
+            f"model: must be an ordinary network, got {validate.show(model)}; give a "
+            "module, one of models.zoo, or a name together with public rows"
+        )
+    if model.loss_name == "custom":
+        raise UnsupportedModelError(
+            "loss: must be cross-entropy, binary-logistic or squared-error, got one of "
+            "your own, which is not known to be convex; name one of these in "
+            "FlatModel.from_module"
+        )
+    return model
+
+
+def _point(network: FlatModel, start: Tensor | None, rng: RngTree) -> Tensor:
+    """Return the given weights, the module's own or drawn ones, checked."""
+    point = network.init(rng) if start is None else start
+    validate.of_type(Tensor, why="see FlatModel.from_state_dict", start=point)
+    finite = int(point.isfinite().sum()) if point.is_floating_point() else 0
+    if point.shape != (network.size,) or finite != network.size:
+        raise InvalidArgumentError(
+            f"start: must be a vector of {network.size} finite floats, got {finite} in "
+            f"the shape {tuple(point.shape)}; give the flat weights of this network"
+        )
+    return point.detach().cpu()
+
+
+def _origin(network: FlatModel, saw: Saw | None, *, given: bool) -> Origin:
+    """Return the worst that is said of the weights and of the network's constants."""
+    if given:
+        return _worst(saw or "unknown", said(network.lasting_condition))
+    known = said(network.condition)
+    if saw is None:
+        return known
+    return saw if known == "unknown" else _worst(saw, known)
+
+
+def _worst(one: Origin, other: Origin) -> Origin:
+    order = get_args(Origin)
+    return one if order.index(one) >= order.index(other) else other
+
+
+@torch.enable_grad()
+def _trained(
+    network: FlatModel, point: Tensor, rows: _Public, steps: int, rng: RngTree
+) -> Tensor:
+    """Return weights after ordinary training on the public rows."""
+    weights = point.clone().requires_grad_()
+    optimizer = torch.optim.Adam([weights], lr=_RATE, weight_decay=_DECAY)
+    draws, count = rng.child("public").numpy("init"), len(rows.labels)
+    for _ in range(steps):
+        some = torch.from_numpy(draws.choice(count, min(count, _BATCH), replace=False))
+        loss = network.loss(weights, (rows.inputs[some], rows.labels[some]))
+        (weights.grad,) = torch.autograd.grad(loss, weights)
+        optimizer.step()
+    return weights.detach()

@@ -1,0 +1,92 @@
+"""A network's outputs, and its Jacobian times a change of weights, in one pass.
+
+The network itself always computes in float64, so that the side of a kink on which a row
+lies is the same in training, in a correction and where the Jacobian's norm is taken.
+"""
+
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor, nn
+from torch.func import functional_call, jvp
+from torch.nn import functional
+from torch.nn.attention import SDPBackend, sdpa_kernel
+
+from dfl_unlearn.models.modules.single import logits_in
+
+
+def by_layers(
+    network: nn.Module, change: nn.Module, inputs: Tensor
+) -> tuple[Tensor, Tensor]:
+    """Return f(x) and J(x) w of a network that ``models.stacks`` recognizes.
+
+    Every layer of ``change`` is called once, on what the network's layer reads, so that
+    curvature by layers (``models.layers``) holds for it as for any network.
+
+    - change: The same layers, with w as their parameters, in the type of the inputs.
+    """
+    value = inputs.double()
+    moved: Tensor | None = None  # nothing moves before the first weights
+    for layer, step in zip(_layers(network), _layers(change), strict=True):
+        if isinstance(layer, nn.Linear | nn.Conv2d):
+            own = step(value.to(inputs.dtype))
+            moved = own if moved is None else own + _without_bias(layer, moved)
+            value = layer(value)
+        elif moved is None:
+            value = layer(value)
+        elif isinstance(layer, nn.ReLU):
+            value, moved = value.relu(), moved * (value > 0).to(moved.dtype)
+        elif isinstance(layer, nn.MaxPool2d):
+            value, largest = functional.max_pool2d(value, 2, return_indices=True)
+            moved = moved.flatten(2).gather(2, largest.flatten(2)).view(value.shape)
+        else:  # another shape of the same numbers
+            value, moved = layer(value), layer(moved)
+    assert moved is not None
+    return value, moved
+
+
+def by_forward_mode(
+    network: nn.Module, change: nn.Module, inputs: Tensor
+) -> tuple[Tensor, Tensor]:
+    """Return f(x) and J(x) w of any network, by automatic differentiation."""
+    start = {name: part.detach() for name, part in network.named_parameters()}
+    along = {name: part.double() for name, part in change.named_parameters()}
+    with plain_operations():
+        found = jvp(lambda at: outputs_at(network, at, inputs), (start,), (along,))
+    return found[0], found[1]
+
+
+def outputs_at(
+    network: nn.Module, weights: dict[str, Tensor], inputs: Tensor
+) -> Tensor:
+    """Return a network's outputs for float64 weights, shape ``(B, C)``."""
+    # A first layer that works in place must not write to the caller's rows.
+    rows = inputs.to(torch.float64, copy=True)
+    return logits_in(functional_call(network, weights, rows)).reshape(len(inputs), -1)
+
+
+@contextmanager
+def plain_operations() -> Iterator[None]:
+    """Keep torch from fused attention, which it cannot differentiate forwards."""
+    fused = torch.backends.mha.get_fastpath_enabled()
+    torch.backends.mha.set_fastpath_enabled(False)
+    try:
+        with sdpa_kernel(SDPBackend.MATH), warnings.catch_warnings():
+            # Torch's own rules for the forward mode are loaded through it.
+            warnings.filterwarnings("ignore", message=".*torch.jit.script")
+            yield
+    finally:
+        torch.backends.mha.set_fastpath_enabled(fused)
+
+
+def _layers(module: nn.Module) -> list[nn.Module]:
+    return list(module) if isinstance(module, nn.Sequential) else [module]
+
+
+def _without_bias(layer: nn.Linear | nn.Conv2d, inputs: Tensor) -> Tensor:
+    weight = layer.weight.to(inputs.dtype)
+    if isinstance(layer, nn.Linear):
+        return functional.linear(inputs, weight)
+    return functional.conv2d(inputs, weight, padding=layer.padding)

@@ -1,0 +1,141 @@
+"""Linearized networks train, forget, are stored and become ordinary ones."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+from torch import nn
+from worlds import BOUND, REQUEST, trained
+
+from dfl_unlearn import (
+    ForgetRequest,
+    NewtonFisher,
+    SimulationConfig,
+    load_run,
+    resume,
+    simulate,
+    unlearn,
+)
+from dfl_unlearn.errors import (
+    InvalidArgumentError,
+    MissingInputError,
+    RefusedError,
+    UnsupportedModelError,
+)
+from dfl_unlearn.models import linearized
+from dfl_unlearn.models.zoo import logistic, mlp
+from dfl_unlearn.unlearning.ordinary import train_ordinary
+
+pytestmark = pytest.mark.long
+SHORT = SimulationConfig(rounds=3, evaluate_every=0)
+
+
+@pytest.fixture(scope="module")
+def data():
+    return trained("usual").data
+
+
+def small(**fields):
+    return linearized(mlp((4,), 3, hidden=(3,)), l2=0.1, bound=1.5, **fields)
+
+
+@pytest.mark.parametrize(
+    ("saw", "status"),
+    [
+        (None, "certified"),
+        ("other_data", "certified_conditional"),
+        ("these_data", "heuristic"),
+    ],
+)
+def test_a_folder_keeps_the_point_and_what_it_saw(saw, status, data, tmp_path):
+    model = small(saw=saw, seed=5)
+    run = simulate("ring", data, model, SHORT, folder=tmp_path)
+    first, again = (
+        unlearn(one, REQUEST, "newton-fisher")
+        for one in (run, load_run(tmp_path, data=data))
+    )
+    assert first.certificate.status == status
+    assert first.certificate == again.certificate
+    assert torch.equal(first.state.params, again.state.params)
+    whole = simulate("ring", data, model, replace(SHORT, rounds=5))
+    assert resume(tmp_path, rounds=5, data=data).digest == whole.digest
+
+
+def test_a_module_of_ones_own_is_linearized_at_the_stored_point(data, tmp_path):
+    def module(width=3):
+        return nn.Sequential(nn.Linear(4, width), nn.Tanh(), nn.Linear(width, 3))
+
+    run = simulate("ring", data, linearized(module()), SHORT, folder=tmp_path)
+    read = load_run(tmp_path, data=data, model=module())
+    given = run.state.params, data.test.inputs
+    assert torch.equal(read.model.predict_all(*given), run.model.predict_all(*given))
+    with pytest.raises(MissingInputError, match="model: must be given"):
+        load_run(tmp_path, data=data)
+    with pytest.raises(InvalidArgumentError, match="27 parameters"):
+        load_run(tmp_path, data=data, model=module(4))
+
+
+def test_both_kernels_take_the_same_steps(data):
+    one, other = (
+        simulate("ring", data, small(), replace(SHORT, kernel=name)).state.params
+        for name in ("loop", "vmap")
+    )
+    torch.testing.assert_close(one, other)
+
+
+def test_a_linear_model_has_the_certificate_that_it_had(data):
+    plain = logistic((4,), 3, l2=0.1, zero_start=True)
+    had, has = (
+        unlearn(
+            simulate("ring", data, model, SHORT), REQUEST, "newton-fisher"
+        ).certificate
+        for model in (plain, linearized(plain, l2=0.1))
+    )
+    rest = tuple(a for a in has.assumptions if a.name != "point of linearization")
+    assert replace(has, assumptions=rest) == had
+
+
+@pytest.mark.parametrize(
+    "curvature", ["lissa", "diag_fisher", "block", "kfac", "local"]
+)
+def test_other_curvatures_reach_the_cap(curvature):
+    protocol = NewtonFisher(curvature=curvature, residual_cap=0.01, newton_steps_max=50)
+    outcome = unlearn(trained("usual", hidden=True), REQUEST, protocol)
+    assert outcome.certificate.status == "certified"
+
+
+def test_ordinary_training_reads_the_release_and_the_retained_rows_alone():
+    one, other = (
+        unlearn(trained("usual", size=size, hidden=True), REQUEST, "newton-fisher")
+        for size in (0.0, BOUND)
+    )
+    first = train_ordinary(one, SHORT)
+    second = train_ordinary(replace(other, state=one.state), SHORT)
+    assert not first.model.convex
+    assert torch.equal(first.state.params, second.state.params)
+    assert not torch.equal(first.model.start, train_ordinary(other, SHORT).model.start)
+    assert first.ledger.entries == one.ledger.entries
+
+
+def test_retraining_an_ordinary_network_from_that_start_is_not_exact(data, tmp_path):
+    outcome = unlearn(trained("usual", hidden=True), REQUEST, "newton-fisher")
+    run = train_ordinary(outcome, SHORT)
+    run.save(tmp_path)
+    for one in run, load_run(tmp_path, data=data):
+        later = unlearn(one, ForgetRequest.samples(peer=0, indices=[1]), "retrain")
+        assert later.certificate.status == "heuristic"
+        assert later.request.request_id == "r1"
+        assert torch.equal(one.model.start, run.model.start)
+
+
+def test_ordinary_training_is_refused_where_it_would_lose_the_claim():
+    run = trained("usual", hidden=True)
+    with pytest.raises(RefusedError, match="scope 'release'"):
+        train_ordinary(unlearn(run, REQUEST, NewtonFisher(scope="release")))
+    outcome = unlearn(run, REQUEST, "newton-fisher")
+    with pytest.raises(RefusedError, match="peer 2"):
+        train_ordinary(replace(outcome, pending=(2,)))
+    with pytest.raises(InvalidArgumentError, match="DpGossip"):
+        train_ordinary(outcome, trained("private").config)
+    with pytest.raises(UnsupportedModelError, match="logistic"):
+        train_ordinary(unlearn(trained("usual"), REQUEST, "newton-fisher"))
