@@ -38,7 +38,7 @@ from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
 PROTOCOLS = {
     "logistic": {
-        "newton-fisher, conjugate gradients": NewtonFisher(),
+        "newton-fisher, conjugate gradients": NewtonFisher(solver="newton"),
         "newton-fisher, Fisher diagonal": NewtonFisher(
             curvature="diag_fisher", residual_cap=1.0
         ),

@@ -59,7 +59,7 @@ def newton_step(
         The step, shape ``(P,)`` float64, and one residual per product.
     """
     operator = objective.hessian(theta, damping=damping)
-    preconditioner = operator.diagonal() if objective.model.convex else None
+    preconditioner = None if objective._linear is None else operator.diagonal()
     solution = conjugate_gradient(
         operator,
         gradient,
@@ -121,7 +121,7 @@ def newton_minimize(
             max_iterations=max_iterations,
         )
         solver += residuals
-        evaluations += 1  # the preconditioner's pass
+        evaluations += objective._linear is not None  # the preconditioner's pass
         for halving in range(31):
             candidate = theta + move * 0.5**halving
             new = objective.gradient(candidate)

@@ -67,7 +67,7 @@ def test_too_little_noise_is_invisible_to_who_guesses_worlds(factor):
 def test_curvature_with_the_forgotten_rows_breaks_no_certificate():
     run = watched.small_run(1)
     watched.CACHED[0] = network_objective(run)
-    protocol = NewtonFisher(recovery_rounds=0, newton_steps_max=40)
+    protocol = NewtonFisher(recovery_rounds=0, newton_steps_max=40, solver="newton")
     fresh = unlearn(run, watched.SMALL, protocol)
     with planted.stale_curvature():
         stale = unlearn(run, watched.SMALL, protocol)

@@ -18,7 +18,8 @@ its error; where the model is convex none is needed, since the gradient at the c
 model bounds the distance however the model was found (``docs/derivations.md``
 D4). There a line search keeps bad surrogates from diverging and steps go on until the
 cap is met or ``newton_steps_max`` is reached. Elsewhere ``newton_steps`` steps are
-taken as they come, and the claim is heuristic.
+taken as they come, and the claim is heuristic. With the default fields ``path`` takes
+cheaper steps in place of these.
 """
 
 from dfl_unlearn._base.assumption import Assumption

@@ -18,6 +18,7 @@ Target = Literal["consensus", "dsgd_fixed_point"]
 NewtonScope = Literal["joint", "release", "view", "view_joint"]
 NoisePlacement = Literal["broadcast_model", "broadcast_correction", "independent"]
 StatePolicy = Literal["published_state", "secret_state"]
+Solver = Literal["auto", "newton"]
 NoiseCalibration = Literal["analytic", "classic", "rdp", "oracle_residual"]
 Curvature = Literal[
     "exact_cg",
@@ -61,6 +62,7 @@ class NewtonFields(UnlearningProtocol):
     convex_head: bool = False
     disclose_m: bool = False
     assume_secure_aggregation: bool = False
+    solver: Solver = "auto"
 
     def __post_init__(self) -> None:
         """Check the fields, each alone and then together."""
@@ -81,6 +83,7 @@ class NewtonFields(UnlearningProtocol):
             ("noise_placement", NoisePlacement),
             ("dissemination", Dissemination),
             ("noise_mode", NoiseMode),
+            ("solver", Solver),
         ):
             validate.one_of(get_args(kind), **{name: getattr(self, name)})
         validate.number(damping=self.damping, at_least=0, error=wrong)
@@ -120,6 +123,16 @@ class NewtonFields(UnlearningProtocol):
     def alone(self) -> bool:
         """Whether the requester corrects without a message."""
         return self.views and not self.assume_secure_aggregation
+
+    @property
+    def steps_are_open(self) -> bool:
+        """Whether no field asks for Newton steps of a certain kind or number."""
+        return (
+            (self.solver, self.curvature) == ("auto", "exact_cg")
+            and (self.damping, self.newton_steps) == (0, 1)
+            and self.newton_steps_max >= NewtonFields.newton_steps_max
+            and not self.assume_stationary
+        )
 
     @property
     def stacked(self) -> bool:

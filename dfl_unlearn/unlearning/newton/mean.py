@@ -81,6 +81,7 @@ class MeanModel(Variant):
             solver_iterations=path.solver_iterations,
             sample_gradients=path.sample_gradients,
             hvps=path.hvps,
+            note=path.note,
         )
         return self.share_out(mean, run, kept, request, rng, transport)
 

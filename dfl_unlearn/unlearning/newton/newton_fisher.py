@@ -55,7 +55,8 @@ class NewtonFisher(NewtonFields):
     """Newton correction of all peers' models, released with calibrated noise.
 
     Certified for strongly convex models (linear and logistic with l2 > 0); on networks
-    the same steps give a ``heuristic`` result, whose numbers are nominal only.
+    the result is ``heuristic``, and its numbers are nominal only. ``docs/newton.md``
+    says what the defaults do and cost.
 
     Attributes:
         epsilon: Privacy loss of the release.
@@ -77,8 +78,8 @@ class NewtonFisher(NewtonFields):
             (under the views as in ``unlearning.newton.requester_alone``);
             ``linearized_gossip``: exact, by messages to neighbours alone. See
             ``unlearning.newton.curvature``.
-        damping: Added to the curvature's diagonal. Networks need some: 0.1 to 1 kept
-            a perceptron on digits within five points of retraining, 0.01 did not.
+        damping: Added to the curvature's diagonal. At 0, ``solver="auto"`` adapts it
+            for a network; plain Newton steps on one need about 0.1 to 1.
         sparsify: Share of the Fisher diagonal that is kept, the largest entries; the
             others become ``damping``. None keeps all.
         newton_steps: Corrections taken at least.
@@ -127,6 +128,11 @@ class NewtonFisher(NewtonFields):
         assume_secure_aggregation: Let sums over all peers be taken under a view, as if
             nobody but the requester could tell them or the points they are taken at;
             the simulator hides nothing, so the claim is conditional on it.
+        solver: ``auto``: quasi-Newton steps to the cap for a strongly convex model,
+            and Fisher steps with bounded work for any other. ``newton``: plain Newton
+            steps, which are also taken where ``curvature``, ``damping``,
+            ``newton_steps`` or ``assume_stationary`` is changed, or
+            ``newton_steps_max`` lowered.
     """
 
     claim: ClassVar[Literal["certified"]] = "certified"

@@ -6,7 +6,7 @@ factors or the whole matrix once per step; ``local`` sends nothing for curvature
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 from torch import Tensor
@@ -14,18 +14,31 @@ from torch import Tensor
 from dfl_unlearn.curvature.blocks import BlockFisher, whole_block
 from dfl_unlearn.curvature.constants import largest_eigenvalue, proven_smoothness
 from dfl_unlearn.curvature.kfac import KfacFisher
+from dfl_unlearn.curvature.natural import refit
 from dfl_unlearn.curvature.newton import descend, newton_minimize, newton_step
 from dfl_unlearn.curvature.operators import DiagonalFisher, Objective
+from dfl_unlearn.curvature.quasi_newton import quasi_newton_minimize
 from dfl_unlearn.curvature.solve import lissa
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.messages.clock import split_over_peers
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.training.loop import initial_params, samples_per_round
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.retained import network_objective
 from dfl_unlearn.unlearning.newton.fields import DIAGONALS, NewtonFields
 from dfl_unlearn.unlearning.newton.variant import FLOAT_BYTES
 
+_QUASI_NEWTON_STEPS = 1000
+# Of a network's correction: its share of retraining's per-sample gradients, and the
+# fewest that it can do with.
+_WORK_SHARE = 1 / 3
+_LEAST_WORK = 2000
+_POOR_FIT = (
+    "Newton/Fisher did not regain the fit within its bound on work: the loss on "
+    "retained rows went from {:.3g} to {:.3g}. Raise recovery_rounds, or retrain."
+)
 # Of lissa: rows per product, runs that are averaged, and most products of one run. A
 # run stops where the rest of its series is below a tenth.
 _BATCH_ROWS = 64
@@ -48,14 +61,16 @@ class MeanPath:
         solver_iterations: Its products.
         sample_gradients: Per-sample gradients taken.
         hvps: Per-sample Hessian-vector products taken.
+        note: A sentence for the user; empty for none.
     """
 
     theta: Tensor
     residuals: tuple[float, ...]
-    solver_residuals: tuple[float, ...]
-    solver_iterations: int
+    solver_residuals: tuple[float, ...] = ()
+    solver_iterations: int = 0
     sample_gradients: int
-    hvps: int
+    hvps: int = 0
+    note: str = ""
 
 
 def mean_path(
@@ -78,31 +93,18 @@ def mean_path(
       ``assume_stationary`` too.
     - returns: The path; its last residual may be above the target.
     """
-    payload, root = FLOAT_BYTES * run.model.size, request.requester
-    share = split_over_peers(kept.rows, run.data.without(request))
+    data, root = run.data.without(request), request.requester
+    # Runs of version 0.1.0 go on to the numbers that they would have had.
+    quick = protocol.steps_are_open and run.keyed
     if target is not None and protocol.curvature == "exact_cg":
-        path = newton_minimize(
-            kept,
-            start,
-            target=target,
-            least_steps=protocol.newton_steps,
-            most_steps=protocol.newton_steps_max,
-            damping=protocol.damping,
-        )
-        for _ in range(path.gradients):
-            transport.work(share)
-            transport.all_reduce("gradient", payload, root)
-        for _ in range(path.solver_iterations):
-            transport.work(2 * share)
-            transport.all_reduce("curvature product", payload, root)
-        return MeanPath(
-            theta=path.theta,
-            residuals=path.residuals,
-            solver_residuals=path.solver_residuals,
-            solver_iterations=path.solver_iterations,
-            sample_gradients=path.gradients * kept.rows,
-            hvps=path.solver_iterations * kept.rows,
-        )
+        sums = _Sums(transport, data, root, FLOAT_BYTES)
+        solve = _quasi_newton_path if quick else _newton_path
+        return solve(protocol, kept, start, target, sums)
+    if quick:
+        sums = _Sums(transport, data, root, run.state.params.element_size())
+        generator = rng.numpy("method", request=f"{request.request_id}/refit")
+        return _network_path(run, kept, start, generator, sums)
+    payload, share = FLOAT_BYTES * run.model.size, split_over_peers(kept.rows, data)
     steps = _Steps(protocol, run, kept, request, rng, transport)
     if target is not None:
         path = descend(
@@ -128,6 +130,89 @@ def mean_path(
         solver_iterations=steps.solver_iterations,
         sample_gradients=gradients * kept.rows + steps.sample_gradients,
         hvps=steps.hvps,
+    )
+
+
+@dataclass
+class _Sums:
+    """Sends sums over all peers and counts the work that goes with them."""
+
+    transport: Transport
+    data: PeerData
+    root: int
+    number_bytes: int
+    gradients: int = 0
+
+    def __call__(self, kind: str, floats: int, gradients: int, hvps: int = 0) -> None:
+        self.gradients += gradients
+        self.transport.work(split_over_peers(gradients + 2 * hvps, self.data))
+        self.transport.all_reduce(kind, self.number_bytes * floats, self.root)
+
+
+def _newton_path(
+    protocol: NewtonFields, kept: Objective, start: Tensor, target: float, sums: _Sums
+) -> MeanPath:
+    """Go to the target by Newton steps, each solved by conjugate gradients."""
+    path = newton_minimize(
+        kept,
+        start,
+        target=target,
+        least_steps=protocol.newton_steps,
+        most_steps=protocol.newton_steps_max,
+        damping=protocol.damping,
+    )
+    for _ in range(path.gradients):
+        sums("gradient", len(start), kept.rows)
+    for _ in range(path.solver_iterations):
+        sums("curvature product", len(start), 0, hvps=kept.rows)
+    return MeanPath(
+        theta=path.theta,
+        residuals=path.residuals,
+        solver_residuals=path.solver_residuals,
+        solver_iterations=path.solver_iterations,
+        sample_gradients=sums.gradients,
+        hvps=path.solver_iterations * kept.rows,
+    )
+
+
+def _quasi_newton_path(
+    protocol: NewtonFields, kept: Objective, start: Tensor, target: float, sums: _Sums
+) -> MeanPath:
+    """Go to the target by quasi-Newton steps; Newton's finish where they fall short."""
+    theta, norms = quasi_newton_minimize(
+        kept, start, target=target, most_steps=_QUASI_NEWTON_STEPS, spend=sums
+    )
+    if norms[-1] <= target:
+        return MeanPath(theta=theta, residuals=norms, sample_gradients=sums.gradients)
+    rest = _newton_path(protocol, kept, theta, target, sums)
+    return replace(rest, residuals=norms[:-1] + rest.residuals)
+
+
+def _network_path(
+    run: TrainedRun,
+    kept: Objective,
+    start: Tensor,
+    generator: np.random.Generator,
+    sums: _Sums,
+) -> MeanPath:
+    """Refit a model that is not strongly convex, for a share of retraining's work."""
+    config = run.config
+    retraining = config.rounds * samples_per_round(sums.data, config)
+    if not run.info.get("sample_gradients"):  # trained elsewhere, at an unknown cost
+        retraining = 0
+    found = refit(
+        kept,
+        start.to(config.torch_dtype),
+        origin=initial_params(run.model, 0, config, run.rng),
+        budget=max(_WORK_SHARE * retraining, _LEAST_WORK) if retraining else math.inf,
+        generator=generator,
+        spend=sums,
+    )
+    return MeanPath(
+        theta=found.theta.double(),
+        residuals=found.residuals,
+        sample_gradients=sums.gradients,
+        note="" if found.fits else _POOR_FIT.format(*found.losses),
     )
 
 
@@ -246,7 +331,7 @@ class _Steps:
         )
         self.solver_residuals += residuals
         self.hvps += len(residuals) * objective.rows
-        if objective.model.convex:  # the preconditioner's pass
+        if objective._linear is not None:  # the preconditioner's pass
             self.sample_gradients += objective.rows
             if objective is self._kept:
                 self._reduce("curvature diagonal", len(gradient))

@@ -156,6 +156,7 @@ def unlearn(
         info={
             **_sizes(variant, correction, rows, plan, kept.rows),
             **prior.numbers,
+            **({"note_fit": correction.note} if correction.note else {}),
         },
         progress=request_progress(transport),
     )

@@ -53,6 +53,7 @@ class Correction:
         solver_iterations: Its iterations.
         sample_gradients: Per-sample gradients taken.
         hvps: Per-sample Hessian-vector products taken.
+        note: A sentence for the user about the correction; empty for none.
     """
 
     rows: Tensor
@@ -66,6 +67,7 @@ class Correction:
     solver_iterations: int
     sample_gradients: int
     hvps: int
+    note: str = ""
 
 
 class Variant(ABC):

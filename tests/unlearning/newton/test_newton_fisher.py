@@ -276,11 +276,11 @@ def test_a_network_is_heuristic(curvature):
     assert str(certificate).startswith("HEURISTIC — not a certified (ε,δ) guarantee: ")
 
 
-def test_negative_curvature_of_a_network_is_an_error_before_any_charge():
+def test_plain_steps_refuse_negative_curvature_before_any_charge():
     model = models.build("mlp", input_shape=(6,), num_classes=3, hidden=(4,))
     deep = simulate("ring", DATA, model, CONFIG)
     with pytest.raises(NonPositiveCurvatureError, match="raise damping"):
-        unlearn(deep, REQUEST, NewtonFisher())
+        unlearn(deep, REQUEST, NewtonFisher(solver="newton"))
     assert deep.ledger.entries == ()
 
 
@@ -417,6 +417,7 @@ def test_a_solver_that_fails_under_a_claim_tells_no_numbers(run, monkeypatch):
     monkeypatch.setattr(
         path, "newton_minimize", partial(newton_minimize, max_iterations=1)
     )
+    monkeypatch.setattr(path, "_QUASI_NEWTON_STEPS", 1)
     with pytest.raises(ResidualExceedsCapError, match="could not be solved") as caught:
         unlearn(run, REQUEST, NewtonFisher())
     assert "got 1 with 0." in caught.value.evidence
@@ -467,7 +468,7 @@ def test_dissemination_counts_its_messages(how, expected):
     """The Petersen graph has 15 edges: 2|E| - N + 1 = 21."""
     topology = Topology.from_graph(nx.petersen_graph())
     wide = simulate(topology, blobs([5] * 10), "logistic", CONFIG)
-    protocol = NewtonFisher(dissemination=how, recovery_rounds=2)
+    protocol = NewtonFisher(dissemination=how, recovery_rounds=2, solver="newton")
     outcome = unlearn(wide, REQUEST, protocol)
     kinds = [m.kind for m in outcome.messages]
     assert kinds.count("noised model") == expected
@@ -487,13 +488,14 @@ def test_dissemination_counts_its_messages(how, expected):
 
 
 def test_costs_are_counted_over_retained_rows(run):
-    outcome = unlearn(run, REQUEST, BARE)
+    plain = replace(BARE, solver="newton")
+    outcome = unlearn(run, REQUEST, plain)
     rows = int(DATA.sizes.sum()) - 2
     assert outcome.cost.hvps == outcome.cost.solver_iterations * rows
     assert outcome.cost.solver_iterations == len(outcome.trace["solver_residual"])
     assert outcome.cost.sample_gradients % rows == 0
     assert outcome.cost.rounds == 0
-    recovered = unlearn(run, REQUEST, NewtonFisher(recovery_rounds=4))
+    recovered = unlearn(run, REQUEST, replace(plain, recovery_rounds=4))
     assert recovered.cost.rounds == 4
     assert recovered.cost.sample_gradients > outcome.cost.sample_gradients
 

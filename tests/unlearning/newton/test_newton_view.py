@@ -485,7 +485,7 @@ def test_secure_aggregation_is_assumed_and_printed(run):
     assert {m.kind for m in outcome.messages} == {
         "mean model",
         "gradient",
-        "curvature product",
+        "kronecker factors",
         "noised model",
         "recovery",
     }

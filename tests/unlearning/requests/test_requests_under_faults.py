@@ -653,7 +653,7 @@ def on_the_clock(outcome):
 
 
 def test_the_networks_clock_is_the_same_whatever_the_rows_are(monkeypatch):
-    protocol = NewtonFisher(residual_cap=1e3)
+    protocol = NewtonFisher(residual_cap=1e3, solver="newton")
     here, there = in_two_worlds(protocol)
     assert on_the_clock(here) == on_the_clock(there)
     assert here.as_run().network_round == there.as_run().network_round

@@ -1,0 +1,97 @@
+r"""A linear model's Hessian as one Kronecker product, to precondition with.
+
+The Hessian is :math:`\sum_r w_r S_r \otimes x_r x_r^\top + \lambda I`, with :math:`S_r`
+the curvature of row r's loss in the C outputs. It is replaced by
+:math:`G \otimes A + \lambda I`, where :math:`G = \sum_r w_r S_r` and A is the mean of
+:math:`x_r x_r^\top` under the weights :math:`w_r \operatorname{tr} S_r`. With one
+output that is the Hessian itself. With several it takes about :math:`C^2` times less
+work and bytes, and a few rows per input are as good as all.
+
+Work is told in per-sample gradients, each of which takes 2 P multiplications.
+"""
+
+from dataclasses import replace
+from math import ceil
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from dfl_unlearn.curvature.operators import Objective
+
+EIGH_PRODUCTS = 4
+"""Multiplications that eigenvectors take, over the cube of the matrix's side."""
+
+_ROWS_PER_INPUT = 5
+_LEAST_ROWS = 256
+
+
+class KroneckerHessian:
+    """The product for the objective of a linear model; call ``update`` first.
+
+    Attributes:
+        floats: Numbers that peers add up for one update: a triangle of each factor.
+        update_cost: Work of forming and decomposing both, in per-sample gradients.
+        solve_cost: Work of one ``solve``, likewise.
+    """
+
+    def __init__(self, objective: Objective) -> None:
+        """Choose the rows and tell the cost; nothing is computed yet."""
+        assert objective._linear is not None
+        self._layer = objective._linear
+        outputs, size = self._layer.weight.shape[0], objective.model.size
+        inputs = size // outputs
+        if outputs > 1:
+            objective = _thinned(objective, max(_ROWS_PER_INPUT * inputs, _LEAST_ROWS))
+        self._objective = objective
+        self.floats = (inputs * (inputs + 1) + outputs * (outputs + 1)) // 2
+        products = objective.rows * (size + self.floats)
+        products += EIGH_PRODUCTS * (inputs**3 + outputs**3)
+        self.update_cost = ceil(products / (2 * size))
+        self.solve_cost = inputs + outputs
+
+    def update(self, theta: Tensor) -> None:
+        """Form and decompose the factors at a point, shape ``(P,)`` float64."""
+        model = self._objective.model
+        a = g = theta.new_zeros(())
+        for inputs, _, w in self._objective._chunks:
+            if model.loss_name == "squared-error":
+                traces, summed = w, w.sum().view(1, 1)
+            else:
+                p = model.predict(theta, inputs).softmax(dim=1)
+                p = p[:, -self._layer.weight.shape[0] :]  # one logit comes as [0, z]
+                traces = w * (p * (1 - p)).sum(1)
+                summed = torch.diag(w @ p) - (p.T * w) @ p
+                summed.diagonal().copy_(w @ (p * (1 - p)))  # without cancellation
+            x = inputs.reshape(len(inputs), -1)
+            if self._layer.bias is not None:
+                x = functional.pad(x, (0, 1), value=1.0)
+            a, g = a + (x.T * traces) @ x, g + summed
+        of_a, self._inputs = torch.linalg.eigh(a / (float(g.trace()) or 1.0))
+        of_g, self._outputs = torch.linalg.eigh(g)
+        self._values = torch.outer(of_g, of_a).clamp_min(0) + model.l2
+
+    def solve(self, vector: Tensor) -> Tensor:
+        """Return the inverse times a vector, shape ``(P,)``."""
+        weight, bias = self._layer.weight, self._layer.bias
+        matrix = weight.view(vector)
+        if bias is not None:
+            matrix = torch.column_stack([matrix, bias.view(vector)])
+        matrix = self._outputs.T @ matrix @ self._inputs / self._values
+        matrix = self._outputs @ matrix @ self._inputs.T
+        result = torch.empty_like(vector)
+        weight.view(result).copy_(matrix[:, : weight.shape[1]])
+        if bias is not None:
+            bias.view(result).copy_(matrix[:, -1])
+        return result
+
+
+def _thinned(objective: Objective, rows: int) -> Objective:
+    """Return at most so many rows, evenly spaced by weight and as heavy as all."""
+    if objective.rows <= rows:
+        return objective
+    ends = objective.weights.cumsum()
+    each = ends[-1] / rows
+    taken = np.searchsorted(ends, (np.arange(rows) + 0.5) * each)
+    return replace(objective, weights=each * np.bincount(taken, minlength=len(ends)))

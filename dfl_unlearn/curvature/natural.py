@@ -1,0 +1,158 @@
+r"""Refit a network to the rows that stay, by damped Fisher steps; nothing is proven.
+
+A network's Hessian has negative eigenvalues, and the retained loss is flat in just the
+directions that only forgotten rows have taught: minimizing it leaves a planted trigger
+in place. Training without those rows would not have left its start :math:`\theta_0`
+in such directions. So the model goes part of the way back, and then takes steps
+
+.. math:: -(F + (\lambda + \mu + \gamma) I)^{-1} (g + \gamma (\theta - \theta_0))
+
+with the gradient g of a batch and the Fisher information F of ``curvature.running``.
+What retained rows hold in place stays, and the rest decays. The pull :math:`\gamma`
+ends half way, and pauses while it costs too much of the fit. The damping :math:`\mu`
+rises where a step gains less than was predicted and falls where it gains as much: the
+rule of Levenberg and Marquardt, as in Martens and Grosse (2015).
+
+The constants were chosen on digits, MNIST and CIFAR-10; see ``docs/newton.md``.
+"""
+
+import math
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dfl_unlearn.curvature.operators import Objective
+from dfl_unlearn.curvature.quasi_newton import Spend
+from dfl_unlearn.curvature.running import RunningFisher
+from dfl_unlearn.errors import SolverDivergedError
+
+# Steps are as many as so many passes take, at least _STEPS; a budget may end them.
+_STEPS = 100
+_PASSES = 5
+_BATCH_ROWS = (16, 128)
+_UPDATE_EVERY = 10
+_RATE = 0.5
+_MOMENTUM = 0.5
+_FIRST_DAMPING = 0.03
+_LEAST_DAMPING = 1e-3
+_WAY_BACK = 0.5
+_PULL = 0.1  # gamma over mu
+_TOLERATED = 0.15  # share of training's gain in loss that the pull may cost
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Refit:
+    """Where the steps led.
+
+    Attributes:
+        theta: The last point, shape ``(P,)``.
+        residuals: Norm of every step's gradient, on its batch.
+        losses: Of one batch of retained rows, before and after.
+        fits: Whether the loss rose by no more than is tolerated.
+    """
+
+    theta: Tensor
+    residuals: tuple[float, ...]
+    losses: tuple[float, float]
+    fits: bool
+
+
+def refit(
+    objective: Objective,
+    theta: Tensor,
+    *,
+    origin: Tensor,
+    budget: float,
+    generator: np.random.Generator,
+    spend: Spend,
+) -> Refit:
+    """Return a model that keeps of ``theta`` what the objective's rows support.
+
+    Args:
+        objective: The retained rows.
+        theta: The trained model, shape ``(P,)``; arithmetic is in its type.
+        origin: What training started from, shape ``(P,)``.
+        budget: Per-sample gradients after which no step begins; may be inf.
+        generator: Draws batches and the slopes of the Fisher information.
+        spend: Told of all work and of all sums.
+
+    Returns:
+        The last point and how well it fits.
+    """
+    model, fisher = objective.model, RunningFisher(objective.model)
+    rows = int(min(np.clip(budget / (2 * _STEPS), *_BATCH_ROWS), model.rows_at_a_time))
+    steps = max(_STEPS, _PASSES * objective.rows // _BATCH_ROWS[1])
+    work = _Work(spend)
+    probe = objective.batch(generator, min(2 * rows, model.rows_at_a_time))
+    before, untrained = work.loss(probe, theta), work.loss(probe, origin)
+    tolerated = before + _TOLERATED * abs(untrained - before)
+    theta = theta.lerp(origin, _WAY_BACK)
+    damping, velocity = _FIRST_DAMPING, torch.zeros_like(theta)
+    norms: list[float] = []
+    while (done := max(len(norms) / steps, work.spent / budget)) < 1:
+        batch = objective.batch(generator, rows)
+        loss, gradient = work.gradient(batch, theta, besides=fisher.solve_cost)
+        if len(norms) % _UPDATE_EVERY == 0:
+            fisher.update(theta, (batch.inputs, batch.labels), generator)
+            work.count("kronecker factors", fisher.floats, fisher.update_cost)
+        norms.append(float(gradient.norm()))
+        pull = _PULL * damping if done < 0.5 and loss <= tolerated else 0.0
+        rate, away = _RATE * min(1.0, 2 * (1 - done)), theta - origin
+        gradient += pull * away
+        move = -rate * fisher.solve(gradient, model.l2 + damping + pull)
+        predicted = -(1 - rate / 2) * float(gradient @ move)
+        gained = loss - work.loss(batch, theta + move)
+        gained -= pull * float(move @ (away + move / 2))
+        damping = _adapted(damping, gained, predicted)
+        velocity = _MOMENTUM * velocity + move if gained > 0 else 0 * velocity
+        theta = theta + velocity
+    after = work.loss(probe, theta)
+    return Refit(
+        theta=theta,
+        residuals=tuple(norms),
+        losses=(before, after),
+        fits=after <= tolerated,
+    )
+
+
+def _adapted(damping: float, gained: float, predicted: float) -> float:
+    """Return the next damping; a gain that is not a number is the worst."""
+    if gained >= 0.6 * predicted:
+        return max(_LEAST_DAMPING, damping / 1.3)
+    if gained >= 0.25 * predicted:
+        return damping
+    return damping * (2 if gained > -10 * predicted else 8)
+
+
+class _Work:
+    """Mean losses and gradients of batches, l2 included, with their cost."""
+
+    def __init__(self, spend: Spend) -> None:
+        self._spend = spend
+        self.spent = 0
+
+    def count(self, kind: str, floats: int, gradients: int) -> None:
+        self.spent += gradients
+        self._spend(kind, floats, gradients)
+
+    def loss(self, batch: Objective, theta: Tensor) -> float:
+        self.count("loss", 1, math.ceil(batch.rows / 2))  # half a gradient at most
+        with torch.no_grad():
+            return float(batch.model.loss(theta, batch))
+
+    def gradient(
+        self, batch: Objective, theta: Tensor, *, besides: int
+    ) -> tuple[float, Tensor]:
+        self.count("gradient", len(theta) + 1, batch.rows + besides)
+        leaf = theta.detach().requires_grad_()
+        loss = batch.model.loss(leaf, batch)
+        (gradient,) = torch.autograd.grad(loss, leaf)
+        if not gradient.isfinite().all():
+            raise SolverDivergedError(
+                "model: must have finite gradients between its start and its trained "
+                f"weights, got others at a loss of {loss.item():g}; scale the inputs, "
+                "or use the protocol 'retrain'"
+            )
+        return loss.item(), gradient

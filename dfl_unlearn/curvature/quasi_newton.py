@@ -1,0 +1,149 @@
+"""Minimize a strongly convex objective at one gradient a step: preconditioned L-BFGS.
+
+The difference of two gradients is the exact product of the step between them with the
+Hessian averaged along it. So every gradient also does what a Hessian product does for
+conjugate gradients, at half the work, and bounds the distance to the minimizer
+(``curvature.newton``): the search ends at the first point that is near enough. Nothing
+but gradients is asked of the model. A linear one also gets ``curvature.kronecker``.
+
+Source: Nocedal (1980), *Updating quasi-Newton matrices with limited storage*. SciPy's
+version takes no preconditioner and compares values, which rounding hides near a tight
+target.
+"""
+
+import math
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from dfl_unlearn.curvature.blocks import MAX_DENSE
+from dfl_unlearn.curvature.kronecker import KroneckerHessian
+from dfl_unlearn.curvature.operators import Objective
+
+Spend = Callable[[str, int, int], None]
+"""Told of a sum over all peers: what, how many numbers, and the work that went with it
+in per-sample gradients."""
+
+_MOST_PAIRS = 100
+_MEMORY_FLOATS = 2**25  # for all pairs: 256 MB
+_MOST_TRIALS = 30  # of one step's length
+# In passes over the rows: factors this cheap are formed at once, dearer ones when the
+# search has taken as much itself; and they last at least so long.
+_CHEAP_FACTORS = 10
+_FACTORS_LAST = 20
+# A start within the target is still corrected: to this share, or for so many steps.
+_LEAST_FALL = 0.1
+_ENOUGH_STEPS = 10
+
+
+def quasi_newton_minimize(
+    objective: Objective, theta: Tensor, *, target: float, most_steps: int, spend: Spend
+) -> tuple[Tensor, tuple[float, ...]]:
+    """Take steps until the gradient norm is at most ``target``.
+
+    Args:
+        objective: What to minimize; strongly convex.
+        theta: Start, shape ``(P,)``.
+        target: Gradient norm to reach.
+        most_steps: Steps allowed.
+        spend: Told of all work and of all sums.
+
+    Returns:
+        The last point, ``(P,)`` float64, and the norms of the gradient over all rows at
+        the start and after every step; the last may be above the target.
+    """
+    solving = 0
+
+    def gradient_at(point: Tensor) -> Tensor:
+        spend("gradient", len(point), objective.rows + solving)
+        return objective.gradient(point)
+
+    theta = theta.double().clone()
+    gradient = gradient_at(theta)
+    norms = [float(gradient.norm())]
+    inverse = _Inverse(len(theta))
+    factors = _factors_for(objective)
+    price = math.inf if factors is None else factors.update_cost / objective.rows
+    due = 0.0 if price <= _CHEAP_FACTORS else price
+    for step in range(most_steps):
+        corrected = norms[-1] <= _LEAST_FALL * norms[0] or step >= _ENOUGH_STEPS
+        if (norms[-1] <= target and corrected) or not math.isfinite(norms[-1]):
+            break
+        if factors is not None and step >= due:
+            factors.update(theta)
+            spend("kronecker factors", factors.floats, factors.update_cost)
+            inverse.first_guess, solving = factors.solve, 2 * factors.solve_cost
+            due = step + max(_FACTORS_LAST, 4 * price)
+        found = _search(gradient_at, theta, gradient, -(inverse @ gradient))
+        if found is None:
+            break
+        inverse.learn(found[0] - theta, found[1] - gradient)
+        theta, gradient = found
+        norms.append(float(gradient.norm()))
+    return theta, tuple(norms)
+
+
+def _factors_for(objective: Objective) -> KroneckerHessian | None:
+    layer = objective._linear
+    fits = layer is not None and max(layer.weight.shape) <= MAX_DENSE
+    return KroneckerHessian(objective) if fits and objective.rows else None
+
+
+def _search(
+    gradient_at: Callable[[Tensor], Tensor],
+    theta: Tensor,
+    gradient: Tensor,
+    move: Tensor,
+) -> tuple[Tensor, Tensor] | None:
+    """Return a point along ``move`` that is not far past the lowest, and its gradient.
+
+    - returns: None where rounding leaves no way down.
+    """
+    down, length = -float(move @ gradient), 1.0
+    for _ in range(_MOST_TRIALS if down > 0 else 0):
+        point = theta + length * move
+        new = gradient_at(point)
+        up = float(move @ new)
+        if up <= 0.8 * down:
+            return point, new
+        length *= max(0.01, down / (down + up))  # the lowest point of a parabola
+    return None
+
+
+@dataclass(frozen=True, eq=False)
+class _Pair:
+    """A step, the change of the gradient along it, and their inner product."""
+
+    step: Tensor
+    change: Tensor
+    curvature: float
+
+
+class _Inverse:
+    """An inverse Hessian: a first guess, scaled and mended by the last steps."""
+
+    def __init__(self, size: int) -> None:
+        pairs = min(_MOST_PAIRS, max(5, _MEMORY_FLOATS // (2 * size)))
+        self._pairs: deque[_Pair] = deque(maxlen=pairs)
+        self.first_guess: Callable[[Tensor], Tensor] = torch.clone
+
+    def learn(self, step: Tensor, change: Tensor) -> None:
+        if (curvature := float(step @ change)) > 0:
+            self._pairs.append(_Pair(step, change, curvature))
+
+    def __matmul__(self, vector: Tensor) -> Tensor:
+        rest, shares = vector.clone(), []
+        for pair in reversed(self._pairs):
+            shares.append(float(pair.step @ rest) / pair.curvature)
+            rest.sub_(pair.change, alpha=shares[-1])
+        result = self.first_guess(rest)
+        if self._pairs:
+            last = self._pairs[-1]
+            result *= last.curvature / (last.change @ self.first_guess(last.change))
+        for pair, share in zip(self._pairs, reversed(shares), strict=True):
+            known = float(pair.change @ result) / pair.curvature
+            result.add_(pair.step, alpha=share - known)
+        return result
