@@ -29,6 +29,7 @@ _TOPICS = {
     "Models": {
         "FlatModel": "dfl_unlearn.models.flat",
         "zoo": "dfl_unlearn.models.zoo",
+        "linearized": "dfl_unlearn.models.linearize",
     },
     "Training": {
         "simulate": "dfl_unlearn.engine.simulator",
@@ -64,6 +65,7 @@ _TOPICS = {
     "Figures": {
         "plot": "dfl_unlearn.plots",
         "PaperFigure": "dfl_unlearn.plots.paper.figure",
+        "animate": "dfl_unlearn.plots.animation",
         "influence": "dfl_unlearn.engine.tracing.of_peer",
         "Reach": "dfl_unlearn.record.reach",
         "save_figures": "dfl_unlearn.plots",
@@ -106,6 +108,7 @@ __all__ = [  # noqa: RUF022
     # Models
     "FlatModel",
     "zoo",
+    "linearized",
     # Training
     "simulate",
     "resume",
@@ -136,6 +139,7 @@ __all__ = [  # noqa: RUF022
     # Figures
     "plot",
     "PaperFigure",
+    "animate",
     "influence",
     "Reach",
     "save_figures",
@@ -175,8 +179,10 @@ if TYPE_CHECKING:
     from dfl_unlearn.evaluation.metrics import measures, metrics
     from dfl_unlearn.evaluation.view import EvaluationView, evaluate
     from dfl_unlearn.models.flat import FlatModel
+    from dfl_unlearn.models.linearize import linearized
     from dfl_unlearn.models.zoo import models as zoo
     from dfl_unlearn.plots import plot, save_figures
+    from dfl_unlearn.plots.animation import animate
     from dfl_unlearn.plots.paper.figure import PaperFigure
     from dfl_unlearn.record.plan import RecordPlan
     from dfl_unlearn.record.reach import Reach
