@@ -30,6 +30,7 @@ _TOPICS = {
         "FlatModel": "dfl_unlearn.models.flat",
         "zoo": "dfl_unlearn.models.zoo",
         "linearized": "dfl_unlearn.models.linearize",
+        "train_ordinary": "dfl_unlearn.unlearning.ordinary",
     },
     "Training": {
         "simulate": "dfl_unlearn.engine.simulator",
@@ -109,6 +110,7 @@ __all__ = [  # noqa: RUF022
     "FlatModel",
     "zoo",
     "linearized",
+    "train_ordinary",
     # Training
     "simulate",
     "resume",
@@ -201,6 +203,7 @@ if TYPE_CHECKING:
     from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
     from dfl_unlearn.unlearning.contracts import Cost, Outcome, methods, protocols
     from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
+    from dfl_unlearn.unlearning.ordinary import train_ordinary
     from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
     from dfl_unlearn.unlearning.protocols.retrain import Retrain
     from dfl_unlearn.unlearning.rewind.r2d import R2d
