@@ -97,6 +97,10 @@ def try_all(
 
     Returns:
         The outcomes, and what was refused.
+
+    Raises:
+        NumericalError: If a protocol breaks down and the others' outcomes are safe in
+            the folder. In memory that counts as a refusal.
     """
     folder = run.folder if keep else None
     known: list[Outcome] = []
@@ -139,7 +143,7 @@ def try_all(
                 )
             except (RefusedError, NumericalError) as error:
                 if folder is not None and isinstance(error, NumericalError):
-                    raise  # the others' outcomes are safe there
+                    raise error
                 refused = Refusal(
                     request_id=request.request_id, protocol=name, error=error
                 )
