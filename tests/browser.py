@@ -89,7 +89,7 @@ def opened(browser, file, *, width=1280, theme="light", scripts=True):
         scripts: Whether scripts run.
     """
     context = browser.new_context(
-        viewport={"width": width, "height": 900},
+        viewport={"width": width, "height": 800},
         color_scheme=theme,
         java_script_enabled=scripts,
         offline=True,

@@ -14,7 +14,9 @@ from dfl_unlearn.engine.failures.plan import FaultPlan, MessageLoss
 from dfl_unlearn.engine.run import load_run
 from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.errors import InvalidArgumentError, StoreWriteError
+from dfl_unlearn.pages.run import run_page
 from dfl_unlearn.report import report_page, write_report
+from dfl_unlearn.results.side_by_side import side_by_side
 from dfl_unlearn.results.view import ResultsView
 from dfl_unlearn.unlearning.apply import unlearn
 
@@ -35,10 +37,11 @@ class Page(HTMLParser):
     def handle_starttag(self, tag, attrs):
         self.tags.add(tag)
         given = dict(attrs)
-        self.addresses += [given[k] for k in ("src", "href") if k in given]
+        addresses = [given[k] for k in ("src", "href") if k in given]
+        self.addresses += [a for a in addresses if not a.startswith("#")]
         if given.get("class") == "chart":
             self.figures[given["id"]] = given["aria-label"]
-        self.is_data = given.get("type") == "application/json"
+        self.is_data = given.get("id", "").endswith("-data")
         if tag not in VOID:
             self.open.append(tag)
 
@@ -66,15 +69,15 @@ def page():
     return Page(report_page(ResultsView.of([first, *three_outcomes(run)[1:]])))
 
 
-def test_the_sections_come_in_the_order_of_the_contract(page):
+def test_the_sections_come_in_the_order_of_a_readers_questions(page):
     assert page.headings == [
-        "What was asked",
-        "What is guaranteed",
         "Where the influence went",
         "Accuracy and consensus",
-        "Before, after, retrained",
-        "Protocols compared",
+        "Distance to retraining, and cost",
+        "What is guaranteed",
         "What this does not prove",
+        "What was asked",
+        "All measurements",
         "Settings",
     ]
 
@@ -87,12 +90,12 @@ def test_nothing_is_asked_of_the_network(page):
 def test_every_figure_says_what_it_shows_in_numbers(page):
     assert list(page.figures) == [
         "network",
-        "influence-heatmap",
         "influence-hops",
         "influence-front",
+        "influence-heatmap",
         "accuracy",
-        "final-accuracy",
         "consensus",
+        "final-accuracy",
         "methods",
         "forgotten",
     ]
@@ -116,13 +119,57 @@ def test_equal_runs_give_equal_pages():
     assert pages[0] == pages[1]
 
 
-def test_the_first_sentence_names_result_claim_and_accuracy(page):
-    assert re.search(
-        r"Forgetting 2 records of peer 1 by newton-fisher curvature=exact_cg is "
-        r"certified at ε = 1, δ = 1e-05 \(joint\); mean test accuracy is [\d.]+ % "
-        r"\(before: [\d.]+ %, retrained: [\d.]+ %\)\.",
-        page.text,
+def test_the_page_opens_with_the_headline_and_the_rows_of_the_comparison():
+    view = ResultsView.of(three_outcomes(made_run(n=3)))
+    (table,) = side_by_side(view)
+    top = re.search("<header>.*</header>", report_page(view))[0]
+    title, sentence = table.headline.split(": ", 1)
+    assert f"<h1>{title}</h1>" in top
+    assert sentence[1:] in "".join(Page(top).words)
+    assert table.rows[0].name == "before"
+    for row in table.rows:
+        scores = (column.shown(row.scores[column.metric]) for column in table.columns)
+        assert " ".join([row.name, *scores]) in Page(top).text
+
+
+def test_a_protocols_note_stands_under_the_comparison():
+    outcome = replace(made_outcome(made_run(n=3)), info={"note": "Mind <this>."})
+    top = re.search("<header>.*</header>", report_page(outcome))[0]
+    assert "newton-fisher: Mind <this>." in Page(top).text
+
+
+def test_a_further_example_has_its_code_comparison_and_certificate():
+    other = ResultsView.of(made_outcome(made_run(n=4)))
+    also = [("On <images>", "Five lines.", "a = 1 < 2", other)]
+    page = Page(run_page(ResultsView.of(made_run(n=3)), also=also))
+    assert page.headings[-1] == "On <images>"
+    _, _, section = page.text.split("On <images>")  # in the contents too
+    for words in ("Five lines. a = 1 < 2", "4 peers", "before", "ε = 1, δ = 1e-05"):
+        assert words in section
+
+
+@pytest.mark.parametrize("departure", ["leave", "relay"])
+def test_the_page_says_whether_a_peer_has_left(departure):
+    run = simulate("ring", blobs([6] * 4), "logistic", SimulationConfig(rounds=2))
+    request = ForgetRequest.whole_peer(2, departure=departure)
+    page, left = (
+        Page(report_page(unlearn(run, request, "retrain"))),
+        departure == "leave",
     )
+    words = "Peer 2 has left the network. Every row is a mean over the 3 peers"
+    assert (words in page.text) == left
+    assert (
+        page.data["network"]["data"][-2]["marker"]["symbol"][2] == "diamond"
+    ) == left
+
+
+def test_words_are_explained_where_they_are_used_and_only_there(page):
+    assert "zrf Zero-retrain forgetting" in page.text
+    assert "What training left undone" not in page.text
+    outcome = replace(made_outcome(made_run(n=3)), notes=("kappa tau, residual cap",))
+    words = Page(report_page(outcome)).text
+    assert "kappa tau What training left undone" in words
+    assert "residual cap How far the model may be" in words
 
 
 def test_the_certificate_is_told_with_constants_exposure_and_ledger(page):
@@ -153,13 +200,14 @@ def test_a_heuristic_result_has_its_own_mark_and_no_guarantee():
     words = Page(text).text
     assert "Nominal only ε = 1, δ = 1e-05; not a guarantee" in words
     assert "for a nominal shift of 0.00101" in words
+    assert "heuristic Nothing is guaranteed. Why not higher" in words
     assert "Privacy ε" not in words
 
 
 def test_no_claim_is_printed_as_none():
     outcome = made_outcome(made_run(n=3), "fine-tune", None)
     words = Page(report_page(ResultsView.of(outcome))).text
-    assert "Forgetting 2 records of peer 1 by fine-tune comes without a claim" in words
+    assert "fine-tune no claim Nothing is guaranteed." in words
     assert "ε =" not in words
 
 
@@ -184,7 +232,7 @@ def test_a_run_alone_and_a_run_without_history_make_shorter_pages():
     bare = made_outcome(made_run(n=4, history=False, record=False), reference=False)
     page = Page(report_page(ResultsView.of(bare)))
     assert "Accuracy and consensus" not in page.headings
-    assert "Before, after, retrained" in page.headings
+    assert "All measurements" in page.headings
 
 
 def test_the_page_is_written_whole_and_its_place_returned(tmp_path):
@@ -241,8 +289,8 @@ def test_a_request_to_several_peers_names_them_and_not_one_of_them():
     page = Page(report_page(ResultsView.of(made_outcome(run, request=request))))
     owners = len(request.resolve(run.data).peers)
     assert owners > 1
-    assert f"Forgetting {owners} peers' data" in page.text
-    assert f"{owners} of 4 peers; figures of influence are about peer" in page.text
+    assert f"class 1 at {owners} peers" in page.text
+    assert f"{owners} of 4 peers; figures of influence begin with peer" in page.text
 
 
 def test_consensus_has_ticks_that_do_not_depend_on_its_height():

@@ -1,6 +1,7 @@
 """Markup from parts: whatever is not markup already is escaped."""
 
 import html
+import re
 from collections.abc import Iterable, Sequence
 
 from dfl_unlearn._base import validate
@@ -46,8 +47,14 @@ def image(data: str, *, alt: str, width: int) -> Html:
 
 
 def section(title: str, *content: object) -> Html:
-    """Return a section with its heading."""
-    return tag("section", tag("h2", title), *content)
+    """Return a section with its heading, which also gives its address."""
+    address = "-".join(["on", *re.findall(r"\w+", title.lower())])
+    return tag("section", tag("h2", title), *content, id=address)
+
+
+def folded(summary: object, *content: object, **attributes: str) -> Html:
+    """Return content that shows when its summary is clicked."""
+    return tag("details", tag("summary", summary), *content, **attributes)
 
 
 def text_block(text: str) -> Html:
@@ -67,7 +74,7 @@ def items(lines: Iterable[object]) -> Html:
 
 def table(
     caption: str,
-    head: Sequence[str],
+    head: Sequence[object],
     rows: Iterable[Sequence[object]],
     numbers: Iterable[int] = (),
 ) -> Html:

@@ -5,6 +5,7 @@ import hashlib
 import html
 import json
 import math
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
@@ -20,6 +21,7 @@ from dfl_unlearn._base import validate
 from dfl_unlearn._base.html import Html
 
 _CHART = '<div class="chart"'
+_SECTION = re.compile(r'<section id="([^"]+)"><h2>([^<]*)</h2>')
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,9 +72,6 @@ def chart(figure: Chart) -> Html:
     - returns: The markup; ``document`` adds what draws it.
     """
     body = {"data": figure.data, "layout": figure.layout, "extra": figure.extra}
-    text = json.dumps(body, separators=(",", ":"), allow_nan=False)
-    # Only ASCII comes from json.dumps; a "<" could end the element.
-    text = text.replace("<", "\\u003c")
     place = h.tag(
         "div",
         h.tag("p", figure.alt),
@@ -88,10 +87,23 @@ def chart(figure: Chart) -> Html:
         h.tag("figcaption", figure.title, class_="title"),
         figure.controls,
         place,
-        Html(f'<script type="application/json">{text}</script>'),
+        data_script(f"{figure.name}-data", body),
         figure.below,
         h.tag("figcaption", figure.caption) if figure.caption else Html(),
     )
+
+
+def abreast(*figures: Chart) -> Html:
+    """Return figures two in a row, where the window is wide enough."""
+    return h.tag("div", *map(chart, figures), class_="abreast")
+
+
+def data_script(name: str, value: object) -> Html:
+    """Return JSON values for a script of the page to read; nothing in it runs."""
+    text = json.dumps(value, separators=(",", ":"), allow_nan=False)
+    # Only ASCII comes from json.dumps; a "<" could end the element.
+    text = text.replace("<", "\\u003c")
+    return Html(f'<script type="application/json" id="{name}">{text}</script>')
 
 
 def plot_text(text: object) -> str:
@@ -150,9 +162,21 @@ def _filled(title: str, body: Html, sources: Sequence[str]) -> str:
         title=h.as_html(title),
         style=_part("page.css"),
         hashes=hashes or "'none'",
+        contents=_contents(body),
         body=body,
         scripts="\n".join(f"<script>{source}</script>" for source in sources),
     )
+
+
+def _contents(body: Html) -> Html:
+    """Return links to the top and to every section; nothing without sections."""
+    links = [
+        h.tag("a", Html(title), href=f"#{address}")
+        for address, title in _SECTION.findall(body)
+    ]
+    if not links:
+        return Html()
+    return h.tag("nav", h.tag("a", "Result", href="#"), *links, aria_label="Contents")
 
 
 _NO_SCRIPT = (

@@ -2,6 +2,29 @@
 // The network: a slider over rounds, and for a chosen peer whom it reached and who
 // reached it. Shares are bytes on a logarithmic scale: 0 is nothing, else low ... 1.
 
+page.shareScale = ({ low, levels, band }) => ({
+  share: (byte) => (byte === 0 ? 0 : Math.exp(Math.log(low) * (1 - (byte - 1) / levels))),
+  height: (value) => (value === 0 ? band : Math.log10(Math.max(value, low))),
+  percent: (value) =>
+    value === 0 ? "0 %" : value <= low * 1.001
+      ? `< ${(100 * low).toPrecision(2)} %`
+      : `${Number((100 * value).toPrecision(2))} %`,
+});
+
+page.hooks.heatMap = function (place, spec) {
+  place.addEventListener("peer", () => {
+    if (!spec.extra) return;
+    const { share, height, percent } = page.shareScale(spec.extra);
+    const [map] = spec.data;
+    const cells = [...page.bytes(spec.extra.cells)].map(share);
+    const width = cells.length / map.y.length;
+    const rows = map.y.map((_, k) => cells.slice(k * width, (k + 1) * width));
+    map.z = rows.map((row) => row.map(height));
+    map.customdata = rows.map((row) => row.map(percent));
+    map.hovertemplate = map.hovertemplate.replace(/customdata:[^}]*/, "customdata");
+  });
+};
+
 page.hooks.network = function (place, spec, redraw) {
   const known = spec.extra;
   const { n, rounds } = known;
@@ -9,18 +32,11 @@ page.hooks.network = function (place, spec, redraw) {
   const find = (name) => figure.querySelector(`.${name}`);
   const peers = spec.data.find((trace) => trace.name === "peers");
   const ring = spec.data.find((trace) => trace.name === "chosen");
-  const bytes = function (text) {
-    const letters = atob(text);
-    const found = new Uint8Array(letters.length);
-    for (let k = 0; k < found.length; k++) found[k] = letters.charCodeAt(k);
-    return found; // Uint8Array.from with a function takes about ten times as long
-  };
-  const own = bytes(known.own);
-  const pairs = known.pairs ? bytes(known.pairs) : null;
+  const own = page.bytes(known.own);
+  const pairs = known.pairs ? page.bytes(known.pairs) : null;
   const state = { peer: known.source, frame: known.start, way: "out", timer: 0 };
 
-  const share = (byte) =>
-    byte === 0 ? 0 : Math.exp(Math.log(known.low) * (1 - (byte - 1) / known.levels));
+  const { share, height, percent } = page.shareScale(known);
   const isOwn = (source) => source === known.source;
   // The requester's own trace is the most exact one; lists compare all peers alike.
   const held = (source, peer) =>
@@ -33,10 +49,6 @@ page.hooks.network = function (place, spec, redraw) {
     isOwn(source) && state.way === "out"
       ? known.ownArrival[peer]
       : known.pairsArrival[source][peer];
-  const percent = (value) =>
-    value === 0 ? "0 %" : value <= known.low * 1.001
-      ? `< ${(100 * known.low).toPrecision(2)} %`
-      : `${Number((100 * value).toPrecision(2))} %`;
   const since = (round) => (round === null ? "never" : String(round));
   const name = (peer) => known.names[peer];
   const Name = (peer) => `P${known.names[peer].slice(1)}`;
@@ -95,10 +107,8 @@ page.hooks.network = function (place, spec, redraw) {
       const measured = isOwn(state.peer) ? known.ownMeasured : known.pairsMeasured;
       const same = measured === known.pairsMeasured;
       words.textContent =
-        `First list: parts of ${name(state.peer)}'s influence, by ${measured}. Second list: which ` +
-        `part of each other peer's influence ${name(state.peer)} holds, by ` +
-        `${known.pairsMeasured}.` +
-        (same ? "" : " The two scales are not the same measure.");
+        `The largest parts of ${name(state.peer)}'s influence, by ${measured}; then the ` +
+        `parts of others' that it holds` + (same ? "." : `, by another measure: ${known.pairsMeasured}.`);
       box.replaceChildren(table("out"), table("in"), words);
       return;
     }
@@ -117,8 +127,7 @@ page.hooks.network = function (place, spec, redraw) {
     const values = all.map((other) =>
       state.way === "out" ? held(centre, other) : held(other, centre));
     const whom = page.escape(name(centre));
-    const levels = values.map((value) =>
-      value === 0 ? known.band : Math.log10(Math.max(value, known.low)));
+    const levels = values.map(height);
     const dark = (level) => level !== known.band && level > 0.5 * Math.log10(known.low);
     peers.marker.color = levels;
     peers.textfont.color = levels.map((level) =>
@@ -132,7 +141,7 @@ page.hooks.network = function (place, spec, redraw) {
         : `${first}${whom} holds ${percent(values[other])} of its influence` +
             `<br>reached in round: ${since(arrival(from, to))}`;
     });
-    const marked = state.peer;
+    const marked = centre;
     ring.x = [peers.x[marked]];
     ring.y = [peers.y[marked]];
     const where =
@@ -165,9 +174,8 @@ page.hooks.network = function (place, spec, redraw) {
   ring.marker.size *= scale;
   peers.textfont.size *= Math.max(scale, 0.8);
   figure.querySelectorAll(".controls").forEach((part) => (part.hidden = false));
-  find("peer").value = String(known.source);
-  find("peer").addEventListener("change", (event) => {
-    state.peer = Number(event.target.value);
+  place.addEventListener("peer", (event) => {
+    state.peer = event.detail;
     show();
   });
   find("way").addEventListener("change", (event) => {
@@ -190,8 +198,8 @@ page.hooks.network = function (place, spec, redraw) {
     place.on("plotly_click", (event) => {
       const point = event.points.find((each) => each.data.name === "peers");
       if (!point) return;
+      if (pairs) return page.choosePeer(point.pointNumber);
       state.peer = point.pointNumber;
-      if (pairs) find("peer").value = String(state.peer);
       show();
     });
 };

@@ -118,6 +118,9 @@ page.addThemeButton = function () {
 page.fitToPaper = function (printing) {
   const width = 660; // pixels of an A4 or letter page between its margins
   const theme = document.documentElement.dataset.theme;
+  // Paper cannot be unfolded. Evidence stays as it is: it must not leave its owner.
+  if (printing) page.folded = document.querySelectorAll(".claim:not([open]), .printed:not([open])");
+  page.folded?.forEach((part) => (part.open = printing));
   if (printing) {
     page.before = theme;
     document.documentElement.dataset.theme = "light";
@@ -128,6 +131,21 @@ page.fitToPaper = function (printing) {
     page.draw(place, { ...spec, layout });
     if (!printing) Plotly.Plots.resize(place);
   });
+};
+
+// --- contents -----------------------------------------------------------------------
+
+page.markContents = function () {
+  const links = [...document.querySelectorAll("nav a")];
+  const begun = (link) =>
+    document.getElementById(link.getAttribute("href").slice(1))?.getBoundingClientRect().top <
+    innerHeight / 4;
+  const mark = function () {
+    const current = links.findLast(begun) ?? links[0];
+    for (const link of links) link.setAttribute("aria-current", link === current);
+  };
+  window.addEventListener("scroll", mark, { passive: true });
+  mark();
 };
 
 // --- tables -------------------------------------------------------------------------
@@ -184,5 +202,6 @@ document.addEventListener("DOMContentLoaded", () => {
   });
   window.addEventListener("beforeprint", () => page.fitToPaper(true));
   window.addEventListener("afterprint", () => page.fitToPaper(false));
-  page.start();
+  page.markContents();
+  page.started = page.start();
 });

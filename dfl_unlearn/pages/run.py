@@ -1,5 +1,6 @@
 """The page of a run: its sections, in the order of a reader's questions."""
 
+from collections.abc import Iterable
 from importlib.resources import files
 
 from dfl_unlearn._base import html as h
@@ -7,36 +8,44 @@ from dfl_unlearn.pages import wording
 from dfl_unlearn.pages.document import document
 from dfl_unlearn.pages.runs import (
     certificates,
+    comparison,
     dilution,
-    influence,
     methods,
     outcome,
+    peers,
     settings,
     training,
 )
 from dfl_unlearn.results.view import ResultsView
 
 
-def run_page(view: ResultsView) -> str:
+def run_page(view: ResultsView, also: Iterable[comparison.Example] = ()) -> str:
     """Return the page of a run as text; equal runs give equal pages.
 
     Sections without content are left out.
+
+    - also: Further runs as title, text, code and view; each gets a short section.
     """
     sections = (
-        outcome.result(view),
-        outcome.question(view),
-        certificates.guarantees(view),
-        influence.influence(view),
+        comparison.result(view),
+        peers.influence_section(view),
         training.training(view),
-        outcome.measured(view),
         methods.methods(view),
         dilution.dilution(view),
+        certificates.guarantees(view),
         certificates.audits(view),
         certificates.limits(view),
+        outcome.question(view),
+        outcome.measured(view),
         settings.settings(view),
+        *(comparison.example(*other) for other in also),
+        settings.footer(),
     )
     return document(
         f"dfl_unlearn: {wording.run_name(view)}",
         h.join(*sections, between="\n"),
-        scripts=[files("dfl_unlearn.pages").joinpath("network.js").read_text("utf-8")],
+        scripts=[
+            files("dfl_unlearn.pages").joinpath(name).read_text("utf-8")
+            for name in ("peer.js", "network.js")
+        ],
     )

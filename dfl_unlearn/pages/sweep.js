@@ -72,7 +72,7 @@
 
   const numericAxis = function (values, title) {
     const log = wide(values);
-    return { type: log ? "log" : "linear", title: { text: escape(title) }, ...(log ? { dtick: "D2" } : {}) };
+    return { type: log ? "log" : "linear", title: { text: escape(title) }, ...(log ? { dtick: "D2", tickformat: Math.min(...values) >= 1 ? "~s" : "~g" } : {}) };
   };
 
   const orderOf = (values) =>
@@ -97,7 +97,7 @@
   const across = function (number) {
     const { axes, metrics } = read();
     if (number === 0) return { name: "protocol", of: (point) => point.protocol };
-    if (number === 1) return { name: "epsilon", of: (point) => point.epsilon };
+    if (number === 1) return { name: "epsilon of the certificate", of: (point) => point.epsilon };
     const axis = number - 2;
     if (axis < axes.length) return { name: axes[axis], of: (point) => point.place[axis] };
     const metric = axis - axes.length;
@@ -171,7 +171,7 @@
     const draw = function () {
       settle("explorer");
       const [metric, world, by, colour] = names.map((name) => chosen("explorer", name));
-      const [name, unit] = metrics[metric];
+      const [name, unit, meaning] = metrics[metric];
       const x = across(by);
       const points = valuesOf(metric, world).filter(
         (point) => x.of(point) !== null && x.of(point) !== "",
@@ -196,6 +196,7 @@
           ...numericAxis(points.map((point) => point.mean), unit && unit !== "fraction" ? `${name}, ${unit}` : name),
           ...(unit === "fraction" ? { type: "linear", tickformat: ".1~%", dtick: null } : {}),
         },
+        ...(numeric ? {} : { scattermode: "group", scattergap: 0.5 }), // no bar over bar
         showlegend: data.length > 1,
         legend: { orientation: "h", y: 1.02, yanchor: "bottom" },
         hovermode: "closest",
@@ -203,7 +204,7 @@
       const words =
         points.length === 0
           ? `${title} has no values against ${x.name}; choose another metric, world or axis.`
-          : rangeWords(title, points, unit);
+          : `${rangeWords(title, points, unit)} ${meaning}`.trim();
       element("explorer-words").textContent = words;
       show(place, spec, redraw, data, layout, words);
     };
@@ -258,6 +259,7 @@
       };
       let words = rangeWords(`${metrics[metric][0]}, ${worlds[world]}`, points, unit);
       if (right === down) words = "Choose two different axes. " + words;
+      words = `${words} ${metrics[metric][2]}`.trim();
       element("heat-words").textContent = words;
       show(place, spec, redraw, data, layout, words);
     };

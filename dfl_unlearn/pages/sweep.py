@@ -1,7 +1,7 @@
 """The page of a sweep: what came out, how sure it is, and how to get it again.
 
 One file with everything inside, for a colleague who has nothing else. The order: the
-result, what was asked, how far it has come, figures, tables, limits. Every number is
+result, figures, what was asked, how far it has come, tables, limits. Every number is
 the sweep's summary over seeds (``SweepView.summary``); what a certificate claims stands
 beside it, and what claims nothing never looks as if it did.
 """
@@ -18,7 +18,8 @@ from dfl_unlearn._base.html import Html
 from dfl_unlearn._files.config_file import to_toml, toml_value
 from dfl_unlearn.accounting.books.entries import NoiseMode
 from dfl_unlearn.accounting.certificate import not_covered
-from dfl_unlearn.pages.document import Chart, chart, document
+from dfl_unlearn.pages.document import chart, document
+from dfl_unlearn.pages.glossary import PRIVACY, metric_meaning, words_in
 from dfl_unlearn.pages.sweeps.explorer import Explorer, build_explorer
 from dfl_unlearn.pages.sweeps.methods import methods_chart
 from dfl_unlearn.pages.sweeps.networks import front_chart
@@ -59,16 +60,23 @@ def sweep_page(view: SweepView, *, folder: Path | None = None) -> str:
     sweep = SweepLines(view)
     panels, networks = privacy_panels(sweep), gap_panels(sweep)
     figures = [privacy_chart(panels), front_chart(networks), methods_chart(sweep)]
+    words = result_words(sweep, panels, networks)
+    drawn = [chart(figure) for figure in figures if figure]
     before = h.join(
-        _result(sweep, result_words(sweep, panels, networks)),
+        _result(sweep, words),
+        *drawn[:1],
+        h.tag("p", PRIVACY, class_="soft small") if figures[0] else Html(),
+        words_in(" ".join((*words, *sweep.axis_names))),
+        *drawn[1:],
+        _explore(build_explorer(sweep)),
         _question(sweep),
         _progress(sweep),
-        _figures([figure for figure in figures if figure], build_explorer(sweep)),
         between="\n",
     )
     cases = h.section("Cases", cases_table(sweep, folder))
-    room = MOST_BYTES - len(before) - len(cases)
-    numbers = h.section("All numbers", summary_table(sweep, room=room))
+    meanings = _meanings(sweep)
+    room = MOST_BYTES - len(before) - len(cases) - len(meanings)
+    numbers = h.section("All numbers", summary_table(sweep, room=room), meanings)
     body = h.join(before, numbers, cases, _limits(sweep), between="\n")
     script = files("dfl_unlearn.pages").joinpath("sweep.js").read_text("utf-8")
     return document(f"dfl_unlearn: sweep {view.name}", body, scripts=(script,))
@@ -83,7 +91,7 @@ def _result(sweep: SweepLines, words: Sequence[str]) -> Html:
     return h.join(
         h.tag("h1", f"Sweep {sweep.view.name}"),
         *(h.tag("p", text, class_="lead") for text in words[:1]),
-        h.tag("p", " ".join(words[1:])) if words[1:] else Html(),
+        h.tag("p", " ".join(words[1:]), class_="small") if words[1:] else Html(),
         h.tag(
             "p",
             f"{progress} Each point was asked for with {counted}"
@@ -92,6 +100,7 @@ def _result(sweep: SweepLines, words: Sequence[str]) -> Html:
                 if seeds == 1
                 else "; every figure says how many are behind it."
             ),
+            class_="soft small",
         ),
     )
 
@@ -101,7 +110,7 @@ def _question(sweep: SweepLines) -> Html:
     plans = sweep.view.plans
     for name, plan in zip(unique_names([p["name"] for p in plans]), plans, strict=True):
         facts: list[tuple[str, object]] = [
-            ("Varied", _varied(plan["axes"])),
+            ("Varied", _varied(sweep, plan["axes"])),
             ("Seeds", ", ".join(map(str, plan["seeds"]))),
             ("Combined", _mode(plan)),
             ("Protocols", _protocols(sweep, name)),
@@ -112,10 +121,13 @@ def _question(sweep: SweepLines) -> Html:
     return h.section("What was asked", *parts)
 
 
-def _varied(axes: Mapping[str, Any]) -> Html:
-    """Return the axes with their values."""
+def _varied(sweep: SweepLines, axes: Mapping[str, Any]) -> Html:
+    """Return the axes with their values, and their keys in the file."""
     return h.items(
-        h.join(h.tag("code", axis.replace(",", ", ")), ": ", _values(values))
+        h.join(
+            f"{sweep.axis_name(axis)}: {_values(values)} ",
+            h.tag("code", axis.replace(",", ", "), class_="gloss"),
+        )
         for axis, values in axes.items()
     )
 
@@ -172,9 +184,8 @@ def _again(plan: Mapping[str, Any]) -> Html:
         *(f"{toml_value(axis)} = {toml_value(v)}" for axis, v in plan["axes"].items()),
     ]
     command = f"dfl-unlearn sweep {name}.toml --name {name}"
-    return h.tag(
-        "details",
-        h.tag("summary", "The whole configuration, and how to run it again"),
+    return h.folded(
+        "The whole configuration, and how to run it again",
         h.tag("p", f"Save this as {name}.toml, then: ", h.tag("code", command)),
         h.text_block("\n".join(lines)),
     )
@@ -198,7 +209,7 @@ def _progress(sweep: SweepLines) -> Html:
     return h.section("How far it has come", h.tag("p", progress_words(sweep)), *parts)
 
 
-def _figures(charts: Sequence[Chart], explorer: Explorer | None) -> Html:
+def _explore(explorer: Explorer | None) -> Html:
     if explorer is None:
         return Html()
     left = (
@@ -210,9 +221,13 @@ def _figures(charts: Sequence[Chart], explorer: Explorer | None) -> Html:
         if explorer.left_out
         else Html()
     )
-    return h.section(
-        "Figures", *map(chart, charts), explorer.explorer, explorer.heat, left
-    )
+    return h.section("Explore", explorer.explorer, explorer.heat, left)
+
+
+def _meanings(sweep: SweepLines) -> Html:
+    names = sorted({line.metric for line in sweep.lines})
+    known = [(name, meaning) for name in names if (meaning := metric_meaning(name))]
+    return h.folded("What the metrics mean", h.facts(known)) if known else Html()
 
 
 def _limits(sweep: SweepLines) -> Html:

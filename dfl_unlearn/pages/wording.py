@@ -5,7 +5,8 @@ from collections.abc import Sequence
 from dfl_unlearn._base import html as h
 from dfl_unlearn._base.html import Html
 from dfl_unlearn._base.naming import called
-from dfl_unlearn.accounting.certificate import SEES
+from dfl_unlearn._base.stats import round_up
+from dfl_unlearn.accounting.certificate import SEES, Certificate
 from dfl_unlearn.results.figures.series import CLAIM_WORDS
 from dfl_unlearn.results.view import ResultsView
 from dfl_unlearn.unlearning.contracts import Outcome
@@ -17,6 +18,13 @@ SCOPES: dict[str, str] = dict(SEES.items())
 def badge(status: str) -> Html:
     """Return the mark of a claim; heuristic never looks like certified."""
     return h.tag("span", CLAIM_WORDS[status], class_=f"badge {status}")
+
+
+def privacy(certificate: Certificate) -> str:
+    """Return epsilon and delta, never rounded down; "" where none is claimed."""
+    if certificate.epsilon is None or certificate.delta is None:
+        return ""
+    return f"ε = {round_up(certificate.epsilon):g}, δ = {round_up(certificate.delta):g}"
 
 
 def number(value: float | None, unit: str) -> str:
@@ -64,6 +72,11 @@ def several(names: Sequence[str]) -> str:
     if len(names) <= 3:
         return ", ".join(names)
     return f"{names[0]} … {names[-1]} ({len(names)})"
+
+
+def sentence(words: str) -> str:
+    """Return words with a capital letter first and a full stop last."""
+    return f"{words[:1].upper()}{words[1:].removesuffix('.')}."
 
 
 def heading(text: str) -> Html:

@@ -1,5 +1,6 @@
 import base64
 
+import networkx as nx
 import numpy as np
 import pytest
 from networks import blobs
@@ -11,6 +12,7 @@ from dfl_unlearn.pages.runs.network import network_chart
 from dfl_unlearn.report import report_page
 from dfl_unlearn.results.figures.influence import lowest_share, spaced_rows
 from dfl_unlearn.results.view import ResultsView
+from dfl_unlearn.topology.graph import Topology
 
 
 def unpacked(text, shape, low, levels):
@@ -25,7 +27,7 @@ def view():
 
 
 def test_a_byte_keeps_a_share_within_a_few_percent_and_nothing_as_nothing(view):
-    extra, trace = network_chart(view).extra, view.influence()
+    extra, trace = network_chart(view, None).extra, view.influence()
     rows = np.searchsorted(trace.rounds, extra["rounds"])
     shares = trace.shares()[rows]
     low = lowest_share(7)
@@ -49,30 +51,41 @@ def test_all_rounds_of_a_long_run_are_at_most_120_frames_first_and_last_among_th
 
 def test_many_peers_keep_one_source_and_say_so(monkeypatch):
     monkeypatch.setattr(network, "MOST_SOURCES", 6)
-    figure = network_chart(ResultsView.of(made_run(n=7)))
-    assert "pairs" not in figure.extra
-    assert "keeps the influence of one only" in figure.caption
-    assert figure.controls.count("<option") == 2
+    page = report_page(made_run(n=7))
+    assert '"pairs":' not in page
+    assert "keeps the influence of one only" in page
+    assert '<select id="peer"' not in page
 
 
 def test_the_finding_is_told_in_numbers_of_the_trace(view):
     trace = view.influence()
-    words = network_chart(view).alt
+    words = network_chart(view, None).alt
     assert "7 peers and 7 links" in words
     assert f"over {trace.effective_spread()[-1]:.1f} after round 30" in words
     assert f"in round {trace.front(0.1).max():.0f}." in words
 
 
-def test_arrival_rounds_are_those_of_all_rounds_not_of_the_frames(view):
-    front = view.influence().front(0.1)
-    assert network_chart(view).extra["ownArrival"] == front.astype(int).tolist()
+def test_arrival_rounds_are_those_of_all_rounds_not_of_the_frames(view, monkeypatch):
+    monkeypatch.setattr(network, "MOST_FRAMES", 2)
+    extra = network_chart(view, None).extra
+    assert extra["rounds"] == [1, 30]
+    assert extra["ownArrival"] == [1, 1, 1, 2, 3, 3, 2]
+
+
+def test_peers_stand_where_their_graph_has_them():
+    graph = nx.path_graph(3)
+    nx.set_node_attributes(graph, {0: (0, 0), 1: (1, 1), 2: (4, 0)}, "pos")
+    run = made_run(n=3).replaced(topology=Topology.from_graph(graph))
+    peers = network_chart(ResultsView.of(run), None).data[-2]
+    assert (peers["x"], peers["y"]) == ([-1, -0.5, 1], [-0.25, 0.25, -0.25])
 
 
 @pytest.mark.long
 def test_the_page_of_64_peers_and_200_rounds_stays_below_3_megabytes():
     config = SimulationConfig(rounds=200)
     run = simulate(load_topology("torus", n=64), blobs([4] * 64), "logistic", config)
-    figure = network_chart(ResultsView.of(run))
-    assert 50 < len(figure.extra["rounds"]) <= 120
-    assert "pairs" in figure.extra
-    assert len(report_page(run).encode()) < 3e6
+    view = ResultsView.of(run)
+    page = report_page(view)
+    assert 50 < len(network.frames(view.influence())) <= 120
+    assert '"pairs":' in page
+    assert len(page.encode()) < 3e6

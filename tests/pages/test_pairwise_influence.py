@@ -31,7 +31,7 @@ def test_by_mixing_alone_each_source_is_its_own_mixing_power():
         trace = mixing_power(run.topology, source, 30)
         shares = trace.shares()[rounds - 1]
         np.testing.assert_allclose(pairs.shares[:, source], shares, rtol=1e-12)
-        np.testing.assert_array_equal(pairs.arrival[source], trace.front(0.1))
+        np.testing.assert_array_equal(pairs.arrival[source], np.maximum(trace.hops, 1))
     held = influence_matrix(run.topology, 30)
     np.testing.assert_allclose(pairs.shares[-1].T, held, rtol=1e-9)
 
@@ -106,10 +106,10 @@ def test_a_network_that_changes_has_no_light_cone_of_its_first_one(changing):
     assert trace.front(0.1)[3] < trace.hops[3]
     page = html.unescape(report_page(changing))
     assert "Every round had a network of its own" in page
-    assert "Nothing can lie below the light cone" not in page
+    assert "Nothing can arrive before" not in page
     steady = simulate("ring", blobs([6] * 6), "logistic", SimulationConfig(rounds=4))
-    assert "Nothing can lie below the light cone" in html.unescape(report_page(steady))
+    assert "Nothing can arrive before" in html.unescape(report_page(steady))
     for run, cones in ((changing, 0), (steady, 1)):
         axes = draw("influence-front", ResultsView.of(run)).axes[0]
         legend = axes.get_legend_handles_labels()[1]
-        assert legend.count("light cone") == cones
+        assert legend.count("earliest possible") == cones

@@ -1,12 +1,19 @@
 import re
 
 import networkx as nx
+import numpy as np
 import pytest
 from browser import launched, opened
+from networks import blobs
+from numpy.testing import assert_allclose
 from results.handmade import made_outcome, made_run, three_outcomes
 
+from dfl_unlearn import SimulationConfig, simulate
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.tracing.influence import track_influence
 from dfl_unlearn.report import write_report
+from dfl_unlearn.results.figures import sources
+from dfl_unlearn.results.figures.influence import lowest_share
 from dfl_unlearn.topology.graph import Topology
 
 pytestmark = pytest.mark.browser
@@ -53,7 +60,103 @@ def click_peer(page, peer):
     page.tab.mouse.move(*place)
     page.until("!!document.querySelector('#network .hovertext')")
     page.tab.mouse.click(*place)
-    page.until(f"document.querySelector('.peer').value === '{peer}'")
+    page.until(f"document.documentElement.dataset.peer === '{peer}'")
+
+
+def choose(page, peer):
+    page.tab.select_option("#peer", str(peer))
+    page.until(f"document.documentElement.dataset.peer === '{peer}'")
+
+
+def drawn(page, name):
+    """The traces that plotly holds for a figure."""
+    return page.js(f"document.getElementById('{name}').data")
+
+
+def test_the_first_screen_holds_contents_headline_and_comparison(browser, file):
+    with opened(browser, file) as page:
+        top, side = (page.tab.locator(s).bounding_box() for s in ("header", "nav"))
+        assert top["y"] + top["height"] <= 800
+        assert side["x"] + side["width"] <= top["x"]
+        assert page.tab.locator("header tbody tr").count() == 5
+        assert page.js("document.documentElement.scrollHeight") < 7000
+        headings = page.tab.locator("h2").all_inner_texts()
+        assert page.tab.locator("nav a").all_inner_texts() == ["Result", *headings]
+        page.tab.click("nav >> text=What is guaranteed")
+        current = "document.querySelector('[aria-current=true]').textContent"
+        page.until(f"{current} === 'What is guaranteed'")
+
+
+def test_a_certificate_is_three_lines_until_it_is_unfolded(browser, file):
+    with opened(browser, file) as page:
+        claims = page.tab.locator(".claim")
+        assert [len(text.splitlines()) for text in claims.all_inner_texts()] == [3] * 3
+        claims.first.locator("summary").first.click()
+        assert "strong convexity" in claims.first.inner_text()
+
+
+@pytest.mark.parametrize("mode", ["exact", "mixing_power"])
+def test_every_figure_and_sentence_follows_the_chosen_peer(
+    browser, tmp_path, monkeypatch, mode
+):
+    """On a path the peers differ in their hops, shares and rounds."""
+    if mode != "exact":
+        monkeypatch.setattr(sources, "_MOST_REPLAYED", 0)
+    config = SimulationConfig(rounds=20, evaluate_every=1)
+    run = simulate("path", blobs([6] * 4), "logistic", config)
+    with opened(browser, write_report(run, tmp_path / "page.html")) as page:
+        page.tab.locator(".round").fill("9")
+        for peer in (2, 3, 1, 0):
+            (click_peer if peer == 3 else choose)(page, peer)
+            trace = track_influence(run, peer, mode if peer else "exact")
+            check_words(page, trace)
+            check_figures(page, trace)
+            own = drawn(page, "accuracy")[-1]
+            assert own["name"] == f"peer {peer}"
+            assert_allclose(own["y"], run.history.accuracy[:, peer], rtol=1e-4)
+
+
+def check_words(page, trace):
+    who = f"peer {trace.source}"
+    section = page.tab.locator("#on-where-the-influence-went")
+    assert page.tab.inner_text("#reach").lower() == f"{trace.reach()}."
+    assert f"{trace.distance_to_uniform()[-1]:.3g}" in page.tab.inner_text("#spread")
+    texts = section.locator("p, figcaption, caption, .now, .xtitle").all_text_contents()
+    assert set(re.findall(r"peer \d+", " ".join(texts).lower())) == {who}
+    assert section.locator("figure").count() == 4  # a further one needs its check
+    for figure in section.locator("figure").all():
+        assert who in figure.locator("figcaption.title").inner_text()
+        alt = figure.locator(".chart").get_attribute("aria-label")
+        assert re.search(r"peer \d+", alt)[0] == who
+
+
+def check_figures(page, trace):
+    low, byte = lowest_share(4), 0.011  # half a step of 254 from there to 1
+    shares = np.maximum(trace.shares(), low)
+    *_, peers, ring = drawn(page, "network")
+    assert_allclose(10 ** np.array(peers["marker"]["color"]), shares[9], rtol=byte)
+    assert ring["x"] + ring["y"] == [peers[side][trace.source] for side in "xy"]
+    (heat,) = drawn(page, "influence-heatmap")
+    order = [int(re.search(r"\d+", name)[0]) for name in heat["y"]]
+    assert order[0] == trace.source
+    cells = np.maximum(10 ** np.array(heat["z"]), low)
+    assert_allclose(cells, shares.T[order], rtol=byte)
+    ticks = page.tab.locator("#influence-heatmap .ytick text").all()
+    ticks.sort(key=lambda tick: tick.bounding_box()["y"])
+    assert [int(tick.text_content()) for tick in ticks] == order
+    *curves, _ = drawn(page, "influence-hops")
+    assert_allclose([c["y"][9] for c in curves], trace.by_hop()[9], rtol=1e-4)
+    tenth, *_ = drawn(page, "influence-front")
+    assert tenth["y"] == trace.front(0.1).tolist()
+    assert np.rint(tenth["x"]).tolist() == trace.hops.tolist()
+
+
+def test_the_last_of_quick_choices_stays_through_a_change_of_theme(browser, file):
+    with opened(browser, file) as page:
+        page.js("Promise.all([2, 5, 3].map(page.choosePeer))")
+        page.tab.click(".theme")
+        assert page.tab.inner_text("#reach").startswith("Peer 3 has")
+        assert drawn(page, "influence-heatmap")[0]["y"][0] == "peer 3, 0 hops"
 
 
 def test_all_figures_are_drawn_and_hostile_texts_stay_texts(browser, file):
@@ -130,11 +233,13 @@ def test_a_peer_s_label_stays_text_in_lists_and_beside_the_pointer(browser, tmp_
         click_peer(page, 2)
         words = "document.querySelector('#network .hovertext').textContent"
         assert f"peer 2 ({label})" in page.js(words)
+        assert page.tab.inner_text("#reach").startswith(f"Peer 2 ({label}) has")
+        assert page.js("document.querySelectorAll('main img').length") == 0
 
 
 def test_the_choices_do_what_a_click_does_and_turn_the_question_round(browser, file):
     with opened(browser, file) as page:
-        page.tab.select_option(".peer", "4")
+        choose(page, 4)
         assert "Peer 4 has reached" in page.tab.inner_text(".peers")
         page.tab.locator(".round").fill("0")
         page.tab.select_option(".way", "in")
@@ -146,6 +251,7 @@ def test_the_choices_do_what_a_click_does_and_turn_the_question_round(browser, f
 
 def test_tables_are_sorted_by_click_and_by_key(browser, file):
     with opened(browser, file) as page:
+        page.tab.get_by_text("All costs").click()
         table = page.tab.locator("table", has_text="test gap to retrained").first
         head = table.locator("th", has_text="protocol")
         names = lambda: table.locator("tbody td:first-child").all_inner_texts()  # noqa: E731
@@ -165,6 +271,7 @@ def test_tables_are_sorted_by_click_and_by_key(browser, file):
 
 def test_numbers_are_sorted_as_numbers_and_what_is_missing_stays_last(browser, file):
     with opened(browser, file) as page:
+        page.tab.locator("#on-all-measurements summary").first.click()
         table = page.tab.locator(
             "table", has_text="standard deviation over peers"
         ).first
@@ -221,9 +328,10 @@ def test_printing_shows_every_figure_in_light_colours_and_no_controls(browser, f
             ".map(s => s.getBoundingClientRect().width)"
         )
         assert set(widths) == {660}
+        assert "strong convexity" in page.tab.inner_text("main")
         page.tab.emulate_media(media="screen")
         page.js("page.fitToPaper(false)")
-        width = "document.querySelector('#accuracy .main-svg').clientWidth"
+        width = "document.querySelector('#final-accuracy .main-svg').clientWidth"
         page.until(f"{width} > 660")
 
 

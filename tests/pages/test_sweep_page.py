@@ -43,7 +43,9 @@ def text_of(page):
 def figure(page, name):
     """What plotly is given for a figure."""
     found = re.search(
-        rf'id="{name}".*?<script type="application/json">(.*?)</script>', page, re.S
+        rf'id="{name}".*?<script type="application/json"[^>]*>(.*?)</script>',
+        page,
+        re.S,
     )
     return json.loads(found.group(1))
 

@@ -43,9 +43,9 @@ def test_all_figures_are_drawn_and_hostile_texts_stay_texts(browser, file):
 def test_another_metric_changes_the_figure_and_its_words(browser, file):
     with opened(browser, file) as page:
         words = "document.getElementById('explorer-words').textContent"
-        assert page.js(words).startswith("test-accuracy on test, after: newton-fisher")
+        assert page.js(words).startswith("test accuracy, after: newton-fisher")
         before = drawn(page, "explorer")
-        choose(page, "explorer-metric", "cost-gradient-evaluations")
+        choose(page, "explorer-metric", "cost in gradient evaluations")
         assert drawn(page, "explorer") != before
         assert "newton-fisher 900 to 900 over 6 points" in page.js(words)
         assert page.js(words) == page.js(
@@ -55,7 +55,7 @@ def test_another_metric_changes_the_figure_and_its_words(browser, file):
 
 def test_another_axis_and_another_colour_change_the_figure(browser, file):
     with opened(browser, file) as page:
-        choose(page, "explorer-x", "epsilon")
+        choose(page, "explorer-x", "epsilon of the certificate")
         by_protocol = drawn(page, "explorer")
         assert sorted(name for name, _, _ in by_protocol) == ["newton-fisher", "rr-du"]
         assert set(by_protocol[0][1]) == {0.5, 1, 4}
@@ -70,7 +70,7 @@ def test_another_axis_and_another_colour_change_the_figure(browser, file):
 def test_a_metric_is_shown_in_a_world_where_it_has_values(browser, file):
     with opened(browser, file) as page:
         choose(page, "explorer-world", "before")
-        choose(page, "explorer-metric", "cost-gradient-evaluations")
+        choose(page, "explorer-metric", "cost in gradient evaluations")
         chosen = "document.getElementById('explorer-world').selectedOptions[0].label"
         assert page.js(chosen) == "after"
 
@@ -118,6 +118,7 @@ def test_words_keep_the_rows_that_have_them_all(browser, file):
 
 def test_a_heading_sorts_its_table_with_the_keyboard(browser, file):
     with opened(browser, file) as page:
+        page.tab.get_by_text("Show 36 rows").click()
         head = page.tab.locator("#summary-table th", has_text="after").first
         column = (
             "[...document.querySelectorAll('#summary-table tbody tr')]"
@@ -144,7 +145,7 @@ def test_a_small_screen_needs_no_scrolling_sideways(browser, file, theme):
 def test_colours_follow_the_theme_after_a_choice(browser, file):
     colour = "document.getElementById('explorer').data[0].marker.color[0]"
     with opened(browser, file) as page:
-        choose(page, "explorer-metric", "cost-gradient-evaluations")
+        choose(page, "explorer-metric", "cost in gradient evaluations")
         light, figure = page.js(colour), drawn(page, "explorer")
         page.tab.emulate_media(color_scheme="dark")
         page.until(f"{colour} !== '{light}'")
@@ -168,3 +169,12 @@ def test_without_scripts_words_and_tables_are_there(browser, file):
         assert "newton-fisher keeps the most of the protocols with a claim" in body
         assert "newton-fisher: 85.5 %" in body  # in the place of the curves
         assert page.tab.locator("#cases-table tbody tr").count() == 18
+
+
+def test_the_first_screen_holds_the_curves_and_figures_speak_in_words(browser, file):
+    with opened(browser, file) as page:
+        box = page.tab.locator("#privacy-utility").bounding_box()
+        assert box["y"] + box["height"] <= 800
+        assert page.tab.text_content("#heat .ytitle") == "epsilon"
+        shown = page.tab.locator("figure, thead, .lead").all_text_contents()
+        assert not [text for text in shown if "unlearning." in text]

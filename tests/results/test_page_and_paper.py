@@ -85,7 +85,7 @@ def test_curves_have_the_same_names_and_points(view, page, chart, plot, panel):
 
 def test_training_has_the_same_mean_band_and_final_scores(view, page):
     left, right = draw("accuracy", view).axes
-    worst, best, mean = given(page, "accuracy")["data"]
+    worst, best, mean, _ = given(page, "accuracy")["data"]
     same(mean["y"], view.run.history.accuracy.mean(axis=1))
     same([mean["x"], mean["y"]], left.lines[0].get_data())
     band = left.collections[0].get_paths()[0].vertices[:, 1]

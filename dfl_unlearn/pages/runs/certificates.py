@@ -1,6 +1,7 @@
 """Certificates in words, with all they rest on; audits; what nothing here proves."""
 
 from dataclasses import replace
+from textwrap import shorten
 from typing import Any
 
 from dfl_unlearn._base import html as h
@@ -16,12 +17,13 @@ from dfl_unlearn.accounting.certificate import (
 from dfl_unlearn.accounting.evidence import HEADING, Evidence
 from dfl_unlearn.engine.messages.exposure import Sent, sent_before
 from dfl_unlearn.evaluation.audits.store import load_audits
-from dfl_unlearn.pages import wording
+from dfl_unlearn.pages import glossary, wording
 from dfl_unlearn.results.figures.series import CLAIM_WORDS, claim_status
 from dfl_unlearn.results.view import ResultsView
 from dfl_unlearn.unlearning.certificates.parties import training_rounds
 from dfl_unlearn.unlearning.contracts import Outcome
 
+_LINE = 90  # letters of a reason in a folded certificate
 _MEANING = {
     "exact": "The result is distributed exactly as if the data had never been there.",
     "certified": "Every constant behind the claim is proven, enforced, or measured "
@@ -59,11 +61,14 @@ def guarantees(view: ResultsView) -> Html:
     """Return every outcome's certificate, assumptions, exposure and ledger."""
     if not view.outcomes:
         return Html()
-    blocks = [
-        _claim(label, outcome)
-        for label, outcome in zip(view.labels, view.outcomes, strict=True)
-    ]
-    return h.section("What is guaranteed", *blocks)
+    stated = any(c and (c.epsilon or c.nominal_epsilon) for c in view.certificates)
+    words = h.tag("p", glossary.PRIVACY) if stated else Html()
+    return h.section("What is guaranteed", words, claims(view))
+
+
+def claims(view: ResultsView) -> Html:
+    """Return the certificates, each folded to three lines."""
+    return h.join(*map(_claim, view.labels, view.outcomes))
 
 
 def audits(view: ResultsView) -> Html:
@@ -76,7 +81,9 @@ def audits(view: ResultsView) -> Html:
             continue
         blocks.append(h.tag("h3", f"{name[1]} on request {name[0]}: {audit.verdict}"))
         blocks.append(h.tag("p", _VERDICTS[audit.verdict]))
-        blocks.append(h.text_block(str(audit)))
+        blocks.append(
+            h.folded("The audit in full", h.text_block(str(audit)), class_="printed")
+        )
     if not blocks:
         return Html()
     lead = (
@@ -93,17 +100,21 @@ def limits(view: ResultsView) -> Html:
     claims = [o.certificate for o in view.outcomes if o.certificate is not None]
     modes: set[NoiseMode] = {c.noise_mode for c in claims} or {"simulated"}
     limits = (*not_covered(*sorted(modes)), *_LIMITS)
-    return h.section("What this does not prove", h.items(limits))
+    return h.section(
+        "What this does not prove", h.tag("div", h.items(limits), class_="small")
+    )
 
 
 def _claim(label: str, outcome: Outcome) -> Html:
     """Return one protocol's certificate in words, with everything it rests on."""
     certificate = outcome.certificate
     status = claim_status(certificate)
-    parts: list[object] = [
+    summary = h.join(
         h.tag("h3", label, wording.badge(status)),
-        h.tag("p", _MEANING[status]),
-    ]
+        h.tag("span", _promise(certificate)),
+        h.tag("span", _ground(certificate), class_="soft"),
+    )
+    parts: list[object] = [h.tag("p", _MEANING[status])]
     if certificate is not None:
         parts += _certificate(certificate)
     if outcome.evidence is not None:
@@ -150,18 +161,42 @@ def _claim(label: str, outcome: Outcome) -> Html:
         )
     if outcome.notes:
         parts.append(h.items(outcome.notes))
-    return h.tag("div", *parts, class_=f"claim {status}")
+    body = h.join(*parts)
+    return h.folded(summary, body, glossary.words_in(body), class_=f"claim {status}")
+
+
+def _promise(certificate: Certificate | None) -> str:
+    """Return what is promised, and against whom, in a line."""
+    if certificate is None or certificate.status not in CLAIMED:
+        return "Nothing is guaranteed."
+    whom = wording.SCOPES.get(certificate.scope)
+    against = f", against {whom}" if whom else ""
+    if certificate.status == "exact":
+        return f"As if the data had never been there{against}."
+    it = "It" if certificate.status == "certified" else "Under assumptions it"
+    return f"{it} is certified at {wording.privacy(certificate)}{against}."
+
+
+def _ground(certificate: Certificate | None) -> str:
+    """Return what a claim rests on, or the first thing against it, in a line."""
+    if certificate is None:
+        return "The measurements are all there is to go by."
+    if certificate.reasons:
+        first, *others = certificate.reasons
+        more = f" (and {len(others)} more)" if others else ""
+        return f"Why not higher: {shorten(first, _LINE, placeholder=' …')}{more}"
+    if certificate.status not in ("exact", "certified"):
+        return _MEANING[certificate.status]
+    count = len(certificate.assumptions)
+    rests = "Its condition is" if count == 1 else f"All {count} conditions are"
+    met = f"{rests} proven or enforced. " if count else ""
+    return f"{met}What was sent before the request is not recalled."
 
 
 def _evidence(evidence: Evidence) -> Html:
     """Return what was measured on the forgotten rows, folded away and marked."""
     lines = str(evidence).splitlines()[1:]
-    return h.tag(
-        "details",
-        h.tag("summary", HEADING),
-        h.text_block("\n".join(lines)),
-        class_="evidence",
-    )
+    return h.folded(HEADING, h.text_block("\n".join(lines)), class_="evidence")
 
 
 def _sent(outcome: Outcome) -> Sent:
@@ -179,13 +214,7 @@ def _certificate(certificate: Certificate) -> list[object]:
             ("Against", f"{wording.SCOPES[certificate.scope]} ({certificate.scope})")
         )
     if certificate.epsilon is not None and certificate.delta is not None:
-        facts.append(
-            (
-                "Privacy",
-                f"ε = {round_up(certificate.epsilon):g}, "
-                f"δ = {round_up(certificate.delta):g}",
-            )
-        )
+        facts.append(("Privacy", wording.privacy(certificate)))
     elif certificate.nominal_epsilon is not None:
         facts.append(
             (

@@ -4,7 +4,7 @@ import numpy as np
 
 from dfl_unlearn._base import html as h
 from dfl_unlearn._base.html import Html
-from dfl_unlearn.pages.document import Chart, chart
+from dfl_unlearn.pages.document import Chart, abreast
 from dfl_unlearn.pages.runs.influence import hop_curves, share_axis
 from dfl_unlearn.pages.traces import axis, dots, guide
 from dfl_unlearn.plots._style import percent
@@ -23,7 +23,7 @@ def dilution(view: ResultsView) -> Html:
     if losses is None:
         return Html()
     charts = (_left(view), _forgetting(view, losses))
-    return h.section("What gossip left of a local correction", *map(chart, charts))
+    return h.section("What gossip left of a local correction", abreast(*charts))
 
 
 def _left(view: ResultsView) -> Chart:
@@ -68,5 +68,4 @@ def _forgetting(view: ResultsView, shown: ForgetLosses) -> Chart:
             "xaxis": axis("round of gossip after the correction"),
             "yaxis": axis("loss on forgotten rows"),
         },
-        height=380,
     )

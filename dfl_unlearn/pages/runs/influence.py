@@ -1,4 +1,4 @@
-"""Where the influence of the data went: over the network, over hops, and how fast."""
+"""Where the influence of the data went: over peers, over hops, and how fast."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -6,17 +6,16 @@ from typing import Any
 import numpy as np
 from matplotlib.colors import to_hex
 
-from dfl_unlearn._base import html as h
-from dfl_unlearn._base.html import Html
 from dfl_unlearn._base.naming import number_and_name
-from dfl_unlearn.pages.document import Chart, chart, log_axis, numbers, plot_text
+from dfl_unlearn.pages.document import Chart, log_axis, numbers, plot_text
 from dfl_unlearn.pages.runs.network import (
     MOST_FRAMES,
     MOST_SOURCES,
+    byte_scale,
     heights,
     influence_bar,
     influence_colours,
-    network_chart,
+    packed,
     scale_floor,
 )
 from dfl_unlearn.pages.traces import Trace, axis, curve, dots, guide
@@ -36,38 +35,9 @@ _FRONTS = (("var(--orange)", "circle"), ("var(--link)", "square"))
 _ROW_LABELS = 40
 
 
-def influence(view: ResultsView) -> Html:
-    """Return the section with the network, the heat map and the front."""
-    trace = view.influence()
-    if not np.isfinite(trace.norms).all():
-        words = (
-            "Training diverged: the influence is not a finite number, and not drawn."
-        )
-        return h.section("Where the influence went", h.tag("p", words))
-    spread = trace.effective_spread()[-1]
-    words = (
-        f"When training ended, the influence of {view.called(trace.source)}'s data was "
-        f"spread over {spread:.1f} of {view.topology.n} peers; its distance to an "
-        f"even spread was {trace.distance_to_uniform()[-1]:.3g} (0 is even, 1 is one "
-        "place). "
-    )
-    words += {
-        "exact": "Shares are norms of the exact derivative of each model in the weight "
-        "of that data: what a small change does, not what leaving all of it out does.",
-        "norm_bound": "Shares are norm bounds on the sensitivity of each model to that "
-        "data.",
-        "mixing_power": "Shares follow the mixing matrix alone: for this training no "
-        "bound on the sensitivity itself is at hand.",
-    }[trace.mode]
-    return h.section(
-        "Where the influence went",
-        h.tag("p", words),
-        chart(network_chart(view)),
-        h.tag("h3", "Over hops and rounds"),
-        chart(_heat_map(view, trace)),
-        chart(_by_hop(trace)),
-        chart(_front(view, trace)),
-    )
+def charts(view: ResultsView, trace: InfluenceTrace) -> tuple[Chart, ...]:
+    """Return the heat map, the curves by hop and the arrivals of one peer's data."""
+    return _heat_map(view, trace), _by_hop(view, trace), _front(view, trace)
 
 
 def hop_curves(
@@ -85,7 +55,7 @@ def share_axis(title: str, low: float, high: float) -> dict[str, Any]:
 
 
 def _heat_map(view: ResultsView, trace: InfluenceTrace) -> Chart:
-    n = trace.norms.shape[1]
+    n, who = view.topology.n, view.called(trace.source)
     shown = share_map(trace, MOST_FRAMES)
     edges = shown.edges.tolist()
     farthest = int(trace.hops.max())
@@ -96,15 +66,15 @@ def _heat_map(view: ResultsView, trace: InfluenceTrace) -> Chart:
             for i in order
         ]
         short = [plot_text(number_and_name(view.topology.labels, i)) for i in order]
-        title, side = "Share of every peer, nearest first", "peer, nearest first"
+        title, side = f"Who holds {who}'s influence", "peer, nearest first"
         if n > _ROW_LABELS:
             short = [str(hop) for hop in trace.hops[order]]
-            side = "hops from the source"
+            side = f"hops from {who}"
     else:
         shares = trace.by_hop()[spaced_rows(trace, MOST_FRAMES)].T
         short = [str(hop) for hop in range(farthest + 1)]
         names = [f"mean at {hops_apart(hop)}" for hop in range(farthest + 1)]
-        title, side = "Mean share at each hop distance", "hops from the source"
+        title, side = f"How far {who}'s influence is", f"hops from {who}"
     # Where labels repeat or are many, only the first of each is written.
     step = max(1, len(set(short)) // _ROW_LABELS + (len(set(short)) > _ROW_LABELS))
     firsts: list[int] = []
@@ -112,11 +82,17 @@ def _heat_map(view: ResultsView, trace: InfluenceTrace) -> Chart:
         if not firsts or (short.index(text) - firsts[-1]) * _ROW_LABELS >= len(short):
             firsts.append(short.index(text))  # else two labels would touch
     end = trace.shares()[-1]
+    cells, extra = {}, None
+    if trace.source == view.source_peer:
+        cells["z"] = heights(shares, n).tolist()
+        cells["customdata"] = [numbers(line, 3) for line in shares]
+    else:  # there is a map per peer: a byte for each cell keeps the page small
+        extra = byte_scale(n) | {"cells": packed(shares, n)}
     return Chart(
         name="influence-heatmap",
         title=title,
         alt=(
-            f"Heat map of {view.called(trace.source)}'s influence over "
+            f"Heat map of {who}'s influence over "
             f"{trace.rounds[-1]} rounds and up to {hops_apart(farthest)}. At the end "
             "shares lie between "
             f"{percent(float(end.min()))} and {percent(float(end.max()))}; even is "
@@ -127,8 +103,7 @@ def _heat_map(view: ResultsView, trace: InfluenceTrace) -> Chart:
                 "type": "heatmap",
                 "x": edges,
                 "y": names,
-                "z": heights(shares, n).tolist(),
-                "customdata": [numbers(line, 3) for line in shares],
+                **cells,
                 "zmin": scale_floor(n),
                 "zmax": 0,
                 "colorscale": influence_colours(n),
@@ -148,13 +123,15 @@ def _heat_map(view: ResultsView, trace: InfluenceTrace) -> Chart:
             },
         },
         height=int(np.clip(130 + 9 * len(names), 280, 520)),
-        caption="Empty cells are outside the light cone: no message can have carried "
-        "the data there. The scale is logarithmic.",
+        caption="A cell is empty where no message can have carried the data yet. Both "
+        "scales are logarithmic.",
+        hook="heatMap",
+        extra=extra,
     )
 
 
-def _by_hop(trace: InfluenceTrace) -> Chart:
-    n = trace.norms.shape[1]
+def _by_hop(view: ResultsView, trace: InfluenceTrace) -> Chart:
+    n, who = view.topology.n, view.called(trace.source)
     profile = trace.by_hop()
     ends = [int(trace.rounds[0]), max(int(trace.rounds[-1]), int(trace.rounds[0]) + 1)]
     even = level(f"even {percent(1 / n)}", 1 / n, ends)
@@ -162,9 +139,9 @@ def _by_hop(trace: InfluenceTrace) -> Chart:
     data.append(guide(even, "var(--soft)", ".2p"))
     return Chart(
         name="influence-hops",
-        title="Mean share at each hop distance",
+        title=f"Share by distance from {who}",
         alt=(
-            f"Curves of the mean share per peer over the rounds. At the end the source "
+            f"Curves of the mean share per peer over the rounds. At the end {who} "
             f"holds {percent(float(profile[-1, 0]))} and a peer at "
             f"{hops_apart(int(trace.hops.max()))} holds "
             f"{percent(float(profile[-1, -1]))} on average; even is {percent(1 / n)}."
@@ -174,14 +151,15 @@ def _by_hop(trace: InfluenceTrace) -> Chart:
             "xaxis": axis("round", **log_axis(*ends)),
             "yaxis": share_axis("mean share per peer", lowest_share(n), 1.3),
         },
-        caption="Every curve ends at 1/N when gossip has mixed completely, and starts "
-        "in the first round in which a message can have come that far.",
+        height=380,
+        caption="A hop is one link. A curve starts when a message can have come that "
+        "far, and ends at the even share once gossip has mixed completely.",
     )
 
 
 def _front(view: ResultsView, trace: InfluenceTrace) -> Chart:
     far, who = int(trace.hops.max()), view.called(trace.source)
-    shown = arrivals(view)
+    shown = arrivals(view, trace)
     data, told = [], []
     for (peers, front), (colour, symbol) in zip(shown.fronts, _FRONTS, strict=True):
         marker = {"color": colour, "symbol": symbol, "size": 8, "opacity": 0.8}
@@ -195,9 +173,9 @@ def _front(view: ResultsView, trace: InfluenceTrace) -> Chart:
         cone = guide(shown.cone, "var(--ink)", "d")
         data.append(cone | {"hovertemplate": "", "hoverinfo": "skip"})
         caption = (
-            "Nothing can lie below the light cone: at least one round per hop. The "
-            f"spectral gap of this network is {view.topology.spectral_gap:.4g}; the "
-            "larger, the faster gossip mixes."
+            "Nothing can arrive before the dashed line: a hop takes a round. The "
+            "spectral gap, which says how fast a network mixes (0 never, 1 at once), "
+            f"is {view.topology.spectral_gap:.4g}."
         )
     else:
         caption = (
@@ -207,7 +185,7 @@ def _front(view: ResultsView, trace: InfluenceTrace) -> Chart:
     ticks = {"dtick": 1} if far <= 12 else {}
     return Chart(
         name="influence-front",
-        title="When the influence arrives",
+        title=f"When {who}'s influence arrives",
         alt=f"First rounds by hop distance from {who}: {'; '.join(told)}. The farthest "
         f"peer is {hops_apart(far)} away.",
         data=data,
@@ -215,5 +193,6 @@ def _front(view: ResultsView, trace: InfluenceTrace) -> Chart:
             "xaxis": axis(f"hops from {who}", range=[-0.4, far + 0.4], **ticks),
             "yaxis": axis("first round", **log_axis(*shown.log_range)),
         },
+        height=380,
         caption=caption,
     )

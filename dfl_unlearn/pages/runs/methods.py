@@ -6,7 +6,7 @@ from typing import Any
 from dfl_unlearn._base import html as h
 from dfl_unlearn._base.html import Html
 from dfl_unlearn.pages import wording
-from dfl_unlearn.pages.document import Chart, chart, log_axis
+from dfl_unlearn.pages.document import Chart, abreast, log_axis
 from dfl_unlearn.pages.traces import axis, named_rows, whiskers
 from dfl_unlearn.results.figures.methods import RetrainingGaps, retraining_gaps
 from dfl_unlearn.results.figures.series import CLAIM_WORDS, PeerRange, claim_status
@@ -53,10 +53,12 @@ def methods(view: ResultsView) -> Html:
         "simulated seconds",
     )
     return h.section(
-        "Protocols compared",
-        chart(_gap_and_cost(view, retraining_gaps(view, "test"))),
-        chart(_forgotten(retraining_gaps(view, "forget"))),
-        h.table("", head, rows, frozenset(range(2, 9))),
+        "Distance to retraining, and cost",
+        abreast(
+            _gap_and_cost(view, retraining_gaps(view, "test")),
+            _forgotten(retraining_gaps(view, "forget")),
+        ),
+        h.folded("All costs", h.table("", head, rows, range(2, 9)), class_="printed"),
     )
 
 
@@ -85,6 +87,7 @@ def _gap_and_cost(view: ResultsView, shown: RetrainingGaps) -> Chart:
             "yaxis": _gap_axis(shown),
             "hovermode": "closest",
         },
+        height=300 + 20 * len(data),
         caption="Whiskers reach from the lowest to the highest peer. A full blue mark "
         "is certified; open marks are conditional, heuristic or without a claim.",
     )
@@ -105,13 +108,15 @@ def _forgotten(shown: RetrainingGaps) -> Chart:
             "yaxis": named_rows([gap.name for gap in shown.gaps]),
             "showlegend": False,
         },
-        height=110 + 38 * len(shown.gaps),
+        height=max(300 + 20 * len(shown.gaps), 110 + 38 * len(shown.gaps)),
         caption="Zero is what a network knows that was retrained without the data.",
     )
 
 
 def _gap_axis(shown: RetrainingGaps) -> dict[str, Any]:
-    return axis(f"{shown.metric}, {shown.unit}".removesuffix(", "), zeroline=True)
+    what = shown.metric.replace("-", " ")
+    title = f"{what},<br>{shown.unit}".removesuffix(",<br>")
+    return {"title": {"text": title}, "zeroline": True}
 
 
 def _hover(shown: RetrainingGaps, gap: PeerRange) -> str:

@@ -15,7 +15,7 @@ from dfl_unlearn.plots._style import INFLUENCE, percent
 from dfl_unlearn.plots.topology import layout
 from dfl_unlearn.record.influence import InfluenceTrace
 from dfl_unlearn.results.figures.influence import lowest_share, spaced_rows
-from dfl_unlearn.results.figures.sources import FRONT, pairwise_influence
+from dfl_unlearn.results.figures.sources import PairwiseInfluence, first_rounds
 from dfl_unlearn.results.view import ResultsView
 
 MOST_FRAMES = 120
@@ -28,25 +28,22 @@ _LEVELS = 254  # of a share in a byte; 0 is exactly nothing
 _BAND = 0.06  # of the colour scale, for peers that were not reached
 _MEASURED = {
     "exact": "the exact derivative of each model",
-    "norm_bound": "norm bounds on the sensitivity of each model",
-    "mixing_power": "the mixing matrix alone",
+    "norm_bound": "an upper bound for each model",
+    "mixing_power": "the mixing weights alone",
 }
 
 
-def network_chart(view: ResultsView) -> Chart:
+def network_chart(view: ResultsView, pairs: PairwiseInfluence | None) -> Chart:
     """Return the network with influence as colour; the page's script moves it.
 
     Shares are kept as a byte on a logarithmic scale, in error by at most 2.3 % of
     themselves for a thousand peers; arrival rounds come from all rounds, exactly.
 
-    - returns: The figure. For more than 200 peers it holds the influence of one source
-      only.
+    - pairs: At the rounds of ``frames``; None keeps the influence of one source only.
     """
     network, trace = view.topology, view.influence()
     n, source = network.n, trace.source
-    most = min(MOST_FRAMES, max(2, _MOST_BYTES // n**2)) if n <= MOST_SOURCES else None
-    rows = spaced_rows(trace, most or MOST_FRAMES)
-    low = lowest_share(n)
+    rows = frames(trace)
     spread = trace.effective_spread()
     half = int((spread[rows] >= 0.5 * spread.max()).argmax())
     extra: dict[str, Any] = {
@@ -54,44 +51,62 @@ def network_chart(view: ResultsView) -> Chart:
         "source": source,
         "rounds": trace.rounds[rows].tolist(),
         "start": half,
-        "low": low,
-        "levels": _LEVELS,
-        "band": scale_floor(n),
-        "own": _packed(trace.shares()[rows], low),
-        "ownArrival": _arrivals(trace.front(FRONT)),
+        **byte_scale(n),
+        "own": packed(trace.shares()[rows], n),
+        "ownArrival": _arrivals(first_rounds(trace)),
         "ownMeasured": _MEASURED[trace.mode],
         "names": [view.called(peer) for peer in range(n)],
     }
-    if n <= MOST_SOURCES:
-        pairs = pairwise_influence(view.run, trace.rounds[rows])
+    if pairs is not None:
         extra |= {
-            "pairs": _packed(pairs.shares, low),
+            "pairs": packed(pairs.shares, n),
             "pairsArrival": [_arrivals(row) for row in pairs.arrival],
             "pairsMeasured": _MEASURED[pairs.mode],
         }
+    words, places = described(view, trace), layout(network, source).round(4)
+    wide, high = (np.abs(places).max(axis=0) + 0.15).round(4).tolist()
     return Chart(
-        name="network",
-        title="Whom the data reached",
-        alt=_finding(view, trace),
-        data=_traces(view, trace, int(rows[half])),
+        name=words["name"],
+        title=words["title"],
+        alt=words["alt"],
+        data=_traces(view, trace, places, int(rows[half])),
         layout={
-            "xaxis": {"visible": False, "range": [-1.15, 1.15]},
+            "xaxis": {"visible": False, "range": [-wide, wide]},
             "yaxis": {
                 "visible": False,
-                "range": [-1.15, 1.15],
+                "range": [-high, high],
                 "scaleanchor": "x",
             },
             "showlegend": False,
             "margin": {"l": 5, "r": 5, "t": 5, "b": 5},
             "hovermode": "closest",
         },
-        height=560,
-        caption=_caption(n, len(network.edges)),
+        height=440 if n <= 24 else 560,
+        caption=_caption(view),
         hook="network",
         extra=extra,
-        controls=_controls(view, trace, len(rows)),
+        controls=_controls(n, len(rows)),
         below=h.tag("div", class_="peers"),
     )
+
+
+def frames(trace: InfluenceTrace) -> NDArray[np.int64]:
+    """Return the rows of a trace that the slider moves through."""
+    n = len(trace.hops)
+    room = max(2, _MOST_BYTES // n**2) if n <= MOST_SOURCES else MOST_FRAMES
+    return spaced_rows(trace, min(MOST_FRAMES, room))
+
+
+def described(view: ResultsView, trace: InfluenceTrace) -> dict[str, str]:
+    """Return the figure's name, and its title and finding for a source."""
+    title = f"The network, seen from {view.called(trace.source)}"
+    return {"name": "network", "title": title, "alt": _finding(view, trace)}
+
+
+def gone(view: ResultsView) -> set[int]:
+    """Return the peers that have left, before or by one of the requests."""
+    leaving = (o.request for o in view.outcomes if o.request.departure == "leave")
+    return {*view.topology.left, *(peer for each in leaving for peer in each.peers)}
 
 
 def influence_colours(n: int) -> list[list[Any]]:
@@ -133,8 +148,14 @@ def heights(shares: NDArray[np.float64], n: int) -> NDArray[np.float64]:
     return np.where(shares > 0, logs, scale_floor(n)).round(3)
 
 
-def _packed(shares: NDArray[np.float64], low: float) -> str:
-    """Return shares as base64 of a byte each: 0 is 0, else log from ``low`` to 1."""
+def byte_scale(n: int) -> dict[str, Any]:
+    """Return what the page's script needs to read ``packed`` shares."""
+    return {"low": lowest_share(n), "levels": _LEVELS, "band": scale_floor(n)}
+
+
+def packed(shares: NDArray[np.float64], n: int) -> str:
+    """Return shares as base64 of a byte each: 0 is 0, else on a logarithmic scale."""
+    low = lowest_share(n)
     logs = 1 - np.log(np.maximum(shares, low)) / np.log(low)
     levels = np.where(shares > 0, 1 + np.rint(_LEVELS * logs), 0).astype(np.uint8)
     return base64.b64encode(levels.tobytes()).decode()
@@ -144,9 +165,10 @@ def _arrivals(rounds: NDArray[np.float64]) -> list[int | None]:
     return [int(r) if np.isfinite(r) else None for r in rounds]
 
 
-def _traces(view: ResultsView, trace: InfluenceTrace, row: int) -> list[dict[str, Any]]:
+def _traces(
+    view: ResultsView, trace: InfluenceTrace, places: NDArray[np.float64], row: int
+) -> list[dict[str, Any]]:
     network, n = view.topology, view.topology.n
-    places = layout(network, trace.source).round(4)
     shares = trace.shares()[row]
     traces: list[dict[str, Any]] = []
     if len(network.edges) <= _MOST_LINKS:
@@ -169,6 +191,7 @@ def _traces(view: ResultsView, trace: InfluenceTrace, row: int) -> list[dict[str
             }
         )
     size = float(np.clip(170 / np.sqrt(n), 5, 34))
+    left = gone(view)
     dots = {
         "type": "scatter",
         "name": "peers",
@@ -177,6 +200,7 @@ def _traces(view: ResultsView, trace: InfluenceTrace, row: int) -> list[dict[str
         "y": places[:, 1].tolist(),
         "marker": {
             "size": size,
+            "symbol": ["diamond" if i in left else "circle" for i in range(n)],
             "color": heights(shares, n).tolist(),
             "cmin": scale_floor(n),
             "cmax": 0,
@@ -226,50 +250,35 @@ def _cut(name: str) -> str:
     return name if len(name) <= _LETTERS else f"{name[: _LETTERS - 1]}…"
 
 
-def _controls(view: ResultsView, trace: InfluenceTrace, frames: int) -> Html:
-    """Return buttons, slider and choices; the script shows them."""
-    n = trace.norms.shape[1]
-    options = [
-        h.tag("option", view.called(i), value=str(i))
-        for i in (range(n) if n <= MOST_SOURCES else [trace.source])
-    ]
+def _controls(n: int, count: int) -> Html:
+    """Return button, slider and the choice of a direction; the script shows them."""
     ways = [("out", "where its influence went"), ("in", "whose influence it holds")]
     if n > MOST_SOURCES:
         ways = ways[:1]
-    top = h.tag(
-        "div",
-        h.tag("label", "Peer ", h.tag("select", *options, class_="peer")),
-        h.tag(
-            "label",
-            "Colours ",
-            h.tag(
-                "select",
-                *(h.tag("option", text, value=way) for way, text in ways),
-                class_="way",
-            ),
-        ),
-        class_="controls",
-        hidden="hidden",
-    )
+    options = (h.tag("option", text, value=way) for way, text in ways)
     slider = Html(
         '<input type="range" class="round" min="0" step="1" '
-        f'max="{frames - 1}" value="0" aria-label="round">'
+        f'max="{count - 1}" value="0" aria-label="round">'
     )
-    bottom = h.tag(
+    return h.tag(
         "div",
         h.tag("button", "Play", class_="button play", type="button"),
         slider,
+        h.tag(
+            "label",
+            "Colours ",
+            h.tag("select", *options, class_="way", autocomplete="off"),
+        ),
         h.tag("span", "", class_="now"),
         class_="controls",
         hidden="hidden",
     )
-    return h.join(top, bottom)
 
 
 def _finding(view: ResultsView, trace: InfluenceTrace) -> str:
     """Return what the network shows, in numbers."""
     network, n = view.topology, view.topology.n
-    spread, front = trace.effective_spread(), trace.front(FRONT)
+    spread, front = trace.effective_spread(), trace.front(0.1)
     first = int((spread > 0).argmax())
     reached = np.isfinite(front)
     words = (
@@ -289,12 +298,14 @@ def _finding(view: ResultsView, trace: InfluenceTrace) -> str:
     )
 
 
-def _caption(n: int, links: int) -> str:
+def _caption(view: ResultsView) -> str:
+    n, links = view.topology.n, len(view.topology.edges)
     words = (
-        "The ring is the chosen peer. Empty peers have not been reached by any message "
-        "that could carry its data; the scale is logarithmic. A peer counts as reached "
-        "from the round in which it holds a tenth of its even share, 1/N. "
+        "The chosen peer is circled. Empty peers have not been reached by any message "
+        "that could carry its data; the scale is logarithmic. "
     )
+    if gone(view):
+        words += "A diamond is a peer that has left the network. "
     if links > _MOST_LINKS:
         words += f"The {links:,} links are too many to be drawn. "
     if n <= MOST_SOURCES:
@@ -305,5 +316,6 @@ def _caption(n: int, links: int) -> str:
         )
     return words + (
         f"Of more than {MOST_SOURCES} peers this page keeps the influence of one only; "
-        "click a peer to see what reached it."
+        "click a peer to see what reached it. In Python, plot(run, name, peer=...) "
+        "follows any other."
     )

@@ -1,52 +1,17 @@
-"""What was asked, what came of it in one sentence, and in numbers."""
+"""What was asked, and every number that was measured afterwards."""
 
 from dfl_unlearn._base import html as h
 from dfl_unlearn._base.html import Html
-from dfl_unlearn._base.stats import round_up
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.pages import wording
-from dfl_unlearn.results.figures.series import CLAIM_WORDS, claim_status
+from dfl_unlearn.pages import glossary, wording
 from dfl_unlearn.results.view import ResultsView
 from dfl_unlearn.store.table import Summary
 
 _COSTS = "cost-"  # in the table of protocols
-
-
-def result(view: ResultsView) -> Html:
-    """Return the result in one sentence."""
-    if not view.outcomes:
-        lead = (
-            f"{view.topology.n} peers trained for {view.run.config.rounds} rounds; "
-            "nothing has been forgotten yet."
-        )
-        return h.join(
-            h.tag("h1", wording.run_name(view)), h.tag("p", lead, class_="lead")
-        )
-    outcome, label = view.outcomes[0], view.labels[0]
-    certificate = outcome.certificate
-    size = outcome.request.size(view.run.data)
-    claim = claim_status(certificate)
-    whose = wording.owners(outcome)
-    words = [
-        f"Forgetting {size:,} record{'' if size == 1 else 's'} of {whose} "
-        f"by {label} is "
-    ]
-    if certificate is None:
-        words = [words[0].removesuffix("is "), "comes without a claim"]
-    elif certificate.epsilon is not None and certificate.status != "exact":
-        words += [
-            f"{CLAIM_WORDS[claim]} at ε = {round_up(certificate.epsilon):g}, "
-            f"δ = {round_up(certificate.delta or 0.0):g} ({certificate.scope})"
-        ]
-    else:
-        words += [CLAIM_WORDS[claim]]
-    words += [_accuracy_words(view)]
-    owner = f"{whose}'" if whose.endswith("s") else f"{whose}'s"
-    what = f"the data of {whose}" if whose.endswith(")") else f"{owner} data"
-    return h.join(
-        h.tag("h1", f"Forgetting {what}", wording.badge(claim)),
-        h.tag("p", "".join(words), class_="lead"),
-    )
+_DEPARTURES = {
+    "relay": "the peer stays in the network and passes others' models along",
+    "leave": "the peer has left the network with its links",
+}
 
 
 def question(view: ResultsView) -> Html:
@@ -83,6 +48,8 @@ def question(view: ResultsView) -> Html:
                 ),
             ),
         ]
+        if request.kind == "peer":
+            facts.append(("Afterwards", _DEPARTURES[request.departure]))
         if request.coalesced:
             facts.append(
                 (
@@ -104,7 +71,7 @@ def _requester(view: ResultsView, request: ForgetRequest) -> str:
     many, n, who = len(request.peers), view.topology.n, view.called(request.requester)
     if many == 1:
         return f"{who} of {n}"
-    return f"{many} of {n} peers; figures of influence are about {who}"
+    return f"{many} of {n} peers; figures of influence begin with {who}"
 
 
 def measured(view: ResultsView) -> Html:
@@ -125,7 +92,11 @@ def measured(view: ResultsView) -> Html:
         )
         for label, table in zip(view.labels, view.tables, strict=True)
     ]
-    return h.section("Before, after, retrained", *tables)
+    parts = (
+        h.folded(f"{label}: before, after, retrained", table, class_="printed")
+        for label, table in zip(view.labels, tables, strict=True)
+    )
+    return h.section("All measurements", *parts)
 
 
 def _summary_cells(line: Summary) -> tuple[object, ...]:
@@ -135,9 +106,10 @@ def _summary_cells(line: Summary) -> tuple[object, ...]:
     if line.worst_peer is not None:
         name = f" {line.worst_name}" if line.worst_name else ""
         worst += f" (peer {line.worst_peer}{name})"
+    meaning = glossary.metric_meaning(line.metric)
     said = "" if unit == "fraction" else unit
     return (
-        line.metric,
+        h.join(line.metric, " ", h.tag("span", meaning, class_="gloss")),
         line.set,
         wording.number(line.before, unit),
         wording.number(line.after, unit),
@@ -146,18 +118,3 @@ def _summary_cells(line: Summary) -> tuple[object, ...]:
         wording.number(line.spread, unit),
         "; ".join(word for word in (said, line.note) if word),
     )
-
-
-def _accuracy_words(view: ResultsView) -> str:
-    """Return the end of the first sentence: the test score now and if retrained."""
-    for line in view.tables[0].summary():
-        if line.metric == f"test-{view.run.score}" and line.after is not None:
-            what = "mean test accuracy" if line.unit == "fraction" else line.metric
-            text = f"; {what} is {wording.number(line.after, line.unit)}"
-            if line.before is not None:
-                text += f" (before: {wording.number(line.before, line.unit)}"
-                if line.reference is not None:
-                    text += f", retrained: {wording.number(line.reference, line.unit)}"
-                text += ")"
-            return text + "."
-    return "."

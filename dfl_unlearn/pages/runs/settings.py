@@ -29,17 +29,26 @@ def settings(view: ResultsView) -> Html:
             )
             for key, value in run.info.get("arithmetic", {}).items()
         ),
-        *_faults(run),
     ]
+    faults = _faults(run)
     return h.section(
         "Settings",
-        h.facts(facts),
-        h.table("", ("setting", "value"), rows),
-        h.tag(
-            "footer",
-            f"Written by dfl_unlearn {dfl_unlearn.__version__}. Equal settings give "
-            "the same digest again.",
+        h.facts(faults) if faults else Html(),
+        h.folded("Digest, versions and machine", h.facts(facts), class_="printed"),
+        h.folded(
+            f"All {len(rows)} settings",
+            h.table("", ("setting", "value"), rows),
+            class_="printed",
         ),
+    )
+
+
+def footer() -> Html:
+    """Return the last line of the page."""
+    return h.tag(
+        "footer",
+        f"Written by dfl_unlearn {dfl_unlearn.__version__}. Equal settings give the "
+        "same digest again.",
     )
 
 

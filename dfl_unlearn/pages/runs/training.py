@@ -3,9 +3,9 @@
 from dfl_unlearn._base import html as h
 from dfl_unlearn._base.html import Html
 from dfl_unlearn.engine.run import History
-from dfl_unlearn.pages.document import Chart, chart, log_axis, plot_text
+from dfl_unlearn.pages.document import Chart, abreast, chart, log_axis, plot_text
 from dfl_unlearn.pages.traces import axis, curve, dots, mark, named_rows, whiskers
-from dfl_unlearn.results.figures.series import evenly_spaced
+from dfl_unlearn.results.figures.series import Series, evenly_spaced
 from dfl_unlearn.results.figures.training import Scores, consensus_curve, score_curves
 from dfl_unlearn.results.view import ResultsView
 
@@ -20,11 +20,20 @@ def training(view: ResultsView) -> Html:
         return Html()
     scores = score_curves(view)
     final = [_in_the_end(scores)] if scores.final else []
-    charts = [_accuracy(scores), *final, _consensus(view, history)]
-    return h.section("Accuracy and consensus", *map(chart, charts))
+    curves = abreast(*of_peer(view, view.source_peer), _consensus(view, history))
+    return h.section("Accuracy and consensus", curves, *map(chart, final))
 
 
-def _accuracy(scores: Scores) -> Chart:
+def of_peer(view: ResultsView, peer: int) -> list[Chart]:
+    """Return the figures of training that show a peer; none without a history."""
+    history = view.run.history
+    if history is None or not len(history.rounds):
+        return []
+    own = Series(view.called(peer), history.rounds, history.accuracy[:, peer])
+    return [_accuracy(score_curves(view), own)]
+
+
+def _accuracy(scores: Scores, own: Series) -> Chart:
     rows = evenly_spaced(len(scores.mean.x), _MOST_POINTS)
     three = (scores.mean, scores.worst, scores.best)
     digits = ".2%" if scores.fraction else ".4g"
@@ -38,14 +47,20 @@ def _accuracy(scores: Scores) -> Chart:
         name="accuracy",
         title=f"{what} in training",
         alt=f"{what} over {scores.mean.x[-1]} rounds: it ends at {end} on average, "
-        f"from {low} at the worst peer to {high} at the best.",
-        data=[worst | edge | {"showlegend": False}, best | edge | band, mean],
+        f"from {low} at the worst peer to {high} at the best; {own.name} has "
+        f"{_text(scores, own.y[-1], 1)}.",
+        data=[
+            worst | edge | {"showlegend": False},
+            best | edge | band,
+            mean,
+            curve(own, "var(--orange)", digits, rows),
+        ],
         layout={
             "xaxis": axis("round"),
             "yaxis": axis(scores.name, tickformat=".0%" if scores.fraction else ""),
             "hovermode": "closest",
         },
-        height=360,
+        height=380,
     )
 
 
@@ -67,7 +82,7 @@ def _in_the_end(scores: Scores) -> Chart:
             "yaxis": named_rows([one.name for one in scores.final]),
             "showlegend": False,
         },
-        height=110 + 38 * len(data),
+        height=80 + 32 * len(data),
         caption="Dots are means over peers, lines reach from the worst to the best "
         "peer. An open mark is no certificate, or a conditional one.",
     )
@@ -91,7 +106,7 @@ def _consensus(view: ResultsView, history: History) -> Chart:
         f"{history.consensus[-1]:.3g} after round {history.rounds[-1]}{after}.",
         data=data,
         layout={"xaxis": axis("round"), "yaxis": axis("mean squared distance") | scale},
-        height=360,
+        height=380,
     )
 
 

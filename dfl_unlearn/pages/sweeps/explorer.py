@@ -3,20 +3,21 @@
 The summary goes into the page once, as JSON; ``sweep.js`` draws what is chosen.
 """
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from dfl_unlearn._base import html as h
 from dfl_unlearn._base.html import Html
-from dfl_unlearn.pages.document import Chart, chart
+from dfl_unlearn.pages.document import Chart, chart, data_script
+from dfl_unlearn.pages.glossary import metric_meaning
 from dfl_unlearn.pages.sweeps.marks import (
     COLOURS,
     GREY,
     INK,
     SYMBOLS,
     claim_words,
-    data_script,
     number_text,
     rounded,
     select,
@@ -65,12 +66,12 @@ def build_explorer(sweep: SweepLines) -> Explorer | None:
         if kept and used > MOST_VALUES:
             break
         kept.append(kind)
-    names = [f"{metric} on {over}" if over else metric for metric, over, _ in kept]
+    names = _in_words(kept)
     data = _data(sweep, {kind: kinds[kind] for kind in kept}, names)
     start = _start(kept)
     figure = Chart(
         name="explorer",
-        title="Explore: any metric against anything that varies",
+        title="Any metric against anything that varies",
         alt=_alt(kinds[kept[start]], names[start]),
         data=[],
         layout={},
@@ -126,6 +127,16 @@ def _kinds(
     }
 
 
+def _in_words(kinds: Sequence[tuple[str, str, str]]) -> list[str]:
+    """Return the metrics' names, with their rows where that tells two apart."""
+    counts = Counter(metric for metric, _, _ in kinds)
+    return [
+        metric.replace("cost-", "cost in ").replace("-", " ")
+        + (f" on {over} rows" if over and counts[metric] > 1 else "")
+        for metric, over, _ in kinds
+    ]
+
+
 def _start(kinds: Sequence[tuple[str, str, str]]) -> int:
     return next((k for k, kind in enumerate(kinds) if kind[0] == "test-accuracy"), 0)
 
@@ -157,7 +168,10 @@ def _data(
     claims = [sweep.claim(group) for group in groups]
     return {
         "axes": list(sweep.axis_names),
-        "metrics": [[name, kind[2]] for name, kind in zip(names, kinds, strict=True)],
+        "metrics": [
+            [name, kind[2], metric_meaning(kind[0])]
+            for name, kind in zip(names, kinds, strict=True)
+        ],
         "worlds": list(_WORLD_WORDS),
         "places": [[_plain(value) for value in place] for place in places],
         "groups": [
@@ -189,7 +203,7 @@ def _plain(value: Any) -> Any:
 
 
 def _controls(sweep: SweepLines, names: Sequence[str], start: int) -> Html:
-    across = ["protocol", "epsilon", *sweep.axis_names, *names]
+    across = ["protocol", "epsilon of the certificate", *sweep.axis_names, *names]
     colours = ["protocol", "claim", *sweep.axis_names]
     return h.tag(
         "div",

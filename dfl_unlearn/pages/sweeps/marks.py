@@ -1,6 +1,5 @@
 """How a sweep's figures tell claims apart, and numbers and choices in their words."""
 
-import json
 import textwrap
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -166,10 +165,3 @@ def select(name: str, text: str, options: Sequence[str], chosen: int = 0) -> Htm
     return h.join(
         h.tag("label", text, for_=name), h.tag("select", *inner, id=name), between=" "
     )
-
-
-def data_script(name: str, value: object) -> Html:
-    """Return JSON values for a script of the page to read; nothing in it runs."""
-    text = json.dumps(value, separators=(",", ":"), allow_nan=False)
-    text = text.replace("<", "\\u003c")
-    return Html(f'<script type="application/json" id="{name}">{text}</script>')

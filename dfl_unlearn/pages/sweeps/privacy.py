@@ -44,7 +44,7 @@ def privacy_chart(panels: Sequence[PrivacyPanel]) -> Chart | None:
         [_variant(panel, colours) for panel in shown],
         name="privacy-utility",
         title=f"{what} against epsilon",
-        height=460,
+        height=420,
         caption="Mean over the seeds; bars are one standard deviation over them, and "
         f"absent with a single seed. {LEGEND} Their epsilon is nominal. Protocols "
         "without any stand at the right. A click on a name hides it, and the axis then "

@@ -23,7 +23,7 @@ from dfl_unlearn.store.table import WORLDS
 
 MOST_LINES = 5000
 MOST_CASES = 1000
-OPEN = 60
+OPEN = 20
 """A table with more rows is folded away until it is asked for."""
 _MESSAGE = 600  # letters of an error
 

@@ -1,7 +1,8 @@
 """Everyone's influence on everyone, at chosen rounds of a run."""
 
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Literal
+from functools import cache
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,11 +13,7 @@ from dfl_unlearn.engine.tracing.influence import (
     influence_is_cheap,
     mixing_of,
 )
-from dfl_unlearn.record.influence import InfluenceTrace
-from dfl_unlearn.record.round_weights import Inboxes
-
-FRONT = 0.1
-"""A peer counts as reached at this part of its even share, 1/N."""
+from dfl_unlearn.record.influence import InfluenceMode, InfluenceTrace, mixing_power
 
 _MOST_REPLAYED = 500  # rounds, over all sources: every source is a replay of its own
 
@@ -31,59 +28,52 @@ class PairwiseInfluence:
         shares: ``shares[f, i, j]`` is the part of peer i's influence that peer j holds
             in the chosen round f, shape ``(F, N, N)`` float64; sums over j are 1, or 0
             before anything happened.
-        arrival: ``arrival[i, j]`` is the first round in which that part was at least a
-            tenth of 1/N, shape ``(N, N)``; inf where it never was.
+        arrival: ``arrival[i, j]`` is the first round in which that part was above 0,
+            shape ``(N, N)``; inf where it never was.
     """
 
-    mode: Literal["exact", "mixing_power"]
+    mode: InfluenceMode
     shares: NDArray[np.float64]
     arrival: NDArray[np.float64]
 
 
-def pairwise_influence(run: TrainedRun, rounds: NDArray[np.int64]) -> PairwiseInfluence:
+def pairwise_influence(
+    run: TrainedRun,
+    rounds: NDArray[np.int64],
+    each: Callable[[InfluenceTrace], None] | None = None,
+) -> PairwiseInfluence:
     """Return the influence of every peer on every peer.
 
     - rounds: Which rounds to keep, ascending from 1 on, shape ``(F,)``.
+    - each: Is given every peer's whole trace in turn; all together are too large.
     - returns: The exact derivative where it costs little for all peers together, else
       what the mixing matrices alone say, round by round.
     """
+    shares, arrival = [], []
+    for trace in _traces(run, rounds):
+        shares.append(trace.shares()[np.searchsorted(trace.rounds, rounds)])
+        arrival.append(first_rounds(trace))
+        if each is not None:
+            each(trace)
+    return PairwiseInfluence(
+        mode=trace.mode, shares=np.stack(shares, axis=1), arrival=np.stack(arrival)
+    )
+
+
+def first_rounds(trace: InfluenceTrace) -> NDArray[np.float64]:
+    """Return the round in which each peer first holds any of an influence, or inf."""
+    held = trace.norms > 0
+    return np.where(held.any(axis=0), trace.rounds[held.argmax(axis=0)], np.inf)
+
+
+def _traces(run: TrainedRun, rounds: NDArray[np.int64]) -> Iterable[InfluenceTrace]:
     n = run.topology.n
     few = n * run.config.rounds <= _MOST_REPLAYED
     if few and influence_is_cheap(run, sources=n):
         traces = [best_influence(run, i) for i in range(n)]
         if all(t.mode == "exact" and np.isin(rounds, t.rounds).all() for t in traces):
-            return _exact(traces, rounds)
-    return _mixed(run, rounds)
-
-
-def _exact(
-    traces: list[InfluenceTrace], rounds: NDArray[np.int64]
-) -> PairwiseInfluence:
-    rows = [np.searchsorted(trace.rounds, rounds) for trace in traces]
-    kept = [trace.shares()[k] for trace, k in zip(traces, rows, strict=True)]
-    return PairwiseInfluence(
-        mode="exact",
-        shares=np.stack(kept, axis=1),
-        arrival=np.stack([trace.front(FRONT) for trace in traces]),
-    )
-
-
-def _mixed(run: TrainedRun, rounds: NDArray[np.int64]) -> PairwiseInfluence:
-    """Let every peer add one unit in every round, and mix what was added so far."""
-    n = run.topology.n
+            return traces
     mixing = mixing_of(run, "mixing_power")
-    boxes, unit = Inboxes(), np.eye(n)
-    held = np.zeros((n, n))  # row: the holder, column: who added it
-    arrival = np.full((n, n), np.inf)
-    kept = np.zeros((len(rounds), n, n))
-    wanted = {int(t): f for f, t in enumerate(rounds)}
-    for t in range(1, int(rounds[-1]) + 1):
-        if mixing is None:
-            held = run.topology.weights @ (held + unit)
-        else:
-            held = boxes.mix(mixing(t - 1), held + unit)
-        shares = (held / held.sum(axis=0)).T
-        arrival[np.isinf(arrival) & (shares >= FRONT / n)] = t
-        if t in wanted:
-            kept[wanted[t]] = shares
-    return PairwiseInfluence(mode="mixing_power", shares=kept, arrival=arrival)
+    kept = None if mixing is None else cache(mixing)
+    last = int(rounds[-1])
+    return (mixing_power(run.topology, i, last, mixing=kept) for i in range(n))

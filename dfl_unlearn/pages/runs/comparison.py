@@ -1,0 +1,145 @@
+"""The first screen: what was forgotten, and every protocol beside before."""
+
+import re
+
+from dfl_unlearn._base import html as h
+from dfl_unlearn._base.html import Html
+from dfl_unlearn.accounting.certificate import CLAIMED
+from dfl_unlearn.pages import wording
+from dfl_unlearn.pages.runs.certificates import claims
+from dfl_unlearn.results.figures.series import CLAIM_WORDS
+from dfl_unlearn.results.side_by_side import Column, Row, SideBySide, side_by_side
+from dfl_unlearn.results.view import ResultsView
+
+Example = tuple[str, str, str, ResultsView]
+"""A further result for a page: title, a few sentences, the code, and what it gave."""
+
+
+def result(view: ResultsView) -> Html:
+    """Return headline and comparison, of each request if there are several."""
+    tables = side_by_side(view)
+    if not tables:
+        lead = (
+            f"{view.topology.n} peers trained for {view.run.config.rounds} rounds; "
+            "nothing has been forgotten yet."
+        )
+        title, body = wording.run_name(view), h.tag("p", lead, class_="lead")
+    elif len(tables) == 1:
+        title, body = _title(tables[0]), _compared(view, tables[0])
+    else:
+        title = f"{len(tables)} requests to forget"
+        body = h.join(
+            *(h.join(h.tag("h3", _title(t)), _compared(view, t)) for t in tables)
+        )
+    return h.tag("header", h.tag("h1", title), _setting(view), body)
+
+
+def example(title: str, text: str, code: str, view: ResultsView) -> Html:
+    """Return another run in short: its code, comparison and folded certificates."""
+    return h.section(
+        title,
+        h.tag("p", text) if text else Html(),
+        h.text_block(code) if code else Html(),
+        *(
+            h.join(h.tag("h3", _title(table)), _setting(view), _compared(view, table))
+            for table in side_by_side(view)
+        ),
+        claims(view),
+    )
+
+
+def _title(table: SideBySide) -> str:
+    return (
+        "Nothing to forget" if table.request.is_nothing else f"Forgetting {table.what}"
+    )
+
+
+def _setting(view: ResultsView) -> Html:
+    run = view.run
+    kind = (run.model.recipe or {}).get("use", "model")
+    facts = (
+        f"{view.topology.n} peers",
+        view.topology.name,
+        run.data.name,
+        f"{kind} with {run.model.size:,} parameters",
+        f"{run.config.rounds:,} rounds",
+    )
+    return h.tag("p", " · ".join(filter(None, facts)), class_="soft small")
+
+
+def _compared(view: ResultsView, table: SideBySide) -> Html:
+    lead = wording.sentence(table.headline.removeprefix(f"{_title(table)}: "))
+    head = ["network", *(c.title for c in table.columns), "gradients", "messages"]
+    rows = (_cells(table, row) for row in table.rows)
+    notes = (*_departures(view, table), *table.notes)
+    return h.tag(
+        "div",
+        h.tag("p", _stressed(lead), class_="lead"),
+        h.table("", [*head, "claim"], rows, range(1, len(head))),
+        *(h.tag("p", note, class_="remark") for note in notes),
+        _legend(table),
+        class_="comparison",
+    )
+
+
+def _stressed(sentence: str) -> Html:
+    """Return a sentence with bold percentages, and no break inside a short name."""
+    parts = re.split(r"(\d+ %|\b\w{1,12}-\w{1,12}\b)", sentence)
+    parts[1::2] = [
+        h.tag("b" if part.endswith("%") else "span", part, class_="whole")
+        for part in parts[1::2]
+    ]
+    return h.join(*parts)
+
+
+def _cells(table: SideBySide, row: Row) -> list[object]:
+    scores = [
+        _score(column, row.scores.get(column.metric), first=k == 0)
+        for k, column in enumerate(table.columns)
+    ]
+    if row.cost is None:
+        return [h.tag("span", row.name, class_="yardstick"), *scores, "", "", ""]
+    rest = row.claim.removeprefix(CLAIM_WORDS[row.status]).removeprefix(", ")
+    return [
+        row.name,
+        *scores,
+        f"{row.cost.gradient_evaluations:,}",
+        f"{row.cost.messages:,}",
+        h.join(wording.badge(row.status), " ", h.tag("span", rest, class_="whole")),
+    ]
+
+
+def _score(column: Column, value: float | None, *, first: bool) -> Html:
+    """Return a number; a fraction with a bar, in colour where the headline tells it."""
+    if column.unit != "fraction" or value is None or not 0 <= value <= 1:
+        return h.as_html(column.shown(value))
+    kind = "bar forgotten" if first else "bar"
+    bar = h.tag("span", class_=kind, style=f"--part:{value:.1%}")
+    return h.join(column.shown(value), bar)
+
+
+def _departures(view: ResultsView, table: SideBySide) -> list[str]:
+    left = view.run.network_after(table.request).left
+    if not left:
+        return []
+    who = wording.several([view.called(peer) for peer in sorted(left)])
+    words = (
+        f"{who} {'has' if len(left) == 1 else 'have'} left the network. Every row is "
+        f"a mean over the {view.topology.n - len(left)} peers that stay"
+    )
+    return [wording.sentence(words)]
+
+
+def _legend(table: SideBySide) -> Html:
+    terms = [(column.title, column.meaning) for column in table.columns]
+    if any(row.world == "reference" for row in table.rows):
+        terms.append(("retrained", "trained anew without the data, which is the aim"))
+    terms.append(("gradients", "the work, counted per row of data"))
+    if any(row.status in CLAIMED for row in table.rows):
+        claim = (
+            "what is guaranteed; a smaller ε is stronger, and none covers whoever kept "
+            "a model from before the request"
+        )
+        terms.append(("claim", claim))
+    told = (h.join(" ", h.tag("b", word), f": {meaning}.") for word, meaning in terms)
+    return h.tag("p", "Scores are means over the peers.", *told, class_="gloss")
