@@ -101,7 +101,7 @@ def _cells(table: SideBySide, row: Row) -> list[object]:
         return [h.tag("span", row.name, class_="yardstick"), *scores, "", "", ""]
     rest = row.claim.removeprefix(CLAIM_WORDS[row.status]).removeprefix(", ")
     return [
-        row.name,
+        h.tag("span", row.name, data_claim=row.claim),  # shown on a narrow screen
         *scores,
         f"{row.cost.gradient_evaluations:,}",
         f"{row.cost.messages:,}",
