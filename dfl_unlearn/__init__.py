@@ -90,6 +90,7 @@ _TOPICS = {
         "Cost": "dfl_unlearn.unlearning.contracts",
         "continue_training": "dfl_unlearn.engine.training.loop",
         "RngTree": "dfl_unlearn.rng",
+        "keep_rows": "dfl_unlearn.plots.paper.figure",
     },
 }
 _HOMES = {name: home for names in _TOPICS.values() for name, home in names.items()}
@@ -163,6 +164,7 @@ __all__ = [  # noqa: RUF022
     "Cost",
     "continue_training",
     "RngTree",
+    "keep_rows",
 ]
 
 if TYPE_CHECKING:
@@ -185,7 +187,7 @@ if TYPE_CHECKING:
     from dfl_unlearn.models.zoo import models as zoo
     from dfl_unlearn.plots import plot, save_figures
     from dfl_unlearn.plots.animation import animate
-    from dfl_unlearn.plots.paper.figure import PaperFigure
+    from dfl_unlearn.plots.paper.figure import PaperFigure, keep_rows
     from dfl_unlearn.record.plan import RecordPlan
     from dfl_unlearn.record.reach import Reach
     from dfl_unlearn.report import write_report
