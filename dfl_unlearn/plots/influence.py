@@ -121,7 +121,7 @@ def influence_heatmap(view: ResultsView, figure: Figure) -> None:
     title = trace_title(trace, "influence of peer {} on every peer", labels)
     heading(figure, title)
     bar = figure.colorbar(image, ax=axes, aspect=28, pad=0.02, fraction=0.05)
-    bar.set_label("share of the influence; white: not reached", size=small())
+    bar.set_label("share of the influence\nwhite: not reached", size=small())
     bar.outline.set_visible(False)
     share_ticks(bar.ax, n, which="y")
     keep_rows(figure, lambda: share_rows(view, spaced_rows(trace, _MOST_COLUMNS)))

@@ -58,7 +58,8 @@ def methods(view: ResultsView, figure: Figure) -> None:
     names, row = row_names(view.labels, (0.4 if narrow else 0.22) * width)
     high = scaled(0.95) + count * max(row, scaled(0.32))
     resize(figure, width, 3 * high if narrow else high)
-    panels = figure.subplots(3 if narrow else 1, 1 if narrow else 3, sharey=True)
+    down, across = (3, 1) if narrow else (1, 3)
+    panels = figure.subplots(down, across, sharey=True, squeeze=False).ravel()
     kept, forgotten, work = panels
     _differences(kept, test)
     _differences(forgotten, forget)

@@ -32,6 +32,8 @@ from dfl_unlearn.results.side_by_side import Column, Row, SideBySide, side_by_si
 from dfl_unlearn.results.view import ResultsView
 
 _YARDSTICK = {"facecolor": "#a3aab4", "edgecolor": "#a3aab4"}
+# A white bar on its pale track would read as an empty one.
+_FILLS = {**STATUS, "none": _YARDSTICK}
 _TRACK = {"facecolor": "#eef0f3", "edgecolor": "none"}
 
 
@@ -145,6 +147,7 @@ def _data(table: SideBySide, row: Row) -> dict[str, Any]:
         "claim": row.status,
         "epsilon": certificate.epsilon if certificate else None,
         "delta": certificate.delta if certificate else None,
+        "scope": certificate.scope if certificate else None,
     }
 
 
@@ -192,8 +195,11 @@ class _Pen:
         titles = [wrapped(c.title, step - 0.4 * self._gap, small()) for c in columns]
         titles[-1] = wrapped(columns[-1].title, step - self._gap, small())
         self._head(starts, [*titles, "" if self.narrow else "claim"])
+        scored = any(not math.isnan(column.values[0]) for column in columns)
         for k, row in enumerate(rows):
-            if row.outcome and not rows[k - 1].outcome:
+            if not scored and not row.outcome:
+                continue
+            if scored and row.outcome and not rows[k - 1].outcome:
                 self._rule(0.3)
             self.y += self._air
             for x, column in zip(starts, columns, strict=False):
@@ -233,7 +239,7 @@ class _Pen:
             return
         top, thick = self.y + 1.1 * self._line, 0.46 * self._line
         bars = [(column.full, _TRACK)] if column.full else []
-        bars.append((value, dict(STATUS.get(row.status, _YARDSTICK))))
+        bars.append((value, dict(_FILLS.get(row.status, _YARDSTICK))))
         for end, look in bars:
             start, stop = (x + column.place(at) * width for at in (0, end))
             bar = Rectangle((start, top), stop - start, thick, linewidth=0.6)
@@ -257,6 +263,7 @@ class _Pen:
         """Write a text downwards from ``y``, and return its height."""
         height = height_of([text], size)
         if text:
-            look |= {"fontsize": size, "va": "center", "in_layout": False}
-            self.axes.text(x, y + height / 2, text, linespacing=1.15, **look)
+            look |= {"fontsize": size, "va": "baseline", "in_layout": False}
+            last = y + height - 0.3 * size / 72  # the baseline of the last line
+            self.axes.text(x, last, text, linespacing=1.2, **look)
         return height

@@ -113,7 +113,7 @@ def draw_network(
     n, edges, half = network.n, network.edges, 36 * np.array(inches)
     names = peer_labels(network.labels) if named and n <= _LABELLED else ()
     dot = float(np.clip(np.sqrt(1.1 * half.prod() / n), 2, scaled(19 if named else 14)))
-    inner = (half - dot / 2 - 2.5 - (1.6 * small() if any(names) else 0)).clip(min=1)
+    inner = (half - dot / 2 - 4 - (1.6 * small() if any(names) else 0)).clip(min=1)
     unit = float((inner / np.abs(places).max(axis=0).clip(min=1e-9)).min())  # points
     if 1 < n <= _LABELLED:
         nearest = np.sort(np.linalg.norm(places[:, None] - places, axis=2))[:, 1]
@@ -166,7 +166,7 @@ def _name_places(
         if not names[i] or not drawable(names[i]):
             continue
         name = wrapped(whole(names[i]), scaled(0.9), small())
-        reach = _box(at[i], name, small()).size / 2
+        reach = np.array(_box(at[i], name, small()).size) / 2
         for side in ((0, -1), (0, 1), (1, 0), (-1, 0)):
             middle = at[i] + np.array(side) * (reach + dot / 2 + 1)
             middle = middle.clip(reach - half, half - reach)

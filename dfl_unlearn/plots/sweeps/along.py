@@ -202,7 +202,7 @@ def _in_cells(
             panel.text(
                 i,
                 j,
-                texts[j, i],
+                str(texts[j, i]),
                 ha="center",
                 va="center",
                 fontsize=small(),
