@@ -261,9 +261,8 @@ class _Pen:
 
     def _write(self, x: float, y: float, text: str, size: float, **look: Any) -> float:
         """Write a text downwards from ``y``, and return its height."""
-        height = height_of([text], size)
-        if text:
-            look |= {"fontsize": size, "va": "baseline", "in_layout": False}
-            last = y + height - 0.3 * size / 72  # the baseline of the last line
-            self.axes.text(x, last, text, linespacing=1.2, **look)
-        return height
+        step = height_of([""], size)
+        for k, line in enumerate(text.splitlines()):
+            baseline = y + (k + 0.76) * step
+            self.axes.text(x, baseline, line, **look).set(size=size, in_layout=False)
+        return height_of([text], size)

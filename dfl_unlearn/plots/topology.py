@@ -151,12 +151,13 @@ def share_ticks(axes: Axes, n: int, which: str) -> None:
     low = lowest_share(n)
     ticks = [t for t in (1.0, 0.1, 0.01, 1e-3, 1e-4, 1e-5) if t >= low]
     # The even share is labelled; a round tick too near to it would overlap.
-    near = 0.35
+    near = 0.45
     if which == "x":
         inches = axes.bbox.width / axes.figure.dpi
         near = -np.log10(low) * scaled(0.62) / inches
     ticks = [t for t in ticks if abs(np.log10(t * n)) > near]
-    texts = [percent(t) for t in ticks] + [f"even: {percent(1 / n)}"]
+    even = "even: " if which == "x" else "even:\n"
+    texts = [percent(t) for t in ticks] + [even + percent(1 / n)]
     axis = axes.xaxis if which == "x" else axes.yaxis
     axis.set_ticks([*ticks, 1 / n], texts)
     axis.set_ticks([], minor=True)
