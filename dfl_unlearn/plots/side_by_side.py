@@ -151,6 +151,11 @@ def _data(table: SideBySide, row: Row) -> dict[str, Any]:
     }
 
 
+def _height(texts: Sequence[str], size: float) -> float:
+    """Return the height of the text with most lines, each of them set by itself."""
+    return max(text.count("\n") + 1 for text in texts) * height_of([""], size)
+
+
 class _Pen:
     """Writes tables downwards; where it is narrow a claim stands under its name."""
 
@@ -158,7 +163,7 @@ class _Pen:
         self.axes, self.width, self.narrow = axes, width, narrow
         self.y = 0.0
         self._size = scaled(9)
-        self._line = height_of([""], self._size)
+        self._line = _height([""], self._size)
         self._gap = (0.65 if narrow else 1.1) * self._line  # between columns
         self._air = 0.3 * self._line  # between rows
 
@@ -209,14 +214,14 @@ class _Pen:
 
     def _head(self, starts: Sequence[float], titles: Sequence[str]) -> None:
         self._rule(0.8, after=0)
-        self.y += self._air + height_of(titles, small())
+        self.y += self._air + _height(titles, small())
         for x, title in zip(starts, titles, strict=True):
-            self._write(x, self.y - height_of([title], small()), title, small())
+            self._write(x, self.y - _height([title], small()), title, small())
         self._rule(0.5)
 
     def _name(self, name: str, claim: str, x: float) -> float:
         """Write a row's name and claim, and return the row's height."""
-        named, claimed = height_of([name], self._size), height_of([claim], small())
+        named, claimed = _height([name], self._size), _height([claim], small())
         if self.narrow and claim:
             self._write(0, self.y, name, self._size)
             self._write(0, self.y + named, claim, small(), color=GREY)
@@ -261,8 +266,8 @@ class _Pen:
 
     def _write(self, x: float, y: float, text: str, size: float, **look: Any) -> float:
         """Write a text downwards from ``y``, and return its height."""
-        step = height_of([""], size)
+        step = _height([""], size)
         for k, line in enumerate(text.splitlines()):
             baseline = y + (k + 0.76) * step
             self.axes.text(x, baseline, line, **look).set(size=size, in_layout=False)
-        return height_of([text], size)
+        return _height([text], size)

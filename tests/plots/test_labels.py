@@ -29,6 +29,7 @@ FIGURES = [
     ("crowd", "topology", {"rounds": [3]}),
     ("crowd", "topology", {"positions": np.random.default_rng(0).normal(size=(30, 2))}),
     ("crowd", "comparison", {"font": "serif", "font_size": 10}),
+    ("crowd", "topology", {"font": "STIXGeneral", "rounds": [3]}),  # lines far apart
     ("chain", "influence-hops", {}),
     ("chain", "influence-front", {}),
     ("sweep", "privacy-utility", {}),

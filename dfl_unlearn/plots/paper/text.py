@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from functools import lru_cache
 
 from matplotlib import rcParams
-from matplotlib.font_manager import FontProperties
+from matplotlib.font_manager import FontProperties, findfont, get_font
 from matplotlib.textpath import text_to_path
 
 from dfl_unlearn.plots._style import SMALLEST, STYLE, label
@@ -43,9 +43,9 @@ def width_of(text: str, font: Font) -> float:
 
 def height_of(texts: Iterable[str], size: float) -> float:
     """Return the height of the text with most lines."""
-    return max((text.count("\n") + 1 for text in texts), default=0) * (
-        _LEADING * size / 72
-    )
+    lines = max((text.count("\n") + 1 for text in texts), default=0)
+    leading = _leading(findfont(FontProperties())) if lines > 1 else _LEADING
+    return lines * leading * size / 72
 
 
 def wrapped(text: str, width: float, font: Font) -> str:
@@ -79,6 +79,13 @@ def _pieces(
         return
     for piece in patterns[0].findall(text):
         yield from _pieces(piece, width, font, patterns[1:])
+
+
+@lru_cache
+def _leading(file: str) -> float:
+    """Return how far apart a font sets its lines at most, in units of its size."""
+    font = get_font(file)
+    return max(_LEADING, font.height / font.units_per_EM)
 
 
 @lru_cache(maxsize=4096)
