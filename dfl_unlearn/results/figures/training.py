@@ -63,7 +63,9 @@ def score_curves(view: ResultsView) -> Scores:
 def consensus_curve(view: ResultsView) -> Consensus:
     """Return how far apart the peers are, in training and after each protocol."""
     history = _history(view, "consensus")
-    distances = tuple(outcome.state.consensus_distance() for outcome in view.outcomes)
+    distances = tuple(
+        o.state.consensus_distance(o.topology.left) for o in view.outcomes
+    )
     values = np.append(distances, history.consensus)
     positive = values[np.isfinite(values) & (values > 0)]
     log_range = None
