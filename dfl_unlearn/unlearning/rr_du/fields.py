@@ -44,6 +44,7 @@ class RrDuFields(UnlearningProtocol):
     dissemination: Dissemination = "tree"
     noise_mode: NoiseMode = "simulated"
     disclose_m: bool = False
+    relearning: Literal["fitted", "plain"] = "fitted"
 
     def __post_init__(self) -> None:
         """Check the fields.
@@ -68,6 +69,7 @@ class RrDuFields(UnlearningProtocol):
         validate.one_of(("derived", "lamri_view"), calibration=self.calibration)
         validate.one_of(get_args(Dissemination), dissemination=self.dissemination)
         validate.one_of(get_args(NoiseMode), noise_mode=self.noise_mode)
+        validate.one_of(("fitted", "plain"), relearning=self.relearning)
         validate.of_type(bool, disclose_m=self.disclose_m)
         if self.restart_probability is not None:
             validate.number(

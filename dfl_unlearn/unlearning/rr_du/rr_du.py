@@ -67,7 +67,7 @@ class RrDu(RrDuFields):
             ``transcript`` says only what the walk itself gives away and is no claim of
             unlearning.
         restart_probability: Chance of a restart at each hop; None is 1/N.
-        hops: Hops of the token; None is max(500, 60 N).
+        hops: Hops of the token; None is max(500, 60 N), and more after long training.
         local_batches: Mini-batches that a visit averages.
         walk: ``uniform`` or ``mh`` (uniform in the long run); ``auto`` is ``uniform``
             on complete graphs, else ``mh``.
@@ -81,18 +81,19 @@ class RrDu(RrDuFields):
             ``corrected`` the same by subtraction (retraining with ``fixed``
             normalization), ``lightweight`` ascends on the forgotten data, noised.
         optimizer: ``sgd``, or ``adam`` whose state travels with the token.
-        learning_rate: Step size.
+        learning_rate: Step size; at its default see ``relearning``.
         clip_norm: Bound on every forgotten sample's gradient (``lightweight``) and on
             other steps' gradients; None only where no forgotten row is read.
         radius: Trust region around the start, after steps at the requester; None none.
-        public_radius: Ball around the origin into which the noised start is put; None
-            none. Public, so it costs nothing.
+        public_radius: Radius of the public ball that the start is put into, around the
+            origin but for ``relearning``; None none.
         residual_cap: Public cap on the distance of the common model to the exact
             minimizer without the data, which must be shown: for strongly convex models
             that were trained near it. None puts the model into the ball of
             ``public_radius`` before its noise too, whose diameter is a cap for any
             model; without that radius it is the worst case of public constants.
-        delta0: ``proven`` checks the cap; ``assumed`` takes it on trust (networks).
+        delta0: ``proven`` checks the cap; ``assumed`` takes it on trust, which is
+            conditional for convex models and heuristic for neural networks.
         release_noise_std: Noise of the start; None calibrates it.
         visit_noise_std: Noise of each visit; None calibrates it, 0 where a visit reads
             no forgotten row.
@@ -108,6 +109,11 @@ class RrDu(RrDuFields):
             twice, and calibrated by Rényi's measure: a tenth more noise, and more in
             large models (see ``NewtonFisher``).
         disclose_m: Whether the certificate names the number of forgotten rows.
+        relearning: For a start in the ball. ``fitted``: the ball lies around the
+            initial parameters of training, and the token starts the nearer to them the
+            more noise there is. While ``learning_rate`` and ``optimizer`` are at their
+            defaults, steps and batches are fitted to the run too. ``plain``: the token
+            starts at the noised model, and every field holds as it stands.
     """
 
     needs: ClassVar[frozenset[RecordPart]] = frozenset({"training_residual"})

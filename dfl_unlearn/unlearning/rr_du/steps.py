@@ -26,10 +26,9 @@ from dfl_unlearn.unlearning.requests.membership import (
 from dfl_unlearn.unlearning.requests.progress import request_progress
 from dfl_unlearn.unlearning.rr_du.claim import Claim
 from dfl_unlearn.unlearning.rr_du.fields import RrDuFields
+from dfl_unlearn.unlearning.rr_du.pace import Pace
 from dfl_unlearn.unlearning.rr_du.token import Token, Watch
 from dfl_unlearn.unlearning.rr_du.walk import Route, draw_route
-
-_LEAST_HOPS, _HOPS_PER_PEER = 500, 60
 
 
 def check_network(
@@ -68,14 +67,14 @@ def check_run(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) -> 
 
 def plan_route(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) -> Route:
     """Return where the token will go; it depends on no data."""
-    n = run.topology.n
+    n = len(run.topology.members)
     complete = len(run.topology.edges) == n * (n - 1) // 2
     auto: Walk = "uniform" if complete else "mh"
     route = draw_route(
         run.topology,
         request.requester,
         restart=protocol.restart_probability or 1 / n,
-        hops=protocol.hops or max(_LEAST_HOPS, _HOPS_PER_PEER * n),
+        hops=Pace.of(protocol, run, request).hops,
         walk=auto if protocol.walk == "auto" else protocol.walk,
         lazy=protocol.lazy,
         natural_visit=protocol.natural_visit,
@@ -113,8 +112,7 @@ def unlearn(
     transport.mark("computed")
     theta = token.walk(watch)
     transport.mark("charged")
-    tensors = 3 if protocol.optimizer == "adam" else 1
-    sent = route.send(transport, 8 * run.model.size * tensors, token.work)
+    sent = route.send(transport, 8 * run.model.size * token.rule.vectors, token.work)
     transport.mark("released")
     row = theta.to(run.state.params.dtype)
     last = int(route.holders[route.last])
@@ -157,6 +155,7 @@ def unlearn(
             "visit_noise_std": claim.visit_noise,
             "noised_start_norm": token.start_norm,
             "model_norm": float(theta.norm()),
+            **claim.variant.start_info(claim.start_noise, run.model.size),
         },
         notes=token.notes(),
         progress=request_progress(

@@ -1,6 +1,8 @@
 """The token itself: a model on its way, and what its holders do to it."""
 
 from collections.abc import Callable
+from copy import deepcopy
+from functools import partial
 
 import numpy as np
 import torch
@@ -25,6 +27,8 @@ from dfl_unlearn.unlearning.requests.membership import status_at_release
 from dfl_unlearn.unlearning.rr_du.alignment import visit_direction
 from dfl_unlearn.unlearning.rr_du.claim import Claim
 from dfl_unlearn.unlearning.rr_du.fields import RrDuFields
+from dfl_unlearn.unlearning.rr_du.pace import Pace
+from dfl_unlearn.unlearning.rr_du.step_rules import StepRule
 from dfl_unlearn.unlearning.rr_du.walk import Route
 
 Watch = Callable[[int, Tensor], None]
@@ -46,17 +50,18 @@ class Token:
         self._protocol, self._run, self._request = protocol, run, request
         self._rng, self._route, self._claim = rng, route, claim
         self._data = run.data.without(request)
+        self._pace = pace = Pace.of(protocol, run, request)
+        self.rule = pace.rule(protocol, run)
+        as_trained = pace.origin is not None and not run.model.convex
         self._local = LocalGradients(
             run.model,
             self._data,
-            batches=protocol.local_batches,
-            batch_size=run.config.local.batch_size,
+            rows=pace.rows,
+            dtype=run.state.params.dtype if as_trained else torch.float64,
             rng=rng,
             request_id=request.request_id,
         )
         self._scale = claim.scale
-        self._moments = torch.zeros(2, run.model.size, dtype=torch.float64)
-        self._steps = 0
         self._edge: list[bool] = []
         self.gradients = 0
         self.work = np.zeros(len(route.holders))
@@ -71,11 +76,8 @@ class Token:
         protocol, route = self._protocol, self._route
         theta = self._run.state.mean()
         if self._claim.start_noise > 0:
-            if self._claim.variant.ball is not None:
-                project_ball_(theta, self._claim.variant.ball)
-            theta = self._released(theta, self._claim.start, visit=0)
-            if protocol.public_radius is not None:
-                project_ball_(theta, protocol.public_radius)
+            release = partial(self._released, release=self._claim.start, visit=0)
+            theta = self._claim.variant.start(theta, release, self._claim.start_noise)
         self.start_norm = float(theta.norm())
         centre = theta.clone()
         visit = 0
@@ -91,13 +93,13 @@ class Token:
                 pass
             elif holder == route.source:
                 visit += 1
-                theta = theta - self._step(self._at_source(theta, hop, visit))
+                theta = self._moved(theta, self._at_source(theta, hop, visit), hop)
                 if protocol.radius is not None:
                     before = float((theta - centre).norm())
                     project_ball_(theta, protocol.radius, centre)
                     self._edge.append(before >= protocol.radius)
             else:
-                theta = theta - self._step(self._elsewhere(theta, holder, hop))
+                theta = self._moved(theta, self._elsewhere(theta, holder, hop), hop)
             self.work[hop] = self.gradients - taken
             if watch is not None and hop and route.acts[hop]:
                 watch(hop, theta)
@@ -105,13 +107,13 @@ class Token:
                 copies[hop] = self._copy(theta)
         return theta if route.faulty is None else copies[route.last][0]
 
-    def _copy(self, theta: Tensor) -> tuple[Tensor, Tensor, int]:
+    def _copy(self, theta: Tensor) -> tuple[Tensor, StepRule]:
         """Return what a holder keeps of the token before it sends it on."""
-        return theta.clone(), self._moments.clone(), self._steps
+        return theta.clone(), deepcopy(self.rule)
 
-    def _back_to(self, copy: tuple[Tensor, Tensor, int]) -> Tensor:
+    def _back_to(self, copy: tuple[Tensor, StepRule]) -> Tensor:
         """Go on from a holder's copy; returns its model."""
-        theta, self._moments, self._steps = copy[0], copy[1].clone(), copy[2]
+        theta, self.rule = copy[0], deepcopy(copy[1])
         return theta.clone()
 
     def notes(self) -> tuple[str, ...]:
@@ -188,10 +190,7 @@ class Token:
     def _data_term(self, theta: Tensor, peer: int, hop: int) -> Tensor:
         """Return a peer's retained gradient on its mini-batches, without l2."""
         kept = int(self._data.retained[peer])
-        size = self._run.config.local.batch_size
-        self.gradients += (
-            kept if size is None else min(kept, size * self._protocol.local_batches)
-        )
+        self.gradients += min(kept, self._pace.rows or kept)
         return self._local.data_term(theta, peer, hop)
 
     def _clip(self, gradient: Tensor) -> Tensor:
@@ -200,19 +199,10 @@ class Token:
             return gradient
         return gradient * min(1.0, clip_norm / max(float(gradient.norm()), 1e-300))
 
-    def _step(self, direction: Tensor) -> Tensor:
-        """Return what is subtracted from the model."""
-        rate = self._protocol.learning_rate
-        if self._protocol.optimizer == "sgd":
-            return rate * direction
-        self._steps += 1
-        first, second = self._moments
-        first.mul_(0.9).add_(direction, alpha=0.1)
-        second.mul_(0.999).addcmul_(direction, direction, value=0.001)
-        mean = first / (1 - 0.9**self._steps)
-        spread = second / (1 - 0.999**self._steps)
-        step: Tensor = rate * mean / (spread.sqrt() + 1e-8)
-        return step
+    def _moved(self, theta: Tensor, direction: Tensor, hop: int) -> Tensor:
+        """Return the model after a step against a direction."""
+        factor = self._pace.factor(hop / len(self._route.holders))
+        return theta - factor * self.rule.step(theta, direction)
 
     def _released(
         self, value: Tensor, release: GaussianRelease, *, visit: int
@@ -237,25 +227,26 @@ class Token:
 
 
 class LocalGradients:
-    """Gradients of single peers' retained data, in float64."""
+    """Gradients of single peers' retained data."""
 
     def __init__(
         self,
         model: FlatModel,
         data: PeerData,
         *,
-        batches: int,
-        batch_size: int | None,
+        rows: int | None,
+        dtype: torch.dtype,
         rng: RngTree,
         request_id: str,
     ) -> None:
         """Prepare the draws of mini-batches.
 
-        - batch_size: Rows of each; None takes all rows.
+        - rows: Most rows of a visit; None takes all rows.
+        - dtype: What gradients are computed in; convolutions are slow in float64.
         """
         self._model = model
         self._data = data
-        self._rows = None if batch_size is None else batches * batch_size
+        self._rows, self._dtype = rows, dtype
         self._rng = rng
         self._request_id = request_id
 
@@ -275,6 +266,8 @@ class LocalGradients:
             )
             rows = generator.permutation(rows)[: self._rows]
         at = torch.from_numpy(rows)
+        if self._dtype != torch.float64:
+            return self._summed(theta.to(self._dtype), at).double() / len(at)
         part = Objective(
             model=self._model,
             inputs=self._data.store.inputs[at],
@@ -282,6 +275,17 @@ class LocalGradients:
             weights=np.full(len(rows), 1.0 / len(rows)),
         )
         return part.gradient(theta) - self._model.l2 * theta
+
+    def _summed(self, theta: Tensor, rows: Tensor) -> Tensor:
+        """Return the sum of some rows' gradients in the dtype of ``theta``."""
+        store, total = self._data.store, torch.zeros_like(theta)
+        leaf = theta.detach().requires_grad_()
+        for some in rows.split(self._model.rows_at_a_time):
+            x, y = as_features(store.inputs[some], theta.dtype), store.labels[some]
+            y = y.to(theta.dtype) if y.is_floating_point() else y
+            loss = self._model.sample_losses(leaf, (x, y)).sum()
+            total += torch.autograd.grad(loss, leaf)[0]
+        return total
 
 
 def clipped_sum(

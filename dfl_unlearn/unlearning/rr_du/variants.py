@@ -6,21 +6,35 @@ never had the data.
 
 import math
 from abc import ABC, abstractmethod
+from collections.abc import Callable
+from functools import cached_property
 
 import torch
+from torch import Tensor
 
 from dfl_unlearn._base.assumption import Assumption
 from dfl_unlearn.accounting.bounds.network import lamri_noise_std
+from dfl_unlearn.accounting.noise.release import project_ball_
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.folder.refusals import HINDSIGHT
 from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.training.loop import initial_params
 from dfl_unlearn.errors import InvalidHyperparameterError, ResidualExceedsCapError
+from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.parties import convexity
 from dfl_unlearn.unlearning.certificates.shift import Removal
 from dfl_unlearn.unlearning.rr_du.fields import RrDuFields
 from dfl_unlearn.unlearning.rr_du.walk import Route
 
 _BALL_ROUNDING = 1e-9  # more than sums of squares and quotients err
+_MOSTLY_NOISE = 0.1
+_LEARNS_AGAIN = (
+    "The noise of rr-du drowns the trained model, so its walk learns again from the "
+    "retained rows and the result hardly depends on ε."
+)
+
+Release = Callable[[Tensor], Tensor]
+"""Charges the ledger and returns its argument with noise."""
 
 
 class Variant(ABC):
@@ -71,6 +85,19 @@ class Variant(ABC):
         """Return what the calibration adds to the claim."""
         return []
 
+    def start(self, theta: Tensor, release: Release, noise_std: float) -> Tensor:
+        """Return where the token starts; the common model ``theta`` is written to."""
+        if self.ball is not None:
+            project_ball_(theta, self.ball)
+        theta = release(theta)
+        if self.protocol.public_radius is not None:
+            project_ball_(theta, self.protocol.public_radius)
+        return theta
+
+    def start_info(self, noise_std: float, size: int) -> dict[str, float | str]:
+        """Return what readers are told of the start, from public values."""
+        return {}
+
 
 def choose_variant(protocol: RrDuFields, run: TrainedRun) -> Variant:
     """Return the variant that the fields ask for; runs of 0.1.0 know no ball."""
@@ -80,6 +107,8 @@ def choose_variant(protocol: RrDuFields, run: TrainedRun) -> Variant:
         return TranscriptOnly(protocol)
     capped = protocol.residual_cap is not None or protocol.release_noise_std == 0
     if protocol.public_radius is not None and not capped and run.keyed:
+        if protocol.relearning == "fitted":
+            return NearInitial(protocol, run)
         return StartInBall(protocol, ball=protocol.public_radius)
     if protocol.delta0 == "assumed":
         return AssumedCap(protocol)
@@ -87,7 +116,7 @@ def choose_variant(protocol: RrDuFields, run: TrainedRun) -> Variant:
 
 
 class StartInBall(Variant):
-    """The start is put into a public ball, which serves any model; the default."""
+    """The start is put into a public ball, which serves any model."""
 
     compares_with = (
         "any model that never had the data, put into the same ball, released with the "
@@ -115,6 +144,48 @@ class StartInBall(Variant):
                 "any that never had the data: they are at most the cap apart",
             ),
         ]
+
+    def signal_share(self, noise_std: float, size: int) -> float:
+        """Return the most of the release's mean square that is not noise."""
+        assert self.ball is not None
+        return (self.ball / math.hypot(self.ball, math.sqrt(size) * noise_std)) ** 2
+
+    def start_info(self, noise_std: float, size: int) -> dict[str, float | str]:
+        """Return that share, and a sentence where it is small."""
+        share = self.signal_share(noise_std, size)
+        note = {"note": _LEARNS_AGAIN} if share < _MOSTLY_NOISE else {}
+        return {"signal_share": share, **note}
+
+
+class NearInitial(StartInBall):
+    """The ball lies around the parameters that training began with; the default.
+
+    What training added to them is clipped and released. The token takes the release
+    times ``signal_share``, the factor with the least squared error at the ball's edge.
+    So it starts from the initial parameters where the release is noise, and from the
+    clipped model where it is not. The factor is public: this is post-processing.
+    """
+
+    def __init__(self, protocol: RrDuFields, run: TrainedRun) -> None:
+        """Take the settings, and the run whose start is the centre."""
+        super().__init__(protocol, ball=protocol.public_radius)
+        self._run = run
+
+    @cached_property
+    def initial(self) -> Tensor:
+        """The centre, ``(P,)`` float64; ``TrainedRun.conditions`` says what it saw."""
+        model, config = self._run.model, self._run.config
+        if self._run.state.round == 0 and model.start is not None:
+            model = model.starting_from(None)  # trained elsewhere: maybe the result
+        return initial_params(model, 0, config, RngTree(config.seed)).double()
+
+    def start(self, theta: Tensor, release: Release, noise_std: float) -> Tensor:
+        """Return the initial parameters plus the shrunken release."""
+        assert self.ball is not None
+        learned = theta - self.initial
+        project_ball_(learned, self.ball)
+        share = self.signal_share(noise_std, len(theta))
+        return self.initial + share * release(learned)
 
 
 class CheckedCap(Variant):
@@ -166,14 +237,19 @@ class AssumedCap(Variant):
     def cap(
         self, run: TrainedRun, request: ForgetRequest
     ) -> tuple[float, list[Assumption]]:
-        """Return ``residual_cap``."""
+        """Return ``residual_cap``; without convexity nobody has a ground for it."""
         assert self.protocol.residual_cap is not None
+        # Ledgers of version 0.1.0 are replayed with the status that they were given.
+        guessed = run.keyed and not run.model.convex
         return self.protocol.residual_cap, [
             Assumption(
                 name="distance of the start (Delta_0)",
                 value=self.protocol.residual_cap,
-                source="assumed",
-                note="taken on trust, not checked",
+                source="estimated" if guessed else "assumed",
+                note="a guess: a model that is not convex has no one minimizer to be "
+                "near to; leave out delta0 and residual_cap for a certificate"
+                if guessed
+                else "taken on trust, not checked",
             )
         ]
 
