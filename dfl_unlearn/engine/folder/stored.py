@@ -514,6 +514,7 @@ def begun_manifest(
     config: SimulationConfig,
 ) -> dict[str, Any]:
     """Return the manifest of a run that has trained no round yet."""
+    places = topology.positions
     return {
         "format": FORMAT,
         "formats": dict(FORMATS),
@@ -532,6 +533,7 @@ def begun_manifest(
             "labels": list(topology.labels),
             "fingerprint": topology.fingerprint(),
             **({"left": list(topology.left)} if topology.left else {}),
+            **({} if places is None else {"positions": places.tolist()}),
         },
         "record": None,
         "forgotten": [],

@@ -35,7 +35,7 @@ def write_topology(folder: RunFolder, topology: Topology) -> None:
     """Write a network: the graph to look at, its matrix in CSR parts."""
     from dfl_unlearn.topology.files import save_graph
 
-    save_graph(topology, folder.path("topology.graphml"))
+    save_graph(topology, folder.path("topology.graphml"), strict=False)
     weights = topology.weights
     folder.write_tensors(
         "weights.safetensors",
@@ -79,6 +79,8 @@ def read_topology(folder: RunFolder, manifest: Mapping[str, Any]) -> Topology:
             f"{known['fingerprint'][:16]}..., got {topology.fingerprint()[:16]}...; "
             "the file was changed"
         )
+    if "positions" in known:
+        topology = topology.with_positions(known["positions"])
     for past in manifest["forgotten"]:
         if (request := request_from(past)).leaves:
             topology = without_peer(topology, request.requester)
