@@ -464,8 +464,9 @@ def test_a_wrong_override_names_its_own_remedy(tmp_path, override, remedy):
 @pytest.mark.parametrize(
     ("unlearning", "peer", "refused"),
     [
-        ({"use": "rr-du"}, 1, True),  # peer 0 has no other neighbour
-        ({"use": "rr-du"}, 0, False),
+        ({"use": "rr-du", "relearning": "plain"}, 1, True),  # peer 0 is a dead end
+        ({"use": "rr-du"}, 1, False),
+        ({"use": "rr-du", "relearning": "plain"}, 0, False),
         ({"use": "rr-du", "natural_visit": "relay"}, 1, False),
     ],
 )

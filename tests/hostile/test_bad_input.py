@@ -736,7 +736,7 @@ def finished(tmp_path_factory):
     return root / "small"
 
 
-HUB = ["--peer=0", "--fraction=0.2", "--protocol=rr-du"]
+HUB = ["--peer=0", "--fraction=0.2", "--protocol=rr-du", "relearning=plain"]
 REQUESTS = {
     "out of range": (
         ["--peer=2", "--indices=5021"],

@@ -22,6 +22,7 @@ from dfl_unlearn.unlearning.rr_du.variants import NearInitial, choose_variant
 
 _LEAST_HOPS, _HOPS_PER_PEER, _MOST_HOPS = 500, 60, 1_000_000
 _LEAST_COST, _MOST_COST = 1 / 10, 1 / 3  # shares of the gradients of retraining
+_ENOUGH_HOPS = 2500  # up to here more steps serve better than larger batches
 _LEAST_ROWS = 4
 _WARMUP = 0.05  # share of the hops
 _OF_A_WEIGHT = 0.15  # Adam's rate over the median size of an initial parameter
@@ -63,8 +64,11 @@ class Pace:
         if protocol.hops is None and protocol.local_batches == RrDuFields.local_batches:
             kept = run.data.without(request)
             retraining = config.rounds * samples_per_round(kept, config)
-            if rows is not None:
-                hops = max(hops, min(int(_LEAST_COST * retraining / rows), _MOST_HOPS))
+            if batch is not None and rows is not None:
+                aim = int(_LEAST_COST * retraining)
+                hops = max(hops, min(aim // batch, _ENOUGH_HOPS), aim // rows)
+                hops = min(hops, _MOST_HOPS)
+                rows = min(rows, max(batch, aim // hops))
             affordable = max(_LEAST_ROWS, int(_MOST_COST * retraining / hops))
             rows = min(rows or affordable, affordable)
         return cls(hops=hops, rows=rows, origin=variant.initial)

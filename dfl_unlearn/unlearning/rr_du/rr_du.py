@@ -73,7 +73,8 @@ class RrDu(RrDuFields):
             on complete graphs, else ``mh``.
         lazy: Chance of staying before the walk is asked.
         natural_visit: What other moves do about the requester: ``exclude`` it,
-            ``relay`` without a step, or ``noisy``, a visit like any other.
+            ``relay`` without a step, or ``noisy``, a visit like any other. Where it is
+            somebody's only neighbour it relays, unless ``relearning`` is ``plain``.
         visit_correction: ``importance`` weights steps against uneven visits; ``auto``
             does so unless the graph is complete.
         max_visit_weight: Largest such weight.
@@ -170,7 +171,7 @@ class RrDu(RrDuFields):
             request: Who asks, if that is known yet.
 
         Raises:
-            TopologyError: If it is directed or has one peer, or if the token is to
+            TopologyError: If it is directed or has one peer, or if a plain walk is to
                 avoid a requester that is somebody's only neighbour.
         """
         steps.check_network(self, topology, request)

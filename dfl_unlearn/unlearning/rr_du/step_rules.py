@@ -77,11 +77,11 @@ class DistanceOverGradients:
 
     def __init__(self, origin: Tensor) -> None:
         """Measure distances from ``origin``."""
-        self._origin, self._sum = origin, 0.0
+        self._origin, self._root = origin, 0.0
         self._reach = _FIRST_STEP * (1 + float(origin.norm()))
 
     def step(self, theta: Tensor, direction: Tensor) -> Tensor:
         """Return what is subtracted from the model."""
         self._reach = max(self._reach, float((theta - self._origin).norm()))
-        self._sum += (self._reach * float(direction.norm())) ** 2
-        return direction * (self._reach**2 / math.sqrt(self._sum or 1.0))
+        self._root = math.hypot(self._root, self._reach * float(direction.norm()))
+        return direction * (self._reach * self._reach / (self._root or 1.0))

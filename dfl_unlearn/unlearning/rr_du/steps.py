@@ -28,7 +28,7 @@ from dfl_unlearn.unlearning.rr_du.claim import Claim
 from dfl_unlearn.unlearning.rr_du.fields import RrDuFields
 from dfl_unlearn.unlearning.rr_du.pace import Pace
 from dfl_unlearn.unlearning.rr_du.token import Token, Watch
-from dfl_unlearn.unlearning.rr_du.walk import Route, draw_route
+from dfl_unlearn.unlearning.rr_du.walk import NaturalVisit, Route, draw_route
 
 
 def check_network(
@@ -42,8 +42,22 @@ def check_network(
             f"back, got a directed one ({validate.show(topology.name)}); give "
             "every arc its way back, or leave rr-du out"
         )
-    if protocol.natural_visit == "exclude" and request.peers:
-        refuse_dead_ends(topology, request.requester)
+    if request.peers:
+        _natural_visit(protocol, topology, request.requester)
+
+
+def _natural_visit(
+    protocol: RrDuFields, topology: Topology, source: int
+) -> NaturalVisit:
+    """Return what moves do about the requester, which a dead end must pass through."""
+    if protocol.natural_visit == "exclude":
+        try:
+            refuse_dead_ends(topology, source)
+        except TopologyError:
+            if protocol.relearning == "plain":
+                raise
+            return "relay"
+    return protocol.natural_visit
 
 
 def check_run(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) -> None:
@@ -77,7 +91,7 @@ def plan_route(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) ->
         hops=Pace.of(protocol, run, request).hops,
         walk=auto if protocol.walk == "auto" else protocol.walk,
         lazy=protocol.lazy,
-        natural_visit=protocol.natural_visit,
+        natural_visit=_natural_visit(protocol, run.topology, request.requester),
         importance=protocol.visit_correction == "importance"
         or (protocol.visit_correction == "auto" and not complete),
         max_weight=protocol.max_visit_weight,

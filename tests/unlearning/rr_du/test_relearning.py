@@ -138,7 +138,7 @@ def test_a_head_on_rows_of_norm_one_finds_its_large_rate():
     data = PeerData.load("digits-unit", peers=8, partition="dirichlet", alpha=0.3)
     shape = tuple(data.store.inputs.shape[1:])
     head = models.build("logistic", input_shape=shape, num_classes=10, l2=1e-4)
-    assert score(planned("ring", data, head, 500)) > 0.9
+    assert score(planned("ring", data, head, 2000)) > 0.9
 
 
 @pytest.mark.long

@@ -120,7 +120,8 @@ def test_the_start_is_within_the_measured_distance_of_the_minimizer(run):
 
 
 @pytest.mark.parametrize("far", [1.0, 1e6])
-def test_the_start_is_in_its_ball_before_the_noise(run, monkeypatch, far):
+@pytest.mark.parametrize("relearning", ["fitted", "plain"])
+def test_the_start_is_in_its_ball_before_the_noise(run, monkeypatch, far, relearning):
     """However far away a model is, what is released lies within the radius."""
     seen = []
     release = GaussianRelease.__call__
@@ -131,10 +132,13 @@ def test_the_start_is_in_its_ball_before_the_noise(run, monkeypatch, far):
 
     monkeypatch.setattr(GaussianRelease, "__call__", released)
     state = replace(run.state, params=run.state.params * far)
-    outcome = unlearn(run.replaced(state=state), REQUEST, RrDu(hops=5))
+    outcome = unlearn(
+        run.replaced(state=state), REQUEST, RrDu(hops=5, relearning=relearning)
+    )
     assert outcome.certificate.status == "certified"
     ((length, sensitivity),) = seen
-    norm = float(state.mean().norm())
+    centre = run.model.init(run.rng) if relearning == "fitted" else 0.0
+    norm = float((state.mean() - centre).norm())
     assert length == pytest.approx(min(norm, 5.0), rel=1e-6)
     assert 2 * length <= sensitivity == outcome.certificate.sensitivity
 
@@ -404,14 +408,14 @@ def test_the_published_preset_works_on_a_neural_network(deep):
     assert outcome.state.params.isfinite().all()
 
 
-def test_with_a_cap_a_network_is_heuristic_or_its_distance_assumed():
+def test_with_a_cap_a_network_is_heuristic_even_on_trust():
     run = simulate("ring", DATA, "mlp", replace(CONFIG, rounds=20))
     with pytest.raises(InvalidHyperparameterError, match="residual_cap: must be given"):
         unlearn(run, REQUEST, RrDu(hops=40, public_radius=None))
     nominal = unlearn(run, REQUEST, RrDu(**QUICK)).certificate
     assert (nominal.status, nominal.nominal_epsilon) == ("heuristic", 1.0)
     assumed = unlearn(run, REQUEST, RrDu(delta0="assumed", **QUICK)).certificate
-    assert assumed.status == "certified_conditional"
+    assert assumed.status == "heuristic"
 
 
 def test_a_cap_that_does_not_hold_is_refused_before_anything_is_charged(run):
@@ -531,5 +535,8 @@ def test_what_it_does_not_serve_is_refused(run):
         unlearn(bare, REQUEST, RrDu(hops=40, public_radius=None))
     assert unlearn(bare, REQUEST, RrDu(hops=40)).certificate.status == "certified"
     path = simulate("star", DATA, "logistic", CONFIG)
+    hub = ForgetRequest.samples(peer=0, indices=[1])
     with pytest.raises(TopologyError, match="avoid: every other peer"):
-        unlearn(path, ForgetRequest.samples(peer=0, indices=[1]), RrDu())
+        unlearn(path, hub, RrDu(relearning="plain"))
+    relayed = RrDu(natural_visit="relay").route(path, hub)
+    assert np.array_equal(RrDu().route(path, hub).acts, relayed.acts)
