@@ -97,12 +97,10 @@ def try_all(
 
     Returns:
         The outcomes, and what was refused.
-
-    Raises:
-        NumericalError: If a protocol breaks down and the others' outcomes are safe in
-            the folder. In memory that counts as a refusal.
     """
     folder = run.folder if keep else None
+    # Without a folder, a solver that breaks down would take the others' outcomes along.
+    passed_over = (RefusedError, NumericalError) if folder is None else (RefusedError,)
     known: list[Outcome] = []
     if folder is not None and (folder / "outcomes").is_dir():
         known = load_outcomes(run)
@@ -141,9 +139,7 @@ def try_all(
                     reference=yardstick if reference and yardstick else False,
                     folder=folder,
                 )
-            except (RefusedError, NumericalError) as error:
-                if folder is not None and isinstance(error, NumericalError):
-                    raise error
+            except passed_over as error:
                 refused = Refusal(
                     request_id=request.request_id, protocol=name, error=error
                 )
