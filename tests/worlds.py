@@ -40,6 +40,10 @@ SETTINGS = {
         "rounds": 3,
         "trainer": DpGossip(noise_multiplier=20.0, rate=0.2, clip_norm=1.0),
     },
+    "private, full batches": {
+        "rounds": 3,
+        "trainer": DpGossip(noise_multiplier=10.0, rate=1.0, clip_norm=6.0),
+    },
     "faults": {
         "rounds": 20,
         "local": FULL,

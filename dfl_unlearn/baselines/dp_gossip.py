@@ -17,6 +17,9 @@ What a folder of such a run holds besides models (losses, gradient norms, accura
 carries no noise: publish models, not the folder. The yardstick that evaluation retrains
 has the run's own noise, so that both together show the difference: never release both.
 
+With ``rounds`` training goes on without the rows, and epsilon falls for whoever sees
+the last models only: see ``baselines.langevin``.
+
 Not served: the whole of a peer's data. Without rows a peer takes no steps and adds no
 noise, and the others' weights change: that needs clipping of whole peers.
 """
@@ -25,12 +28,9 @@ from dataclasses import dataclass
 from typing import ClassVar, Literal
 
 from dfl_unlearn._base import validate
-from dfl_unlearn.baselines.dp_gossip_claim import (
-    finite_epsilon,
-    group_certificate,
-    group_cost,
-    private_steps,
-)
+from dfl_unlearn._base.limits import MAX_ROUNDS
+from dfl_unlearn.baselines import dp_gossip_claim as claims
+from dfl_unlearn.baselines import langevin
 from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import (
@@ -49,16 +49,25 @@ class DpGossipBaseline:
     Attributes:
         delta: Failure probability of the claim; epsilon follows from training, the
             number of forgotten records and this.
+        rounds: Langevin rounds: further private rounds on the retained rows. Above 0
+            the claim is about final models only (scope ``joint``), and needs a convex
+            model trained with ``rate=1`` and a constant, small enough step.
     """
 
     delta: float = 1e-5
+    rounds: int = 0
 
     kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"samples", "class"})
     claim: ClassVar[Literal["certified"]] = "certified"
-    noised_only: ClassVar[bool] = True  # no message at all after the request
+
+    @property
+    def noised_only(self) -> bool:
+        """Whether there is no message at all after the request."""
+        return self.rounds == 0
 
     def __post_init__(self) -> None:
-        """Check the field."""
+        """Check the fields."""
+        validate.integer(rounds=self.rounds, at_least=0, at_most=MAX_ROUNDS)
         validate.number(
             delta=self.delta, above=0, below=1, error=InvalidPrivacyParameterError
         )
@@ -73,7 +82,7 @@ class DpGossipBaseline:
         Raises:
             UnsupportedRequestError: If the request leaves an owner without rows.
         """
-        private_steps(run)
+        claims.private_steps(run)
         left = run.data.without(request).retained
         emptied = [i for i in request.peers if left[i] == 0]
         if emptied:
@@ -82,10 +91,15 @@ class DpGossipBaseline:
                 f"peer {emptied[0]}; the noise hides records, not whole peers: use "
                 "retrain"
             )
-        finite_epsilon(group_cost(run, request), run, request, self.delta)
+        if self.rounds:
+            langevin.LangevinBound.of(run, request, self.rounds)
+        else:
+            claims.finite_epsilon(
+                claims.group_cost(run, request), run, request, self.delta
+            )
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
-        """Return the state as it is, with what group privacy says of it.
+        """Return the state after ``rounds``, with what the noise proves of it.
 
         Args:
             run: The trained network.
@@ -93,15 +107,19 @@ class DpGossipBaseline:
             rng: Not used.
 
         Returns:
-            The outcome; nothing was sent or charged.
+            The outcome; without rounds nothing was sent or charged.
         """
         self.check(run, request)
+        if self.rounds:
+            return langevin.after_langevin_rounds(
+                self, run, request, rounds=self.rounds, delta=self.delta
+            )
         return Outcome(
             run=run,
             request=request,
             protocol=self,
             state=run.state,
-            certificate=group_certificate(run, request, self.delta),
+            certificate=claims.group_certificate(run, request, self.delta),
             cost=Cost(),
             ledger=run.ledger,
             messages=run.transport().log,

@@ -17,7 +17,7 @@ from dfl_unlearn.errors import GroupPrivacyError, SensitivityUnprovenError
 def group_cost(run: TrainedRun, request: ForgetRequest) -> RdpCurve:
     """Return the cost of all owners' records; peers have noises of their own."""
     total = RdpCurve.zero(adjacency="add_remove")
-    for size in _sizes(run, request).values():
+    for size in owner_sizes(run, request).values():
         for steps in private_steps(run):
             total = total + group_curve(steps, size)
     return total.to_adjacency("unlearn")
@@ -50,7 +50,7 @@ def group_certificate(
     curve = curve.restrict(
         [o for o, fits in zip(curve.orders, finite, strict=True) if fits]
     )
-    sizes = _sizes(run, request)
+    sizes = owner_sizes(run, request)
     rounds = sum(steps.steps for steps in private_steps(run))
     return certify(
         method="dp-gossip",
@@ -64,7 +64,8 @@ def group_certificate(
         noise_std=trainer.noise_multiplier * trainer.clip_norm,
         accountant="rdp",
         assumptions=[
-            *_assumptions(trainer, rounds, sizes),
+            *private_assumptions(trainer, rounds),
+            _group(sizes),
             *run.conditions(request, steps=False),
         ],
         observers=("public",),
@@ -86,7 +87,7 @@ def group_certificate(
     )
 
 
-def _sizes(run: TrainedRun, request: ForgetRequest) -> dict[int, int]:
+def owner_sizes(run: TrainedRun, request: ForgetRequest) -> dict[int, int]:
     """Return owner -> records that go."""
     gone = request.mask(run.data)
     return {i: int(gone[run.data.rows(i)].sum()) for i in request.peers}
@@ -134,9 +135,8 @@ def private_steps(run: TrainedRun) -> list[SampledGaussianMechanism]:
     return found
 
 
-def _assumptions(
-    trainer: DpGossip, rounds: int, sizes: dict[int, int]
-) -> list[Assumption]:
+def private_assumptions(trainer: DpGossip, rounds: int) -> list[Assumption]:
+    """Return what private rounds enforce."""
     return [
         Assumption(
             name="clipping norm (C)",
@@ -170,12 +170,15 @@ def _assumptions(
             source="proven",
             note="all rounds that the models come from; in the ledger under owner '*'",
         ),
-        Assumption(
-            name="records per owner",
-            value=max(sizes.values()),
-            source="proven",
-            note=f"the most of {len(sizes)} owners; the cost of a group is derived, "
-            "not m times that of one record. add_remove of these records is unlearn "
-            "with the identity",
-        ),
     ]
+
+
+def _group(sizes: dict[int, int]) -> Assumption:
+    return Assumption(
+        name="records per owner",
+        value=max(sizes.values()),
+        source="proven",
+        note=f"the most of {len(sizes)} owners; the cost of a group is derived, "
+        "not m times that of one record. add_remove of these records is unlearn "
+        "with the identity",
+    )

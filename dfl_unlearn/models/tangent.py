@@ -7,11 +7,11 @@ With the Jacobian J of the outputs in the weights at a fixed point :math:`\theta
 
 The parameters are the change w. Outputs are affine in it, so a convex loss with an l2
 term is strongly convex, and the constants of linear models hold with B for the norm of
-the inputs (``docs/derivations.md`` D30).
+the inputs (``docs/derivations.md`` D23).
 
 References:
     Golatkar, Achille, Ravichandran, Polito and Soatto (2021), Mixed-privacy forgetting
-    in deep networks (the idea; the claim here is derived on its own).
+    in deep networks [abstract] (the idea; the claim here is derived on its own).
 """
 
 import copy

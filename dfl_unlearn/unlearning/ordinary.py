@@ -1,7 +1,7 @@
 """From a linearized network that has forgotten to an ordinary one.
 
 Whatever is computed from the released models and the retained rows alone is covered by
-the release's certificate (``docs/derivations.md`` D30).
+the release's certificate (``docs/derivations.md`` D23).
 """
 
 from dataclasses import replace

@@ -35,6 +35,10 @@ MORE = {
         noise_placement="independent",
         recovery_rounds=0,
     ),
+    "dp-gossip, langevin": unlearners.build("dp-gossip", rounds=3),
+    "noisy-fine-tune, every peer": unlearners.build(
+        "noisy-fine-tune", noise_placement="every_peer", rounds=2
+    ),
     "rr-du, capped": RrDu(residual_cap=60.0, hops=40),
     "fine-tune, certified": FineTune(epsilon=1.0, residual_cap=20.0),
 }

@@ -58,7 +58,8 @@ def test_every_registered_method_and_protocol_is_in_the_comparison(script, case)
     run, _ = cases.trained(tiny, cases.RecordPlan())
     protocols = [protocol for _, protocol in cases.protocols_of(tiny, run).values()]
     assert {unlearners.name_of(p) for p in protocols} == set(unlearners.names()) - {
-        "retrain"  # a control
+        "retrain",  # a control
+        "noisy-fine-tune",  # a restart; certified_networks.py has its figures
     }
 
 

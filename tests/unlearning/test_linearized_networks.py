@@ -139,3 +139,16 @@ def test_ordinary_training_is_refused_where_it_would_lose_the_claim():
         train_ordinary(outcome, trained("private").config)
     with pytest.raises(UnsupportedModelError, match="logistic"):
         train_ordinary(unlearn(trained("usual"), REQUEST, "newton-fisher"))
+
+
+def test_ordinary_training_starts_from_the_peers_that_stay():
+    run, request = (
+        trained("usual", hidden=True),
+        ForgetRequest.whole_peer(3, departure="leave"),
+    )
+    outcome = unlearn(run, request, NewtonFisher(recovery_rounds=0))
+    after = train_ordinary(outcome, SHORT)
+    factor = run.model.factors(run.data.store.inputs[:24]).mean()
+    expected = run.model.point + factor * outcome.state.params[0]
+    torch.testing.assert_close(after.model.start, expected)
+    assert after.topology.left == (3,)

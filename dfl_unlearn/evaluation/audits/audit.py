@@ -52,7 +52,7 @@ from dfl_unlearn.evaluation.audits.worlds.worlds import (
     in_float64,
 )
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.contracts import UnlearningProtocol, protocols
+from dfl_unlearn.unlearning.contracts import UnlearningProtocol, unlearners
 
 __all__ = ["AuditResult", "audit_epsilon", "audit_noise_std", "one_run_audit"]
 
@@ -100,7 +100,7 @@ def audit_epsilon(
     validate.one_of(("auto", *NAMES), statistic=statistic)
     names = NAMES if statistic == "auto" else (statistic,)
     if isinstance(protocol, str):
-        protocol = protocols.build(protocol)
+        protocol = unlearners.build(protocol)
     request = named(run, request)
     with limited_threads(run.config.threads):
         setting = Setting.of(with_canaries(run, request, canaries), request)

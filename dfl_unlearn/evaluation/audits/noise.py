@@ -37,7 +37,7 @@ from dfl_unlearn.evaluation.audits.worlds.replicas import (
 )
 from dfl_unlearn.evaluation.audits.worlds.worlds import SilentTree, Worlds
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.contracts import UnlearningProtocol, protocols
+from dfl_unlearn.unlearning.contracts import UnlearningProtocol, unlearners
 
 _TRAINED = 20  # replicas whose correction is measured
 
@@ -69,7 +69,7 @@ def audit_noise_std(
     """
     validate.number(above=0, below=1, gamma=gamma)
     if isinstance(protocol, str):
-        protocol = protocols.build(protocol)
+        protocol = unlearners.build(protocol)
     setting, told = audited_setting(run, request), progress or quiet
     with limited_threads(run.config.threads):
         worlds = build_worlds(setting, protocol)

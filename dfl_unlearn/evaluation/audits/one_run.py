@@ -26,11 +26,12 @@ from dfl_unlearn.engine.simulator import versions
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.engine.tracing.replicas import train_replicas
-from dfl_unlearn.errors import InvalidForgetSetError
+from dfl_unlearn.errors import InvalidForgetSetError, UnsupportedRequestError
 from dfl_unlearn.evaluation.audits.canaries import Canaries, with_canaries
 from dfl_unlearn.evaluation.audits.result import AuditResult
 from dfl_unlearn.evaluation.audits.worlds.certifiers import build_worlds
 from dfl_unlearn.evaluation.audits.worlds.replicas import named
+from dfl_unlearn.evaluation.audits.worlds.restart import RestartWorlds
 from dfl_unlearn.evaluation.audits.worlds.targets import kept_data
 from dfl_unlearn.evaluation.audits.worlds.worlds import Setting, Worlds
 from dfl_unlearn.rng import RngTree
@@ -65,6 +66,7 @@ def one_run_audit(
 
     Raises:
         InvalidForgetSetError: If there are less than 4 canaries.
+        UnsupportedRequestError: If the protocol is a restart.
     """
     if isinstance(protocol, str):
         protocol = protocols.build(protocol)
@@ -90,6 +92,12 @@ def one_run_audit(
         state = PeerState(params=params, round=run.config.rounds)
         setting = Setting.of(replace(part, state=state), asked)
         worlds = build_worlds(setting, protocol)
+        if isinstance(worlds, RestartWorlds):
+            raise UnsupportedRequestError(
+                "protocol: must compare with a trained model for a one-run audit, got "
+                "noisy-fine-tune, which compares with a noised start; audit it by many "
+                "runs"
+            )
         place = request.requester if worlds.single else slice(None)
 
         def correct(seen: Tensor) -> int:

@@ -140,6 +140,8 @@ def bound_without_messages(
 
 def _constants(run: TrainedRun) -> tuple[dict[str, Assumption], str]:
     """Return the model's proven constants, and where their input radius comes from."""
+    if (bound := run.model.jacobian_bound) is not None:
+        return dict(run.model.constants(bound)), f"; B = {bound:.6g} of the Jacobian"
     bias = any(name.endswith("bias") for name in run.model.segments)
     radius, public = run.data.input_radius(bias=bias)
     origin = "the public range of the features" if public else "the stored rows"

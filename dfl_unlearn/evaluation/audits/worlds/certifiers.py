@@ -6,10 +6,13 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
+from dfl_unlearn.baselines.dp_gossip import DpGossipBaseline
 from dfl_unlearn.engine.messages.transport import multiples
 from dfl_unlearn.engine.rounds.objective import network_objective
 from dfl_unlearn.engine.tracing.replicas import continue_replicas
 from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.evaluation.audits.worlds.langevin import LangevinWorlds
+from dfl_unlearn.evaluation.audits.worlds.restart import RestartWorlds
 from dfl_unlearn.evaluation.audits.worlds.rewind import RewindWorlds
 from dfl_unlearn.evaluation.audits.worlds.targets import exact_target
 from dfl_unlearn.evaluation.audits.worlds.token import TokenWorlds
@@ -27,6 +30,7 @@ from dfl_unlearn.unlearning.certificates.influence_weights import correction_wei
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
+from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune
 from dfl_unlearn.unlearning.rewind.r2d import R2d
 from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
 
@@ -47,10 +51,14 @@ def build_worlds(setting: Setting, protocol: UnlearningProtocol) -> Worlds:
         return TokenWorlds(setting, protocol)
     if isinstance(protocol, AtPeer) and isinstance(protocol.method, R2d):
         return RewindWorlds(setting, protocol)
+    if isinstance(protocol, NoisyFineTune):
+        return RestartWorlds(setting, protocol)
+    if isinstance(protocol, DpGossipBaseline) and protocol.rounds:
+        return LangevinWorlds(setting, protocol)
     raise UnsupportedRequestError(
         "protocol: must make a claim that an audit knows the certifier of "
         "(newton-fisher, fine-tune with epsilon, rr-du with certify='retrain', at-peer "
-        "with method r2d), got "
+        "with method r2d, noisy-fine-tune, dp-gossip with rounds), got "
         f"{protocol!r}; exact results need no audit, others claim nothing"
     )
 

@@ -1,0 +1,129 @@
+"""The certifier of Langevin rounds: all private rounds, on the retained rows alone.
+
+Noise comes in every round, so the target is where that training ends without it. All
+replicas have one start, since the claim holds for each. Noise is measured on the peers'
+mean after one round, which mixing does not change.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dfl_unlearn.accounting.bounds.langevin import gathered_noise
+from dfl_unlearn.baselines.dp_gossip import DpGossipBaseline
+from dfl_unlearn.baselines.langevin import LangevinBound
+from dfl_unlearn.engine.tracing.replicas import train_replicas
+from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
+from dfl_unlearn.engine.training.private import charge_rounds
+from dfl_unlearn.evaluation.audits.result import AuditClaim
+from dfl_unlearn.evaluation.audits.worlds.targets import ExactTarget, kept_data
+from dfl_unlearn.evaluation.audits.worlds.worlds import Setting, SilentTree, in_float64
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.identity import identify_attempt
+
+
+class LangevinWorlds:
+    """Private training that lost the rows against one that never had them."""
+
+    stacked, single, first, sources = True, False, False, 1
+
+    def __init__(self, setting: Setting, protocol: DpGossipBaseline) -> None:
+        """Train both worlds without noise and carry the protocol out once."""
+        run, rounds = setting.run, protocol.rounds
+        self.setting, self.protocol = setting, protocol
+        certificate = self._after(
+            setting, rounds, run.state.params, run.rng
+        ).certificate
+        assert certificate is not None
+        self.claim = AuditClaim.of(certificate)
+        bound = LangevinBound.of(run, setting.request, rounds)
+        self._noise_std = bound.noise_std
+        # The distance that contraction allows counts as the certified shift.
+        gathered = gathered_noise(bound.contraction, run.config.rounds + rounds)
+        self._unit = gathered * bound.contracted / min(bound.contracted, bound.composed)
+        on_mean = (
+            float(np.linalg.norm(run.data.sizes.max() / run.data.sizes)) / run.data.n
+        )
+        self.scales = torch.full((run.data.n,), on_mean, dtype=torch.float64)
+        self._model = run.model.starting_from(run.model.init(run.rng))
+        exact, still = in_float64(setting), SilentTree(0)
+        seen = replace(exact.run, model=self._model)
+        self._seen = train_replicas(seen, [still]).params[0]
+        self._still = self._after(exact, rounds, self._seen, still).state.params
+        self.target = ExactTarget(rows=self._never(exact, 1.0, [still])[0], slack=0.0)
+
+    def trained(
+        self,
+        trees: Sequence[RngTree],
+        progress: Callable[[int], None] | None = None,
+    ) -> Tensor:
+        """Return the trained models of replicas, shape ``(R, N, P)``."""
+        run = replace(self.setting.run, model=self._model)
+        return train_replicas(run, trees, progress=progress).params
+
+    def before(self) -> Tensor:
+        """Return where training with the rows ends without noise, ``(N, P)``."""
+        return self._seen
+
+    def unlearned(self, params: Tensor, tree: RngTree) -> Tensor:
+        """Return all peers' models after the further rounds."""
+        outcome = self._after(self.setting, self.protocol.rounds, params, tree)
+        return outcome.state.params.double()
+
+    def released(
+        self, starts: Tensor, noise_std: float, trees: Sequence[RngTree]
+    ) -> Tensor:
+        """Return the certifier's models, moved as ``starts`` are from the target."""
+        if noise_std == 0:
+            return starts
+        never = self._never(self.setting, noise_std / self._noise_std, trees)
+        return never + (starts - self.target.rows)
+
+    def bare(self, params: Tensor, tree: RngTree) -> Tensor:
+        """Return the end without any noise, or the models plus one round's noise."""
+        if isinstance(tree, SilentTree):
+            return self._still
+        noised, still = (
+            self._after(in_float64(self.setting), 1, params, draws).state.mean()
+            for draws in (tree, SilentTree(0))
+        )
+        return params + (noised - still)
+
+    def uncorrected(self, params: Tensor) -> Tensor:
+        """Return where training ends without noise and without the further rounds."""
+        return self._seen.expand_as(params)
+
+    def shift(self, rows: Tensor) -> float:
+        """Return the distance of all rows, as one round's noise has to hide it."""
+        return float((rows - self.target.rows).norm()) / self._unit
+
+    def _after(
+        self, setting: Setting, rounds: int, params: Tensor, tree: RngTree
+    ) -> Outcome:
+        view, protocol = (
+            setting.view(params, tree),
+            replace(self.protocol, rounds=rounds),
+        )
+        charge_rounds(view.ledger, view.config.private, view.config.rounds)
+        if not isinstance(tree, SilentTree):
+            view.ledger.attempt = identify_attempt(view, setting.request, protocol)
+        return protocol.unlearn(view, setting.request, tree)
+
+    def _never(
+        self, setting: Setting, noise: float, trees: Sequence[RngTree]
+    ) -> Tensor:
+        """Return all rounds on the retained rows, with a multiple of the noise."""
+        run, trainer = setting.without, setting.run.config.trainer
+        assert isinstance(trainer, DpGossip)
+        config = replace(
+            run.config,
+            rounds=run.config.rounds + self.protocol.rounds,
+            trainer=replace(trainer, noise_multiplier=noise * trainer.noise_multiplier),
+        )
+        longer = replace(run, config=config, model=self._model)
+        unseen = kept_data(run, setting.request)
+        return train_replicas(longer, trees, data=unseen).params.double()

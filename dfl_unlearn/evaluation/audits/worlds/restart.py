@@ -1,0 +1,106 @@
+"""The certifier of noisy fine-tuning: a noised start that never saw the rows.
+
+All vectors here are measured from the ball's centre in its units, as the claim's are.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dfl_unlearn.engine.tracing.replicas import continue_replicas, train_replicas
+from dfl_unlearn.evaluation.audits.worlds.targets import ExactTarget, kept_data
+from dfl_unlearn.evaluation.audits.worlds.worlds import (
+    Setting,
+    certifier_noise,
+    claimed,
+    in_float64,
+)
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune
+from dfl_unlearn.unlearning.protocols.restart import Ball
+
+
+class RestartWorlds:
+    """Clipped models against the centre, or clipped retrained ones, with noise."""
+
+    stacked, single, first = True, False, False
+
+    def __init__(self, setting: Setting, protocol: NoisyFineTune) -> None:
+        """Find the certifier's start and carry the protocol out once."""
+        run = setting.run
+        self.setting, self.protocol = setting, protocol
+        self.claim = claimed(setting, protocol)
+        self.sources = run.data.n if protocol.noise_placement == "every_peer" else 1
+        self.scales = torch.ones(run.data.n, dtype=torch.float64)
+        self._ball = Ball.of(protocol, run)
+        self._unseen = kept_data(setting.without, setting.request)
+        rows = torch.zeros_like(run.state.params, dtype=torch.float64)
+        if protocol.reference == "retrained":
+            again = train_replicas(setting.without, [run.rng], data=self._unseen)
+            rows = self.uncorrected(self._measured(again.params))[0]
+            rows = rows * (self._ball.radius / rows.norm(dim=1)).clamp_max(1)[:, None]
+        self.target = ExactTarget(rows=rows, slack=0.0)
+
+    def trained(
+        self,
+        trees: Sequence[RngTree],
+        progress: Callable[[int], None] | None = None,
+    ) -> Tensor:
+        """Return the trained models of replicas, shape ``(R, N, P)``."""
+        found = train_replicas(self.setting.run, trees, progress=progress)
+        return self._measured(found.params)
+
+    def before(self) -> Tensor:
+        """Return the audited run's models, ``(N, P)``."""
+        return self._measured(self.setting.run.state.params)
+
+    def unlearned(self, params: Tensor, tree: RngTree) -> Tensor:
+        """Return all peers' models at the release, and after the rounds."""
+        both = 0, self.protocol.rounds
+        return torch.cat([self._after(self.setting, k, params, tree) for k in both])
+
+    def released(
+        self, starts: Tensor, noise_std: float, trees: Sequence[RngTree]
+    ) -> Tensor:
+        """Return noised models, and what training makes of them."""
+        run, rounds = self.setting.without, self.protocol.rounds
+        rounds = run.config.rounds if rounds is None else rounds
+        shape, name = (self.sources, starts.shape[2]), self.setting.request.request_id
+        noised = starts + certifier_noise(shape, noise_std, trees, name)
+        rows = self._weights(noised).to(run.config.torch_dtype)
+        anew = replace(run, config=replace(run.config, rounds=max(rounds, 1)))
+        after = continue_replicas(anew, self._unseen, rows, rounds, trees, begin=0)
+        return self._measured(torch.cat([rows, after.params], dim=1))
+
+    def bare(self, params: Tensor, tree: RngTree) -> Tensor:
+        """Return all peers' models at the release, in float64."""
+        return self._after(in_float64(self.setting), 0, params, tree)
+
+    def uncorrected(self, params: Tensor) -> Tensor:
+        """Return the models that are released, without the clipping."""
+        if self.sources > 1:
+            return params
+        source = int(np.flatnonzero(self._unseen.retained)[0])
+        return params[:, source, None].expand_as(params)
+
+    def shift(self, rows: Tensor) -> float:
+        """Return the distance of all rows that carry noise of their own."""
+        return float((rows - self.target.rows)[: self.sources].norm())
+
+    def _after(
+        self, setting: Setting, rounds: int | None, params: Tensor, tree: RngTree
+    ) -> Tensor:
+        view = setting.view(self._weights(params), tree)
+        protocol = replace(self.protocol, rounds=rounds)
+        return self._measured(
+            protocol.unlearn(view, setting.request, tree).state.params
+        )
+
+    def _measured(self, weights: Tensor) -> Tensor:
+        return (weights.double() - self._ball.centre) / self._ball.unit
+
+    def _weights(self, measured: Tensor) -> Tensor:
+        return self._ball.centre + self._ball.unit * measured

@@ -1,0 +1,232 @@
+"""The steps and the claim of noisy fine-tuning: ball, release, training from it."""
+
+import math
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dfl_unlearn._base.assumption import Assumption
+from dfl_unlearn.accounting.certificate import Certificate, certify
+from dfl_unlearn.accounting.gaussian import gaussian_noise_std
+from dfl_unlearn.accounting.noise.release import GaussianRelease, project_ball_
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.errors import SensitivityUnprovenError, UnsupportedRequestError
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.certificates.parties import (
+    check_budget,
+    exposure_of,
+    observers_of,
+    owners_of,
+)
+from dfl_unlearn.unlearning.contracts import Cost, Outcome
+from dfl_unlearn.unlearning.requests.dissemination import recover
+
+if TYPE_CHECKING:
+    from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune
+
+_SAFE = 1 + 1e-9  # for the rounding of clipping and calibration
+_RESTART = (
+    "Almost nothing of the old model is kept: this is a certified restart; retrain "
+    "costs the same and has epsilon 0."
+)
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Ball:
+    """Where models are clipped to, and their noise; from public numbers alone.
+
+    Attributes:
+        centre: Shape ``(P,)`` float64.
+        unit: What each parameter is measured in, shape ``(P,)``.
+        radius: In these units.
+        release: Of all clipped models together, in these units.
+    """
+
+    centre: Tensor
+    unit: Tensor
+    radius: float
+    release: GaussianRelease
+
+    @classmethod
+    def of(cls, protocol: "NoisyFineTune", run: TrainedRun) -> "Ball":
+        """Return the ball whose radius and noise cost the protocol's epsilon."""
+        apart = _SAFE * (1 if protocol.reference == "fresh" else 2)  # in radii
+        if protocol.noise_placement == "every_peer":
+            apart *= math.sqrt(run.topology.n)
+        ratio = _SAFE * gaussian_noise_std(protocol.epsilon, protocol.delta, apart)
+        unit = torch.ones(run.model.size, dtype=torch.float64)
+        if protocol.radius is not None:
+            radius, noise = protocol.radius, protocol.radius * ratio
+        elif protocol.noise_std == "init":
+            radius, noise, unit = 1 / ratio, 1.0, _initial_deviations(run.model)
+        else:
+            radius, noise = protocol.noise_std / ratio, protocol.noise_std
+        one, other = (run.model.init(RngTree(seed)).double() for seed in (0, 1))
+        return cls(
+            centre=torch.where(one == other, one, 0.0),  # what no seed changes
+            unit=unit,
+            radius=radius,
+            release=GaussianRelease(sensitivity=apart * radius, noise_std=noise),
+        )
+
+
+def check_restart(
+    protocol: "NoisyFineTune", run: TrainedRun, request: ForgetRequest
+) -> None:
+    """Refuse a run whose rows would get past the noise, or the budget."""
+    known = run.model.condition
+    if known is not None and known.state == "violated":
+        raise SensitivityUnprovenError(
+            f"model: must begin where no peer's rows led for noisy-fine-tune, got "
+            f"{known.name} that saw them, which no noise here hides; train from fresh "
+            "weights"
+        )
+    if not run.averages_by_weights:
+        raise UnsupportedRequestError(
+            "request: a network with local_layers or an averaging of its own must be "
+            "served by training, got noisy-fine-tune; use retrain"
+        )
+    mechanism = Ball.of(protocol, run).release.mechanism(run.model.size)
+    check_budget(run, request, [mechanism], "view_joint")
+
+
+def restarted(
+    protocol: "NoisyFineTune", run: TrainedRun, request: ForgetRequest, rng: RngTree
+) -> Outcome:
+    """Release clipped models and train from them; nothing else of a state is kept."""
+    data, transport = run.data.without(request), run.transport()
+    ball, size = Ball.of(protocol, run), run.model.size
+    source, models = None, run.state.params
+    if protocol.noise_placement == "one_source":
+        source = int(np.flatnonzero(data.retained)[0])
+        models = models[source, None]
+    clipped = (models.double() - ball.centre) / ball.unit
+    for row in clipped:
+        project_ball_(row, ball.radius)
+    certificate = _certificate(protocol, run, request, ball, source)
+    noised = ball.release(
+        clipped,
+        ledger=run.ledger,
+        request_id=request.request_id,
+        owner=owners_of(request),
+        observers=observers_of(run, request),
+        rng=rng,
+        scope=certificate.scope,
+        group_size=certificate.group_size,
+        status=certificate.status,
+        assumptions=tuple(known.name for known in certificate.assumptions),
+    )
+    if source is not None:
+        transport.broadcast(
+            source, "noised model", size * models.element_size(), "tree"
+        )
+    transport.correct()
+    rows = (ball.centre + ball.unit * noised).expand(data.n, -1)
+    rounds = run.config.rounds if protocol.rounds is None else protocol.rounds
+    state, gradients = recover(
+        _from_round_zero(run, rounds), data, rows, rounds, transport
+    )
+    run.ledger.commit(request.request_id)
+    share = ball.radius / (ball.release.noise_std * math.sqrt(size))
+    return Outcome(
+        run=run,
+        request=request,
+        protocol=protocol,
+        state=replace(state, round=run.state.round + rounds),
+        certificate=certificate,
+        cost=Cost(rounds=rounds, sample_gradients=gradients),
+        ledger=run.ledger,
+        messages=transport.log,
+        info={
+            "kept_share": share,
+            "noise_norm": float((ball.unit * (noised - clipped)).norm(dim=1).mean()),
+            "model_norm": float((ball.centre + ball.unit * clipped).norm(dim=1).mean()),
+            **({"note_restart": _RESTART} if share < 0.5 else {}),
+        },
+    )
+
+
+def _from_round_zero(run: TrainedRun, rounds: int) -> TrainedRun:
+    """Return the run with its rates beginning anew; private noise does not repeat."""
+    private = run.config.private is not None
+    return replace(
+        run,
+        config=replace(run.config, rounds=max(rounds, 1)),
+        state=replace(run.state, round=0),
+        ahead=run.network_round,
+        rng=run.rng.child(f"restart:{run.state.round}") if private else run.rng,
+    )
+
+
+def _initial_deviations(model: FlatModel) -> Tensor:
+    """Return 1 / sqrt(3 fan-in) for every weight; a vector has its matrix's."""
+    found, fan_in = torch.empty(model.size, dtype=torch.float64), 1
+    for segment in model.segments.values():
+        if len(segment.shape) > 1:
+            fan_in = max(1, math.prod(segment.shape[1:]))
+        segment.view(found).fill_((3 * fan_in) ** -0.5)
+    return found
+
+
+def _certificate(
+    protocol: "NoisyFineTune",
+    run: TrainedRun,
+    request: ForgetRequest,
+    ball: Ball,
+    source: int | None,
+) -> Certificate:
+    plain = bool((ball.unit == 1).all())
+    units = "parameter units" if plain else "units of each layer's initial deviation"
+    who = "every peer" if source is None else f"peer {source}"
+    other = {"fresh": "the ball's centre", "retrained": "clipped retrained models"}
+    return certify(
+        method="noisy-fine-tune",
+        request_id=request.request_id,
+        group_size=request.size(run.data) if protocol.disclose_m else None,
+        scope="view_joint",
+        epsilon=protocol.epsilon,
+        delta=protocol.delta,
+        sensitivity=ball.release.sensitivity,
+        bound="capped",
+        noise_std=ball.release.noise_std,
+        accountant="exact_gaussian",
+        assumptions=[
+            Assumption(
+                name="radius of the start (r)",
+                value=ball.radius,
+                source="clipped",
+                note=f"around a public centre, in {units}",
+            ),
+            Assumption(
+                name="noise on the start",
+                value=ball.release.noise_std,
+                source="set",
+                note=f"added by {who} before anything is sent, in the same units",
+            ),
+            Assumption(
+                name="later rounds",
+                value="post-processing",
+                source="proven",
+                note="they read the release and retained rows; other models, the "
+                "optimizers' states and personal parts are dropped",
+            ),
+            *run.conditions(request),
+        ],
+        observers=("public",),
+        exposure=(
+            *exposure_of(run, request),
+            f"{who} knows its model before the noise, and is not covered",
+        ),
+        notes=(
+            "compares with the same training on the retained rows from "
+            f"{other[protocol.reference]} plus the same noise",
+            "how many rows each peer stores, and which of them are gone (their places "
+            "in the batches stay empty), is taken as public",
+        ),
+        adaptive=request.adaptive,
+    )

@@ -1,0 +1,338 @@
+"""Certified forgetting in networks with hidden layers, beside what else one can do.
+
+    python experiments/certified_networks.py                  # 20 minutes of one core
+    python experiments/certified_networks.py --preset quick   # one small case, seconds
+    python experiments/certified_networks.py 'datasets=["digits"]' kernel=auto
+
+Peers on a ring hold equal shares, and half of one peer's rows are forgotten. 60 rows
+that no peer holds are public: a perceptron and a convolutional network are trained on
+them, which gives the *start*. MNIST is a subset: 1,600 rows for the peers, drawn by the
+seed, and the first 1,000 test rows, all averaged to 14 x 14 pixels. Accuracy is that of
+the peers' mean model on the test rows; delta is 1e-5.
+
+``linearized`` and ``head alone`` are trained by gossip and forget by newton-fisher.
+``private training`` begins at the start as well, and its epsilon is for ONE row.
+``noisy-fine-tune`` restarts the network that was trained from drawn weights.
+
+Writes ``table.csv`` and ``accuracy.png`` to ``runs/certified_networks``. Finished cases
+are kept there, and are not computed again.
+"""
+
+import hashlib
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import torch
+from scipy.optimize import brentq
+from settings import check_names, choose, folder_of
+
+from dfl_unlearn import (
+    ForgetRequest,
+    NewtonFisher,
+    PeerData,
+    SimulationConfig,
+    converging,
+    simulate,
+    unlearn,
+)
+from dfl_unlearn._base.arrays import as_features
+from dfl_unlearn._files.files import write_file
+from dfl_unlearn.accounting.groups import group_curve
+from dfl_unlearn.accounting.subsampling import sampled_gaussian
+from dfl_unlearn.data.features import frozen_features
+from dfl_unlearn.data.sources import datasets
+from dfl_unlearn.engine.config import KernelName, LocalSteps
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
+from dfl_unlearn.models import linearized
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.zoo import logistic, mlp, small_cnn
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.newton.variant import UNNOISED
+from dfl_unlearn.unlearning.ordinary import train_ordinary
+from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune
+
+NETWORKS = {
+    "mlp": partial(mlp, hidden=(32,)),
+    "cnn": partial(small_cnn, channels=(8, 16)),
+}
+DELTA, OWNER, SAMPLING = 1e-5, 3, 0.2
+Row = dict[str, Any]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Settings:
+    """The cases, and how long each kind of model is trained."""
+
+    datasets: tuple[str, ...] = ("digits", "mnist")
+    networks: tuple[str, ...] = ("mlp", "cnn")
+    peers: tuple[int, ...] = (8, 16)
+    seeds: tuple[int, ...] = (0, 1, 2)
+    epsilons: tuple[float, ...] = (1.0, 2.0, 4.0, 8.0)
+    public_rows: int = 60
+    most_rows: int = 1600
+    test_rows: int = 1000
+    l2: float = 1e-3
+    rounds: int = 300
+    convex_rounds: int = 150
+    private_rounds: int = 50
+    private_step: float = 1.0  # learning rate times noise multiplier, at 8 peers
+    kernel: KernelName = "compiled"  # of ordinary networks
+
+
+FULL = Settings()
+QUICK = Settings(
+    datasets=("digits",),
+    networks=("mlp",),
+    peers=(4,),
+    seeds=(0,),
+    epsilons=(1.0, 8.0),
+    most_rows=400,
+    rounds=10,
+    convex_rounds=10,
+    private_rounds=5,
+    kernel="auto",
+)
+
+
+def main(arguments: list[str] | None = None) -> None:
+    """Run the script."""
+    settings = choose(QUICK, FULL, __doc__, arguments)
+    check_names(FULL.datasets, datasets=settings.datasets)
+    check_names(NETWORKS, networks=settings.networks)
+    folder = folder_of(__file__)
+    cases = product(
+        settings.datasets, settings.networks, settings.peers, settings.seeds
+    )
+    table = pd.concat([kept_case(settings, case, folder) for case in cases])
+    table.to_csv(folder / "table.csv", index=False)
+    shown = table.fillna({"epsilon": 0}).pivot_table(
+        "accuracy", ["method", "epsilon"], ["dataset", "network", "peers"], sort=False
+    )
+    print((100 * shown).rename(index={0: "-"}).round(1).to_string())
+    draw(table, folder / "accuracy.png")
+    print(f"table and figure: {folder}")
+
+
+def kept_case(settings: Settings, case: tuple[Any, ...], folder: Path) -> pd.DataFrame:
+    """Return a case's rows from its file, which is computed where it is missing."""
+    shared = replace(settings, datasets=(), networks=(), peers=(), seeds=())
+    name = "-".join(map(str, case))
+    path = (
+        folder / f"{name}-{hashlib.sha256(repr(shared).encode()).hexdigest()[:8]}.csv"
+    )
+    if not path.exists():
+        print(name, flush=True)
+        keys = dict(zip(("dataset", "network", "peers", "seed"), case, strict=True))
+        rows = pd.DataFrame([keys | row for row in rows_of(settings, *case)])
+        write_file(path, rows.to_csv(index=False, float_format="%.6g").encode())
+    return pd.read_csv(path)
+
+
+def rows_of(
+    settings: Settings, dataset: str, kind: str, peers: int, seed: int
+) -> Iterator[Row]:
+    """Yield one row per method and epsilon."""
+    data, public = shared_out(settings, dataset, peers, seed)
+    request = ForgetRequest.samples(peer=OWNER, indices=range(data.sizes[OWNER] // 2))
+    network = NETWORKS[kind](tuple(data.store.inputs.shape[1:]), 10)
+    model = linearized(network, public=public, l2=settings.l2, seed=seed)
+    warm = network.starting_from(model.point, saw="other_data")
+    usual = converging(data, network, rounds=settings.rounds, seed=seed)
+    usual = replace(usual, evaluate_every=0, kernel=settings.kernel)
+    yield {"method": "start alone", "accuracy": accuracy(network, model.point, data)}
+
+    retained = data.without(request.resolve(data))
+    yield trained("retraining", simulate("ring", retained, network, usual))
+    yield trained("retraining from the start", simulate("ring", retained, warm, usual))
+
+    run = convex_run(settings, data, model, model.jacobian_bound, seed)
+    yield trained("linearized, before the request", run)
+    outcomes = corrected(run, request, settings.epsilons)
+    yield from map(partial(forgotten, "linearized"), settings.epsilons, outcomes)
+    yield forgotten("", settings.epsilons[0], outcomes[0]) | trained(
+        "linearized, then ordinary", train_ordinary(outcomes[0], usual)
+    )
+
+    body = partial(network.features, model.point)
+    features = frozen_features(data, body, name=kind, saw="other_data")
+    head = logistic(tuple(features.store.inputs.shape[1:]), 10, l2=settings.l2)
+    longest = float(body(public[0]).norm(dim=1).max())
+    run = convex_run(settings, features, head, longest, seed)
+    outcomes = corrected(run, request, settings.epsilons)
+    yield from map(partial(forgotten, "head alone"), settings.epsilons, outcomes)
+
+    one_row = ForgetRequest.samples(peer=OWNER, indices=[0])
+    for epsilon in settings.epsilons:
+        run = simulate("ring", data, warm, private(settings, epsilon, peers, seed))
+        yield forgotten("private training", epsilon, unlearn(run, one_row, "dp-gossip"))
+
+    run = simulate("ring", data, network, usual)
+    for name, rounds in ("noisy-fine-tune, no rounds", 0), ("noisy-fine-tune", None):
+        for epsilon in settings.epsilons:
+            protocol = NoisyFineTune(epsilon=epsilon, rounds=rounds)
+            yield forgotten(name, epsilon, unlearn(run, request, protocol))
+
+
+def shared_out(
+    settings: Settings, dataset: str, peers: int, seed: int
+) -> tuple[PeerData, tuple[torch.Tensor, torch.Tensor]]:
+    """Return the peers' data, and public rows that are none of theirs."""
+    source = datasets.build(dataset)
+
+    def taken(rows: Any, index: Any) -> tuple[torch.Tensor, torch.Tensor]:
+        x = as_features(rows.inputs[index], torch.float32)
+        if dataset == "mnist":
+            x = torch.nn.functional.avg_pool2d(x.reshape(-1, 28, 28), 2)
+        return x.flatten(1), rows.labels[index]
+
+    order = RngTree(seed).numpy("data-split").permutation(len(source.train))
+    shares = np.array_split(order[settings.public_rows :][: settings.most_rows], peers)
+    data = PeerData.from_tensors(
+        [taken(source.train, share) for share in shares],
+        test=taken(source.test, slice(settings.test_rows)),
+        num_classes=10,
+    )
+    return data, taken(source.train, order[: settings.public_rows])
+
+
+def convex_run(
+    settings: Settings, data: PeerData, model: FlatModel, bound: float, seed: int
+) -> TrainedRun:
+    """Train by gossip, at a rate that follows from the public rows' largest norm."""
+    local = LocalSteps(
+        batch_size=max(1, 256 // data.n),
+        learning_rate=50 / bound**2,
+        momentum=0.9,
+        lr_schedule="cosine",
+    )
+    config = SimulationConfig(
+        rounds=settings.convex_rounds, local=local, seed=seed, evaluate_every=0
+    )
+    return simulate("ring", data, model, config)
+
+
+def corrected(
+    run: TrainedRun, request: ForgetRequest, epsilons: tuple[float, ...]
+) -> list[Outcome]:
+    """Forget at every epsilon; only the noise differs, so that the solve is shared."""
+    protocol = NewtonFisher(epsilon=epsilons[0], state_policy="secret_state")
+    first = unlearn(run, request, protocol)
+    solved = PeerState(params=first.state.slots[UNNOISED], round=run.state.round)
+    near = run.replaced(state=solved)
+    others = (unlearn(near, request, NewtonFisher(epsilon=e)) for e in epsilons[1:])
+    return [first, *(replace(outcome, cost=first.cost) for outcome in others)]
+
+
+def private(
+    settings: Settings, epsilon: float, peers: int, seed: int
+) -> SimulationConfig:
+    """Return private training that hides one row at an epsilon."""
+
+    def excess(noise: float) -> float:
+        steps = sampled_gaussian(
+            rate=SAMPLING,
+            noise_multiplier=noise,
+            steps=settings.private_rounds,
+            sampling="poisson",
+            batches_hidden=True,
+            noise_every_step=True,
+        )
+        return group_curve(steps, 1).to_epsilon(DELTA).epsilon - epsilon
+
+    noise = brentq(excess, 0.3, 1000, xtol=1e-4) + 2e-4
+    rate = settings.private_step * (8 / peers) ** 0.5 / noise
+    return SimulationConfig(
+        rounds=settings.private_rounds,
+        trainer=DpGossip(noise_multiplier=noise, rate=SAMPLING),
+        local=LocalSteps(learning_rate=rate),
+        seed=seed,
+        evaluate_every=0,
+    )
+
+
+def accuracy(model: FlatModel, params: torch.Tensor, data: PeerData) -> float:
+    """Return the share of the test rows that a model gets right."""
+    guessed = model.predict(params.float(), data.test.inputs).argmax(1)
+    return float((guessed == data.test.labels).double().mean())
+
+
+def trained(method: str, run: TrainedRun) -> Row:
+    """Return the row of a training."""
+    return {
+        "method": method,
+        "accuracy": accuracy(run.model, run.state.mean(), run.data),
+        "sample_gradients": run.info["sample_gradients"],
+    }
+
+
+def forgotten(method: str, epsilon: float, outcome: Outcome) -> Row:
+    """Return the row of a request, with what its certificate says."""
+    run, claim = outcome.run, outcome.certificate
+    assert claim is not None
+    return {
+        "method": method,
+        "accuracy": accuracy(run.model, outcome.state.mean(), run.data),
+        "sample_gradients": outcome.cost.gradient_evaluations,
+        "epsilon": epsilon,
+        "certified_epsilon": claim.epsilon,
+        "status": claim.status,
+        "forgotten_rows": outcome.request.size(run.data),
+        "kept_share": outcome.info.get("kept_share"),
+    }
+
+
+def draw(table: pd.DataFrame, path: Path) -> None:
+    """Draw accuracy against epsilon: means, and the range over seeds and peers."""
+    from matplotlib import rc_context
+    from matplotlib.figure import Figure
+
+    from dfl_unlearn.plots._style import CURVES, GREY, INK, SHAPES, STYLE, percent_axis
+
+    curves = {
+        "linearized": "linearized network",
+        "head alone": "head alone",
+        "noisy-fine-tune": "noisy-fine-tune (a restart)",
+        "private training": "private training (hides one row)",
+    }
+    levels = {"retraining": (INK, "--"), "start alone": (GREY, ":")}
+    with rc_context(STYLE):
+        figure = Figure(figsize=(7.6, 4.0), layout="constrained", dpi=150)
+        panels = table.groupby(["dataset", "network"], sort=False)
+        grid = figure.subplots(1, len(panels), sharey=True, squeeze=False)[0]
+        for axes, ((dataset, network), part) in zip(grid, panels, strict=True):
+            for i, (method, label) in enumerate(curves.items()):
+                found = part[part.method == method].groupby("epsilon").accuracy
+                mean, look = found.mean(), {"color": CURVES[i], "zorder": 9 - i}
+                axes.plot(mean, marker=SHAPES[i], ms=4, label=label, **look)
+                axes.fill_between(
+                    mean.index, found.min(), found.max(), alpha=0.12, lw=0, **look
+                )
+            for method, (colour, dashes) in levels.items():
+                level = part[part.method == method].accuracy.mean()
+                axes.axhline(
+                    level, color=colour, ls=dashes, lw=1, label=method, zorder=10
+                )
+            axes.set_xscale("log", base=2)
+            axes.set_xticks(mean.index, [f"{e:g}" for e in mean.index])
+            name = "MNIST subset" if dataset == "mnist" else dataset
+            axes.set_title(f"{network.upper()}, {name}", fontsize=9)
+            axes.set_xlabel("ε at δ = 1e-5")
+        percent_axis(grid[0])
+        grid[0].set_ylabel("test accuracy after forgetting")
+        figure.legend(
+            *grid[0].get_legend_handles_labels(), loc="outside lower center", ncols=3
+        )
+        figure.savefig(path)
+
+
+if __name__ == "__main__":
+    main()
