@@ -6,7 +6,7 @@
 
 Peers on a ring hold equal shares, and half of one peer's rows are forgotten. 60 rows
 that no peer holds are public: a perceptron and a convolutional network are trained on
-them, which gives the *start*. MNIST is a subset: 1,600 rows for the peers, drawn by the
+them, which gives the *start*. MNIST is a subset: 960 rows for the peers, drawn by the
 seed, and the first 1,000 test rows, all averaged to 14 x 14 pixels. Accuracy is that of
 the peers' mean model on the test rows; delta is 1e-5.
 
@@ -78,7 +78,7 @@ class Settings:
     seeds: tuple[int, ...] = (0, 1, 2)
     epsilons: tuple[float, ...] = (1.0, 2.0, 4.0, 8.0)
     public_rows: int = 60
-    most_rows: int = 1600
+    mnist_rows: int = 960
     test_rows: int = 1000
     l2: float = 1e-3
     rounds: int = 300
@@ -95,7 +95,7 @@ QUICK = Settings(
     peers=(4,),
     seeds=(0,),
     epsilons=(1.0, 8.0),
-    most_rows=400,
+    l2=0.01,
     rounds=10,
     convex_rounds=10,
     private_rounds=5,
@@ -195,7 +195,8 @@ def shared_out(
         return x.flatten(1), rows.labels[index]
 
     order = RngTree(seed).numpy("data-split").permutation(len(source.train))
-    shares = np.array_split(order[settings.public_rows :][: settings.most_rows], peers)
+    most = settings.mnist_rows if dataset == "mnist" else None
+    shares = np.array_split(order[settings.public_rows :][:most], peers)
     data = PeerData.from_tensors(
         [taken(source.train, share) for share in shares],
         test=taken(source.test, slice(settings.test_rows)),

@@ -150,6 +150,8 @@ class LinearizedModel(FlatModel):
             zero_start=True,
         )
         self.drops = self.random = False
+        if network.structure is None:
+            self.rows_at_a_time = 128  # float64 activations and their changes, in cache
         self.jacobian_bound, self.origin = float(bound), origin
         self._public = frozenset(() if public is None else _digests(public))
         source, state, note = _ORIGINS[origin]

@@ -78,7 +78,7 @@ def test_rounds_that_expand_are_refused():
 
 def integrated_delta(worlds, noise, epsilon):
     """Delta between the ends of two (start, maps) in one dimension, on a grid."""
-    x, ends = np.linspace(-8, 8, 800), []
+    x, ends = np.linspace(-11, 11, 1100), []
     for start, maps in worlds:
         law = norm.pdf(x, maps[0](start), noise)
         kernels = {step: norm.pdf(x[:, None], step(x), noise) for step in set(maps)}
