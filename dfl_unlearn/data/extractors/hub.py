@@ -2,7 +2,8 @@
 
 import hashlib
 import re
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
@@ -45,7 +46,7 @@ def located(options: FeatureOptions) -> tuple[Path, FeatureOptions]:
         folder = folder.resolve()
         again = replace(options, use=str(folder), revision=None)
     elif _HUB_NAME.fullmatch(name):
-        folder = _downloaded(name, options.revision)
+        folder = _downloaded(name, options.revision, progress=options.progress)
         again = replace(options, revision=folder.name)
     else:
         raise UnknownNameError(
@@ -81,7 +82,21 @@ def _has_model(folder: Path) -> bool:
     return (folder / "config.json").is_file() and any(folder.glob(_WEIGHTS))
 
 
-def _downloaded(name: str, revision: str | None) -> Path:
+@contextmanager
+def _bars(shown: bool) -> Iterator[None]:
+    """Hide the hub's progress bars for a while, unless they are to be shown."""
+    utils = library("huggingface_hub.utils")
+    hidden = not shown and not utils.are_progress_bars_disabled()
+    if hidden:
+        utils.disable_progress_bars()
+    try:
+        yield
+    finally:
+        if hidden:
+            utils.enable_progress_bars()
+
+
+def _downloaded(name: str, revision: str | None, *, progress: bool) -> Path:
     """Return the hub's copy on this machine, fetching what it lacks."""
     download = library("huggingface_hub").snapshot_download
     wanted = {
@@ -89,13 +104,15 @@ def _downloaded(name: str, revision: str | None) -> Path:
         "allow_patterns": [_WEIGHTS, *_SETTINGS],
         "ignore_patterns": ["onnx/*", "openvino/*"],
     }
-    if _COMMIT.fullmatch(revision or ""):  # it never changes: no need to ask
-        with suppress(OSError):
-            folder = Path(download(name, local_files_only=True, **wanted))
-            if _has_model(folder):
+    with suppress(OSError, ValueError):
+        folder = Path(download(name, local_files_only=True, **wanted))
+        if _has_model(folder):
+            if _COMMIT.fullmatch(revision or ""):  # it never changes: no need to ask
                 return folder
+            progress = False
     try:
-        return Path(download(name, **wanted))
+        with _bars(progress):
+            return Path(download(name, **wanted))
     except Exception as error:  # each HTTP library has classes of its own
         short = name.partition("/")[2]
         raise MissingDataError(

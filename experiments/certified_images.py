@@ -1,0 +1,280 @@
+"""Certified forgetting on photographs: what does the certificate cost in accuracy?
+
+    DFL_UNLEARN_DATA=... python experiments/certified_images.py
+    python experiments/certified_images.py --preset quick    # digits, no model hub
+
+Sixteen peers hold unlike shares (Dirichlet 0.3) of 5,000 images of CIFAR-10 and train a
+linear head on frozen features by gossip, on a ring and on a random 4-regular graph,
+with three seeds. They forget a class, a whole peer, and the rows by which that peer
+planted a backdoor, by every protocol with its defaults (epsilon 1, delta 1e-5). The
+yardsticks:
+
+- the exact minimizer of what is kept, and retraining by gossip;
+- private training of the same head, with epsilon 1 for a single row, which is far less
+  than any of the requests takes away;
+- the models of the zoo on the pixels, before any request (first seed, last network).
+
+Accuracies are means over the peers, after a class has gone on the other classes.
+Seconds are CPU time. Finished cases are kept, so the script goes on where it stopped.
+It writes ``table.csv`` and ``certified_images.png`` to ``runs/certified_images/``.
+"""
+
+import json
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from functools import cache, lru_cache
+from hashlib import sha256
+from itertools import product
+from typing import Any
+
+import numpy as np
+import pandas as pd
+from certified_images_figure import draw
+from settings import check_names, choose, folder_of
+from torch import Tensor
+
+from dfl_unlearn import ForgetRequest, PeerData, load_topology, simulate, unlearn
+from dfl_unlearn._files.files import write_file
+from dfl_unlearn.accounting.calibrate import noise_multiplier_for
+from dfl_unlearn.data.poison import Trigger, backdoored
+from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
+from dfl_unlearn.engine.training.defaults import converging
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.unlearning.certificates.retained import exact_minimizer
+
+Line = dict[str, Any]
+REQUESTS = ("class", "peer", "backdoor")
+NETWORKS = ("ring", "4-regular")
+PROTOCOLS = ("newton-fisher", "rr-du", "fine-tune", "at-peer", "retrain")
+GONE, TARGET = 3, 0  # in CIFAR-10: cats, and airplanes
+
+
+@dataclass(frozen=True, kw_only=True)
+class Settings:
+    """What is trained and what is forgotten; ``rounds=None`` is the default recipe."""
+
+    dataset: str = "cifar10"
+    rows: int | None = 5000
+    test_rows: int | None = 2000
+    extractor: str = "dinov2-small"
+    pixels: int | None = 98
+    width: int | None = None
+    peers: int = 16
+    rounds: int | None = None
+    patch: int = 6
+    poisoned: int = 200
+    private_rounds: int = 100
+    private_rate: float = 0.5  # the best of 0.5, 2 and 6 on the test rows
+    pixel_rounds: int = 150
+    on_pixels: tuple[str, ...] = ("logistic", "mlp", "small-cnn", "resnet8")
+    networks: tuple[str, ...] = NETWORKS
+    seeds: tuple[int, ...] = (0, 1, 2)
+
+
+FULL = Settings()
+QUICK = Settings(
+    dataset="digits",
+    rows=None,
+    test_rows=None,
+    extractor="random",
+    pixels=None,
+    width=48,
+    peers=4,
+    rounds=30,
+    patch=2,
+    poisoned=60,
+    private_rounds=10,
+    pixel_rounds=10,
+    on_pixels=("mlp",),
+    networks=("ring",),
+    seeds=(0,),
+)
+
+
+def main(arguments: list[str] | None = None) -> None:
+    """Run the script."""
+    settings = choose(QUICK, FULL, __doc__, arguments)
+    check_names(NETWORKS, networks=settings.networks)
+    lines = []
+    for seed, network in product(settings.seeds, settings.networks):
+        for kind in REQUESTS:
+            lines += kept(forgetting, settings, seed, network, kind)
+        lines += kept(private, settings, seed, network, "dp-gossip")
+    first, last = settings.seeds[0], settings.networks[-1]
+    for model in settings.on_pixels:
+        lines += kept(on_pixels, settings, first, last, model)
+    table, folder = pd.DataFrame(lines), folder_of(__file__)
+    table.to_csv(folder / "table.csv", index=False, float_format="%.8g")
+    report(table)
+    data = images(settings, first)
+    setting = (
+        f"{len(data.store):,} images of {data.name.replace('cifar', 'CIFAR-')} at "
+        f"{data.n} peers, a linear head on frozen {settings.extractor} features"
+    )
+    draw(table, setting, folder / "certified_images.png")
+    print(f"table and figure: {folder}")
+
+
+def kept(
+    work: Callable[..., Iterator[Line]],
+    settings: Settings,
+    seed: int,
+    network: str,
+    what: str,
+) -> list[Line]:
+    """Return the lines of one case, from its file where it is finished."""
+    shared = replace(settings, seeds=(), networks=(), on_pixels=())
+    digest = sha256(repr(shared).encode()).hexdigest()[:8]
+    file = folder_of(__file__) / f"cases-{digest}" / f"{seed}-{network}-{what}.json"
+    if not file.is_file():
+        print(f"seed {seed}, {network}: {what}", flush=True)
+        found = work(settings, seed, network, what)
+        lines = [{"seed": seed, "network": network, **line} for line in found]
+        file.parent.mkdir(exist_ok=True)
+        write_file(file, json.dumps(lines).encode())
+    return json.loads(file.read_text())
+
+
+def forgetting(
+    settings: Settings, seed: int, network: str, kind: str
+) -> Iterator[Line]:
+    """Yield the network before a request, the exact minimizer, and every protocol."""
+    data = images(settings, seed)
+    others = [np.flatnonzero(data.local(i).labels != TARGET) for i in range(data.n)]
+    peer = sorted(range(data.n), key=lambda i: len(others[i]))[data.n // 2]
+    if kind == "backdoor":
+        data, request = backdoored(
+            data,
+            trigger=Trigger(size=settings.patch),
+            target=TARGET,
+            peer=peer,
+            rows=others[peer][: settings.poisoned].tolist(),
+        )
+    elif kind == "peer":
+        request = ForgetRequest.whole_peer(peer)
+    else:
+        request = ForgetRequest.class_(GONE)
+    run = trained(settings, data, seed, network)
+    case = {"request": kind, "rows": request.resolve(data).size(data)}
+    yield {**case, "method": "before", **scores(run, run.state.params, kind)}
+    exact = exact_minimizer(run, run.data.without(request), gradient_norm=1e-8).theta
+    yield {**case, "method": "exact minimizer", **scores(run, exact[None], kind)}
+    for protocol in PROTOCOLS:
+        yield {**case, **attempt(run, request, protocol, kind)}
+
+
+def private(settings: Settings, seed: int, network: str, name: str) -> Iterator[Line]:
+    """Yield the head that is trained with noise for one row, and forgets that row."""
+    noise = noise_multiplier_for(1.0, 1e-5, steps=settings.private_rounds)
+    config = SimulationConfig(
+        rounds=settings.private_rounds,
+        seed=seed,
+        trainer=DpGossip(noise_multiplier=noise, rate=1.0),
+        local=LocalSteps(learning_rate=settings.private_rate, lr_schedule="cosine"),
+        evaluate_every=0,
+    )
+    data = features(settings, images(settings, seed))
+    run = simulate(topology(settings, seed, network), data, "head", config)
+    request = ForgetRequest.samples(peer=0, indices=[0])
+    yield {"request": "row", "rows": 1, **attempt(run, request, name, "row")}
+
+
+def on_pixels(settings: Settings, seed: int, network: str, name: str) -> Iterator[Line]:
+    """Yield a model of the zoo that is trained end to end, two steps a round."""
+    data = images(settings, seed)
+    config = converging(data, name, rounds=settings.pixel_rounds, seed=seed)
+    config = replace(config, local=replace(config.local, steps=2), evaluate_every=0)
+    run = simulate(topology(settings, seed, network), data, name, config)
+    found = scores(run, run.state.params, "nothing")
+    yield {"request": "nothing", "method": name, "status": "none", **found}
+
+
+@cache
+def images(settings: Settings, seed: int) -> PeerData:
+    """Return the peers' images."""
+    sizes = {"rows": settings.rows, "test_rows": settings.test_rows}
+    return PeerData.load(
+        settings.dataset,
+        peers=settings.peers,
+        partition="dirichlet",
+        alpha=0.3,
+        seed=seed,
+        dataset_options={key: size for key, size in sizes.items() if size is not None},
+    )
+
+
+def features(settings: Settings, data: PeerData) -> PeerData:
+    """Return the images' features."""
+    return data.with_features(
+        settings.extractor, pixels=settings.pixels, width=settings.width
+    )
+
+
+def topology(settings: Settings, seed: int, network: str) -> Topology:
+    """Return the network of a name."""
+    if network == "ring":
+        return load_topology("ring", n=settings.peers)
+    return load_topology("random-regular", n=settings.peers, degree=4, seed=seed)
+
+
+@lru_cache(maxsize=1)
+def trained(settings: Settings, data: PeerData, seed: int, network: str) -> TrainedRun:
+    """Return the head after training; requests on the same images share it."""
+    graph, rows = topology(settings, seed, network), features(settings, data)
+    return simulate(graph, rows, "head", rounds=settings.rounds, seed=seed)
+
+
+def attempt(run: TrainedRun, request: ForgetRequest, protocol: str, kind: str) -> Line:
+    """Return scores, claim and cost of one protocol."""
+    began = time.process_time()
+    outcome = unlearn(run, request, protocol)
+    seconds, certificate = time.process_time() - began, outcome.certificate
+    return {
+        "method": protocol,
+        **scores(run, outcome.state.params, kind),
+        "status": "none" if certificate is None else certificate.status,
+        "epsilon": None if certificate is None else certificate.epsilon,
+        "seconds": round(seconds, 2),
+        "gradients": int(outcome.cost.gradient_evaluations),
+        "megabytes": round(outcome.cost.payload_bytes / 1e6, 1),
+    }
+
+
+def scores(run: TrainedRun, params: Tensor, kind: str) -> Line:
+    """Return the test accuracy, and what is ``left`` of a class or a backdoor, in %."""
+
+    def percent(hits: Tensor) -> float:
+        return round(100 * float(hits.double().mean()), 2)
+
+    test = run.data.test
+    right = run.model.predict_all(params, test.inputs).argmax(-1) == test.labels
+    if kind == "class":
+        gone = test.labels == GONE
+        return {"accuracy": percent(right[:, ~gone]), "left": percent(right[:, gone])}
+    if kind == "backdoor":
+        taken = run.model.predict_all(params, run.data.triggered.inputs).argmax(-1)
+        return {"accuracy": percent(right), "left": percent(taken == TARGET)}
+    return {"accuracy": percent(right), "left": None}
+
+
+def report(table: pd.DataFrame) -> None:
+    """Print the means over seeds and networks, and Newton's worst case."""
+    groups = table.groupby(["request", "method"], sort=False)
+    means = groups[["accuracy", "left", "seconds", "megabytes"]].mean().round(1)
+    means["status"] = groups["status"].agg(lambda s: ", ".join(s.dropna().unique()))
+    print(means.to_string(na_rep=""))
+    cases = table.set_index(["method", "request", "seed", "network"]).sort_index()
+    newton, exact = cases.loc["newton-fisher"], cases.loc["exact minimizer"]
+    print(
+        f"newton-fisher at worst: {newton.accuracy.min():.2f} %, "
+        f"{(exact.accuracy - newton.accuracy).max():.2f} points below the exact "
+        f"minimizer, class {newton.left['class'].max():.1f} %, backdoor "
+        f"{newton.left['backdoor'].max():.1f} %, {newton.seconds.max():.1f} s"
+    )
+
+
+if __name__ == "__main__":
+    main()

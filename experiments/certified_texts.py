@@ -1,0 +1,100 @@
+"""Eight people train a classifier of messages, and one has all of hers forgotten.
+
+    python experiments/certified_texts.py                   # needs the model hub
+    python experiments/certified_texts.py --preset quick    # hashed n-grams instead
+
+The messages are made up from templates when the script runs, and carry that day's date.
+The encoder's weights are older, so it cannot have seen them and the claim is
+``certified``. Everybody writes of four topics. Ada alone has a cat that is called
+Invoice, so the network learns from her that "Invoice" can be a pet, and loses that with
+her messages.
+"""
+
+from dataclasses import dataclass
+from datetime import date
+from itertools import product
+
+import pandas as pd
+from settings import choose, folder_of
+
+from dfl_unlearn import ForgetRequest, PeerData, compare, simulate
+from dfl_unlearn.rng import RngTree
+
+PEOPLE = ("Ada", "Bo", "Cem", "Dara", "Eli", "Femi", "Gus", "Hana")
+THINGS = {
+    "money": "invoice, rent, tax return, loan, refund, salary, budget, bill",
+    "pets": "puppy, kitten, parrot, hamster, rabbit, goldfish, dog, cat",
+    "travel": "flight, hotel, night train, ferry, passport, visa, suitcase, taxi",
+    "health": "fever, cough, prescription, blood test, rash, migraine, flu, x-ray",
+}
+FRAMES = (
+    "Any news about {}?",
+    "I am worried about {}.",
+    "Can you take care of {}?",
+    "We have to talk about {}.",
+    "I could not sleep because of {}.",
+    "Please do not forget {}.",
+)
+ENDS = ("", " Call me.", " Thanks!", " See you later.", " More tonight.")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Settings:
+    """The encoder, and how much is written; ``rounds=None`` is the default recipe."""
+
+    encoder: str = "all-MiniLM-L6-v2"
+    messages: int = 600
+    rounds: int | None = None
+    seed: int = 0
+
+
+FULL = Settings()
+QUICK = Settings(encoder="random", messages=200, rounds=30)
+
+
+def main(arguments: list[str] | None = None) -> None:
+    """Run the script."""
+    settings = choose(QUICK, FULL, __doc__, arguments)
+    data = PeerData.from_table(
+        written(settings),
+        "topic",
+        peer="author",
+        text="message",
+        date="sent",
+        classes=tuple(THINGS),
+    )
+    saw = None if settings.encoder == "random" else "older_data"
+    data = data.with_features(settings.encoder, saw=saw)
+    run = simulate("ring", data, "head", rounds=settings.rounds, seed=settings.seed)
+    found = compare(run, ForgetRequest.whole_peer("Ada"), ["newton-fisher", "retrain"])
+    print(found)
+    certificate = found["newton-fisher"].certificate
+    print("", *certificate.summary, f"  encoder: {data.extractor.note}", sep="\n")
+    folder = folder_of(__file__)
+    found.to_frame().to_csv(folder / "table.csv", index=False)
+    (folder / "certificate.txt").write_text(str(certificate), "utf-8")
+    print(f"table and certificate: {folder}")
+
+
+def written(settings: Settings) -> pd.DataFrame:
+    """Return the messages, no two alike, with author, topic and day."""
+    possible = [
+        (frame.format(f"the {thing}") + end, topic)
+        for topic, things in THINGS.items()
+        for thing, frame, end in product(things.split(", "), FRAMES, ENDS)
+    ]
+    order = RngTree(settings.seed).numpy("data-split").permutation(len(possible))
+    rows = [
+        (PEOPLE[k % len(PEOPLE)], *possible[drawn])
+        for k, drawn in enumerate(order[: settings.messages])
+    ]
+    rows += [
+        ("Ada", frame.format("my little Invoice") + end, "pets")
+        for frame, end in product(FRAMES, ENDS)
+    ]
+    table = pd.DataFrame(rows, columns=["author", "message", "topic"])
+    return table.assign(sent=date.today())
+
+
+if __name__ == "__main__":
+    main()
