@@ -214,6 +214,8 @@ def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
     """
     if "format" in table:
         table = _as_meant(table, where)
+    elif _head_as_usual(table):
+        table = {**table, "training": {"converge": True, **table.get("training", {})}}
     if isinstance(table.get("training"), dict) and "converge" in table["training"]:
         table = _converging(table, where)
     # Sections that are left out are read as well, so that all defaults are filled in.
@@ -259,6 +261,13 @@ def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
     return experiment if graph is None else replace(experiment, topology=graph)
 
 
+def _head_as_usual(table: Mapping[str, Any]) -> bool:
+    """Tell whether plain gossip trains a ``head``, whose rates are unlike others'."""
+    model, training = table.get("model"), table.get("training", {})
+    usual = isinstance(training, dict) and "trainer" not in training
+    return usual and isinstance(model, dict) and model.get("use") == "head"
+
+
 def _converging(table: Mapping[str, Any], where: str) -> dict[str, Any]:
     """Return tables with what ``training.converge`` stands for; other keys win."""
     given = dict(table["training"])
@@ -270,7 +279,9 @@ def _converging(table: Mapping[str, Any], where: str) -> dict[str, Any]:
     plain = {**table, "training": given}
     if not asked:
         return plain
-    experiment = read_experiment(plain, where)
+    experiment = read_experiment(
+        {**table, "training": {**given, "converge": False}}, where
+    )
     _, data, model = build_parts(experiment)
     config = converging(data, model, rounds=given.get("rounds"))
     chosen = to_tables(config, _REGISTRIES.values())

@@ -163,7 +163,8 @@ def forgetting(
     exact = exact_minimizer(run, run.data.without(request), gradient_norm=1e-8).theta
     yield {**case, "method": "exact minimizer", **scores(run, exact[None], kind)}
     for protocol in PROTOCOLS:
-        yield {**case, **attempt(run, request, protocol, kind)}
+        if (protocol, kind) != ("at-peer", "peer"):  # it trains on what the owner keeps
+            yield {**case, **attempt(run, request, protocol, kind)}
 
 
 def private(settings: Settings, seed: int, network: str, name: str) -> Iterator[Line]:

@@ -20,7 +20,7 @@ NAMES = {
 CLAIMS = {
     "exact": "exact",
     "certified": "certified",
-    "certified_conditional": "certified if the extractor never saw the forgotten images",
+    "certified_conditional": "certified if the extractor never saw these images",
     "heuristic": "heuristic",
     "none": "no certificate",
 }

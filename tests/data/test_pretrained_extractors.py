@@ -109,12 +109,16 @@ def test_timm_gives_its_own_features(tmp_path):
     assert "32 px" in DATA.with_features(tmp_path / "timm", pixels=32).name
 
 
-def test_torchvision_gives_what_its_classifier_reads(monkeypatch):
+def test_torchvision_gives_what_its_classifier_reads(tmp_path, monkeypatch):
     from torchvision import models
 
     module, weights = models.resnet18().eval(), models.ResNet18_Weights.DEFAULT
-    state = module.state_dict()
-    monkeypatch.setattr(models.WeightsEnum, "get_state_dict", lambda *a, **k: state)
+    monkeypatch.setenv("TORCH_HOME", str(tmp_path))
+    monkeypatch.delattr(torch.hub, "download_url_to_file")
+    with pytest.raises(MissingDataError, match=f"into {tmp_path}/hub/checkpoints"):
+        DATA.with_features("torchvision/resnet18", pixels=32)
+    file = tmp_path / "hub" / "checkpoints" / weights.url.rpartition("/")[2]
+    torch.save(module.state_dict(), file)
     module.fc = torch.nn.Identity()
     expected = module(weights.transforms()(IMAGES / 255))
     assert_features(DATA, "torchvision/resnet18", expected)

@@ -217,8 +217,7 @@ def test_a_head_learns_a_backdoor_and_forgets_it_with_a_certificate(tmp_path):
     trigger = Trigger(size=2, corner="top-left")
     data, request = backdoored(DIGITS, trigger=trigger, target=0, peer=1, fraction=0.3)
     data = data.with_features("random", width=128)
-    config = replace(converging(data, "head", rounds=100), dtype="float64")
-    simulate("ring", data, "head", config, folder=tmp_path / "run")
+    simulate("ring", data, "head", rounds=100, folder=tmp_path / "run")
     outcome = unlearn(load_run(tmp_path / "run"), request, "newton-fisher")
     assert outcome.certificate.status == "certified"
     frame = pd.DataFrame(evaluate(outcome, ["attack-success"]).rows)
@@ -229,10 +228,11 @@ def test_a_head_learns_a_backdoor_and_forgets_it_with_a_certificate(tmp_path):
 
 def test_a_file_gives_the_features_of_the_call():
     table = {"data": {"features": {"use": "random", "width": 16, "whiten": 4}}}
-    experiment = read_experiment(table)
+    experiment = read_experiment({**table, "model": {"use": "head"}})
     assert read_experiment(to_config(experiment)) == experiment
     same = PeerData.load("digits", peers=8).with_features("random", width=16, whiten=4)
     assert build_parts(experiment)[1].fingerprint() == same.fingerprint()
+    assert experiment.training == converging(same, "head")
     with pytest.raises(DflUnlearnError, match=r"data\.features\.pixels"):
         read_experiment({"data": {"features": {"use": "resnet18", "pixels": 0}}})
 
