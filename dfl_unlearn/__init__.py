@@ -40,6 +40,7 @@ _TOPICS = {
         "SimulationConfig": "dfl_unlearn.engine.config",
         "converging": "dfl_unlearn.engine.training.defaults",
         "LocalSteps": "dfl_unlearn.engine.config",
+        "DpGossip": "dfl_unlearn.engine.trainers.dp_gossip",
         "RecordPlan": "dfl_unlearn.record.plan",
         "ExecutionConfig": "dfl_unlearn.engine.config",
     },
@@ -56,6 +57,7 @@ _TOPICS = {
         "FineTune": "dfl_unlearn.unlearning.protocols.fine_tune",
         "AtPeer": "dfl_unlearn.unlearning.at_peer.at_peer",
         "R2d": "dfl_unlearn.unlearning.rewind.r2d",
+        "DpGossipBaseline": "dfl_unlearn.baselines.dp_gossip",
     },
     "Comparing": {
         "compare": "dfl_unlearn.comparing",
@@ -120,6 +122,7 @@ __all__ = [  # noqa: RUF022
     "SimulationConfig",
     "converging",
     "LocalSteps",
+    "DpGossip",
     "RecordPlan",
     "ExecutionConfig",
     # Forgetting
@@ -134,6 +137,7 @@ __all__ = [  # noqa: RUF022
     "FineTune",
     "AtPeer",
     "R2d",
+    "DpGossipBaseline",
     # Comparing
     "compare",
     "ProtocolComparison",
@@ -169,6 +173,7 @@ __all__ = [  # noqa: RUF022
 
 if TYPE_CHECKING:
     from dfl_unlearn.accounting.certificate import Certificate
+    from dfl_unlearn.baselines.dp_gossip import DpGossipBaseline
     from dfl_unlearn.comparing import ProtocolComparison, compare
     from dfl_unlearn.data.forget import ForgetRequest
     from dfl_unlearn.data.peers import PeerData
@@ -178,6 +183,7 @@ if TYPE_CHECKING:
     from dfl_unlearn.engine.simulator import resume, simulate
     from dfl_unlearn.engine.state import PeerState
     from dfl_unlearn.engine.tracing.of_peer import influence
+    from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
     from dfl_unlearn.engine.training.defaults import converging
     from dfl_unlearn.engine.training.loop import continue_training
     from dfl_unlearn.evaluation.metrics import measures, metrics
