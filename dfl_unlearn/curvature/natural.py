@@ -33,12 +33,12 @@ _STEPS = 100
 _PASSES = 5
 _BATCH_ROWS = (16, 128)
 _UPDATE_EVERY = 10
-_RATE = 0.5
-_MOMENTUM = 0.5
+_RATE = 0.15
+_MOMENTUM = 0.7
 _FIRST_DAMPING = 0.03
 _LEAST_DAMPING = 1e-3
 _WAY_BACK = 0.5
-_PULL = 0.1  # gamma over mu
+_PULL = 0.15  # gamma over mu
 _TOLERATED = 0.15  # share of training's gain in loss that the pull may cost
 
 

@@ -181,7 +181,8 @@ def message_guard(
     return Guard(
         request_id=request.request_id,
         released=released,
-        sums=getattr(protocol, "assume_secure_aggregation", False),
+        sums=getattr(protocol, "assume_secure_aggregation", False)
+        or getattr(protocol, "from_zero", False),
     )
 
 

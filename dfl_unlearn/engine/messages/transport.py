@@ -67,7 +67,8 @@ class Guard:
         request_id: The request.
         released: Tells whether a noised release of it is in the ledger.
         sums: Whether sums over all peers pass before, as secure aggregation is
-            assumed to hide them.
+            assumed to hide them, or as they follow from retained rows and a public
+            start alone.
     """
 
     request_id: str

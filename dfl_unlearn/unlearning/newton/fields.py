@@ -122,7 +122,13 @@ class NewtonFields(UnlearningProtocol):
     @property
     def alone(self) -> bool:
         """Whether the requester corrects without a message."""
-        return self.views and not self.assume_secure_aggregation
+        return self.views and not (self.assume_secure_aggregation or self.from_zero)
+
+    @property
+    def from_zero(self) -> bool:
+        """Whether sums are in view, and so must owe nothing to the trained models."""
+        in_view = self.views and not self.assume_secure_aggregation
+        return in_view and self.curvature == "exact_cg"
 
     @property
     def steps_are_open(self) -> bool:
@@ -232,9 +238,17 @@ def _check_views(protocol: NewtonFields) -> None:
         ),
         "assume_stationary": (False, "what training recorded of its residual is used"),
     }
-    if not protocol.assume_secure_aggregation:
+    if protocol.from_zero:
         needed |= {
-            "curvature": ("local", why + "; or set assume_secure_aggregation=True"),
+            "assume_stationary": (False, why),
+            "state_policy": ("published_state", "every request starts from zero"),
+        }
+    if protocol.alone:
+        needed |= {
+            "curvature": (
+                "local",
+                why + "; or use 'exact_cg', or set assume_secure_aggregation=True",
+            ),
             "state_policy": ("published_state", "only the requester knows the other"),
             "damping": (0.0, "the claim needs the correction as derived"),
             "newton_steps": (1, "a second step would need a message"),

@@ -6,8 +6,10 @@ bounds its distance (``docs/derivations.md`` D4).
 """
 
 import math
+from dataclasses import replace
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from dfl_unlearn._base.assumption import Assumption
@@ -16,10 +18,15 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.newton.bounds import PriorBound, bound_after_step
+from dfl_unlearn.unlearning.newton.bounds import PriorBound, bound_after_step, no_bound
 from dfl_unlearn.unlearning.newton.curvature import check_curvature, curvature_claim
 from dfl_unlearn.unlearning.newton.path import mean_path
-from dfl_unlearn.unlearning.newton.variant import FLOAT_BYTES, Correction, Variant
+from dfl_unlearn.unlearning.newton.variant import (
+    FLOAT_BYTES,
+    Correction,
+    Variant,
+    check_viewable,
+)
 
 GRADIENT_BOUND = (
     "|grad F-| / lambda at the corrected model, in float64 over all retained rows"
@@ -51,11 +58,8 @@ class MeanModel(Variant):
     ) -> Correction:
         """Correct the mean model and give every peer its part."""
         protocol, n, provable = self.protocol, run.topology.n, self.measures(run)
-        start = self.starting_models(run).mean(0)
         models = self.aligned_models(run, transport)
-        transport.all_reduce(
-            "mean model", FLOAT_BYTES * run.model.size, request.requester
-        )
+        start = self.common_start(run, request, transport)
         aims = provable and not protocol.assume_stationary
         gradient_norm = self.cap_share * protocol.residual_cap * kept.model.l2
         path = mean_path(
@@ -84,6 +88,14 @@ class MeanModel(Variant):
             note=path.note,
         )
         return self.share_out(mean, run, kept, request, rng, transport)
+
+    def common_start(
+        self, run: TrainedRun, request: ForgetRequest, transport: Transport
+    ) -> Tensor:
+        """Return the point that the steps start from, ``(P,)`` float64."""
+        payload = FLOAT_BYTES * run.model.size
+        transport.all_reduce("mean model", payload, request.requester)
+        return self.starting_models(run).mean(0)
 
     def aligned_models(self, run: TrainedRun, transport: Transport) -> Tensor:
         """Return the peers' models before the correction, ``(N, P)`` float64."""
@@ -117,7 +129,7 @@ class MeanModel(Variant):
     def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
         """Add secure aggregation, which a claim about all messages rests on."""
         assumptions = super().release_assumptions(run)
-        if self.protocol.views:
+        if self.protocol.assume_secure_aggregation:
             assumptions.append(
                 Assumption(
                     name="secure aggregation",
@@ -131,7 +143,7 @@ class MeanModel(Variant):
         return assumptions
 
     def exposure(self) -> tuple[str, ...]:
-        """Name the sums over all peers, unless they are assumed to be hidden."""
+        """Name the sums over all peers, unless the claim covers them."""
         if self.protocol.views:
             return ()
         return (
@@ -139,3 +151,56 @@ class MeanModel(Variant):
             f"that the correction takes, carry no noise: scope {self.protocol.scope} "
             f"covers final models{self.also_exposed}",
         )
+
+
+class FromZero(MeanModel):
+    """The same steps from zero, for claims about all messages.
+
+    Every point and every sum follows from retained rows and public sizes, so they are
+    the same without the forgotten rows. The minimizer does not depend on the start, and
+    the number of steps only as the logarithm of its distance.
+    """
+
+    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+        """Refuse a model whose result would depend on the start."""
+        check_viewable(run)
+
+    def common_start(
+        self, run: TrainedRun, request: ForgetRequest, transport: Transport
+    ) -> Tensor:
+        """Return zeros, which takes no message."""
+        return torch.zeros(run.model.size, dtype=torch.float64)
+
+    def correct(
+        self,
+        run: TrainedRun,
+        kept: Objective,
+        request: ForgetRequest,
+        rng: RngTree,
+        transport: Transport,
+    ) -> Correction:
+        """Solve, and tell the user that this is no correction of what was trained."""
+        return replace(
+            super().correct(run, kept, request, rng, transport),
+            move=None,
+            note=f"Under scope {self.protocol.scope}, Newton/Fisher does not use the "
+            "trained models: it solves again from zero on the retained rows, so that "
+            "no message tells of the forgotten ones.",
+        )
+
+    def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
+        """Say why there is none."""
+        return no_bound("for steps that start from zero")
+
+    def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
+        """Add why the sums before the release tell nothing."""
+        return [
+            *super().release_assumptions(run),
+            Assumption(
+                name="messages before the release",
+                value="sums over retained rows, from a start at zero",
+                source="proven",
+                note="neither forgotten rows nor trained models enter them, so the "
+                "reference sends the same; retained rows are not hidden",
+            ),
+        ]

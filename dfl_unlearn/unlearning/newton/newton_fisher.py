@@ -42,7 +42,7 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
 from dfl_unlearn.unlearning.newton import steps
 from dfl_unlearn.unlearning.newton.fields import NewtonFields
-from dfl_unlearn.unlearning.newton.mean import MeanModel
+from dfl_unlearn.unlearning.newton.mean import FromZero, MeanModel
 from dfl_unlearn.unlearning.newton.own_models import IndependentNoise, NoisedCorrection
 from dfl_unlearn.unlearning.newton.requester_alone import RequesterAlone
 from dfl_unlearn.unlearning.newton.stack import StackOfModels
@@ -63,9 +63,10 @@ class NewtonFisher(NewtonFields):
         delta: Failure probability of the claim.
         scope: ``joint``: an observer of all peers' final models; ``release``: of one;
             ``view_joint``: of all messages after the request to all peers but the
-            owners, ``view``: to one of them. Under the views nothing is sent before
-            the noised release: the requester corrects alone
-            (``curvature="local"``) from the residual that training recorded.
+            owners, ``view``: to one of them. Under the views the peers solve from zero
+            on retained rows, so that no message tells of the others. With
+            ``curvature="local"`` the requester corrects alone instead, from the
+            residual that training recorded, which takes a far larger cap.
         target: ``consensus``: the minimizer of the network's objective, for all peers;
             ``dsgd_fixed_point``: where D-SGD itself would rest, a model per peer (for
             full-batch cta with one local step and a constant rate; with
@@ -153,6 +154,8 @@ class NewtonFisher(NewtonFields):
         """The variant that the fields ask for."""
         if self.alone:
             return RequesterAlone(self)
+        if self.from_zero:
+            return FromZero(self)
         if self.stacked:
             return StackOfModels(self)
         return {

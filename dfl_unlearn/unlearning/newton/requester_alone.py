@@ -54,12 +54,11 @@ from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import (
     MissingRecordError,
     ResidualExceedsCapError,
-    UnsupportedRequestError,
 )
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.shift import Removal
 from dfl_unlearn.unlearning.newton.bounds import PriorBound, bound_without_messages
-from dfl_unlearn.unlearning.newton.variant import Correction, Variant
+from dfl_unlearn.unlearning.newton.variant import Correction, Variant, check_viewable
 
 
 class RequesterAlone(Variant):
@@ -67,13 +66,7 @@ class RequesterAlone(Variant):
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Refuse a run whose owners could not bound their correction alone."""
-        if not (run.model.convex and run.model.l2 > 0):
-            raise UnsupportedRequestError(
-                "scope: must be 'joint' or 'release' for a model that is not strongly "
-                f"convex, got a view with convex={run.model.convex}, "
-                f"l2={run.model.l2:g}; nothing bounds a correction there that no "
-                "message may check"
-            )
+        check_viewable(run)
         if run.record is None or run.state.round not in run.record.training_residual:
             raise MissingRecordError(
                 "record: must hold training_residual of the last round for a view, got "
@@ -139,7 +132,8 @@ class RequesterAlone(Variant):
             "residual_cap: the corrected model could not be shown to lie within "
             f"{self.protocol.residual_cap:g} of the exact minimizer without the "
             "data; nothing was sent. Train for more rounds or with a falling "
-            "learning rate, or fix a larger cap for all requests in advance; "
+            "learning rate, use curvature='exact_cg', or fix a larger cap for all "
+            "requests in advance; "
             f"{HINDSIGHT}",
             evidence=f"the bound on the distance is {correction.distance:.3g}",
         )
@@ -226,6 +220,8 @@ def _guess(
 def _least_share(run: TrainedRun, mine: NDArray[np.bool_], way: float) -> float:
     """Return s: what is left at least of the requester's curvature along the way."""
     model = run.model
+    if model.structure is None:  # convex, but not linear in the inputs that B bounds
+        return 0.0
     if model.loss_name == "squared-error":
         return 1.0
     if way == math.inf:

@@ -51,6 +51,8 @@ from dfl_unlearn.unlearning.requests.membership import (
 )
 from dfl_unlearn.unlearning.requests.progress import request_progress
 
+_DROWNING = 0.5  # norm of the noise over that of the released models
+
 
 def check_run(variant: Variant, run: TrainedRun, request: ForgetRequest) -> None:
     """Refuse what cannot work, and a release that the budget has no room for."""
@@ -156,7 +158,7 @@ def unlearn(
         info={
             **_sizes(variant, correction, rows, plan, kept.rows),
             **prior.numbers,
-            **({"note_fit": correction.note} if correction.note else {}),
+            **_notes(variant, correction, rows, plan),
         },
         progress=request_progress(transport),
     )
@@ -205,6 +207,25 @@ def _discreet_solvers(protocol: NewtonFields, run: TrainedRun) -> Iterator[None]
             f"another curvature, for all requests in advance; {HINDSIGHT}",
             evidence=str(error),
         ) from None
+
+
+def _notes(
+    variant: Variant, correction: Correction, rows: Tensor, plan: ReleasePlan
+) -> dict[str, str]:
+    """Return sentences for the user; that on noise reads released models only."""
+    notes = {"note_steps": correction.note} if correction.note else {}
+    noise = plan.release.noise_std * math.sqrt(rows.numel())
+    if noise * variant.noise_share(correction) > _DROWNING * float(rows.norm()):
+        remedy = (
+            "Use curvature='exact_cg' and the default residual_cap: the scope stays."
+            if variant.protocol.alone
+            else "Lower residual_cap or raise epsilon."
+        )
+        notes["note_noise"] = (
+            "The noise of Newton/Fisher is more than half as large as the released "
+            f"model, and may drown what it has learned. {remedy}"
+        )
+    return notes
 
 
 def _sizes(

@@ -15,7 +15,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.folder.refusals import HINDSIGHT
 from dfl_unlearn.engine.messages.transport import Transport, multiples
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.errors import ResidualExceedsCapError
+from dfl_unlearn.errors import ResidualExceedsCapError, UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.cap import ROUNDING_SHARE
 from dfl_unlearn.unlearning.certificates.parties import convexity, held_multiples
@@ -42,7 +42,8 @@ class Correction:
         rows: Models before the noise, shape ``(N, P)`` float64.
         models: What peers add their part of a correction to, shape ``(N, P)`` float64:
             their own models, aligned first where the protocol says so.
-        move: What was added to the mean model, shape ``(P,)``; None for a stack.
+        move: What was added to the mean model, shape ``(P,)``; None where the
+            steps did not start there.
         weights: The multiple of ``move`` that each peer takes, shape ``(N,)``, with
             what its way there makes of it.
         distance: Bound on the largest distance of a peer's model to its target; for a
@@ -68,6 +69,17 @@ class Correction:
     sample_gradients: int
     hvps: int
     note: str = ""
+
+
+def check_viewable(run: TrainedRun) -> None:
+    """Refuse a model for which nothing can be claimed about all messages."""
+    if not (run.model.convex and run.model.l2 > 0):
+        raise UnsupportedRequestError(
+            "scope: must be 'joint' or 'release' for a model that is not strongly "
+            f"convex, got a view with convex={run.model.convex}, "
+            f"l2={run.model.l2:g}; nothing bounds a correction there that no "
+            "message may check"
+        )
 
 
 class Variant(ABC):

@@ -295,7 +295,9 @@ def test_owners_of_a_class_check_public_shares_and_all_are_charged(run):
 @pytest.mark.parametrize(
     ("changes", "named"),
     [
-        ({"curvature": "exact_cg"}, "curvature: must be 'local'.*assume_secure"),
+        ({"curvature": "exact_cg", "assume_stationary": True}, "must be False"),
+        ({"curvature": "exact_cg", "state_policy": "secret_state"}, "from zero"),
+        ({"curvature": "lissa"}, "curvature: must be 'local'.*assume_secure"),
         ({"curvature": "diag_fisher"}, "curvature: must be 'local'"),
         ({"target": "dsgd_fixed_point"}, "must be"),
         ({"noise_placement": "independent"}, "noise_placement: must be 'broad"),
@@ -457,8 +459,9 @@ def test_the_record_must_hold_the_residual_of_the_last_round(run):
 def test_networks_are_pointed_to_final_models():
     model = models.build("mlp", input_shape=(6,), num_classes=3, hidden=(4,), l2=0.01)
     deep = simulate("ring", DATA, model, SimulationConfig(rounds=2))
-    with pytest.raises(UnsupportedRequestError, match="'joint' or 'release'"):
-        unlearn(deep, REQUEST, VIEW)
+    for protocol in (VIEW, ZERO):
+        with pytest.raises(UnsupportedRequestError, match="'joint' or 'release'"):
+            unlearn(deep, REQUEST, protocol)
 
 
 def test_a_missed_cap_is_refused_at_the_requester(run):
@@ -469,6 +472,53 @@ def test_a_missed_cap_is_refused_at_the_requester(run):
     assert float(kept) > 0.01
     assert kept not in str(caught.value)
     assert run.ledger.entries == ()
+
+
+# --- from zero ----------------------------------------------------------------------
+
+ZERO = NewtonFisher(scope="view_joint", recovery_rounds=0)
+
+
+@pytest.mark.parametrize(
+    "request_", [REQUEST, ForgetRequest.whole_peer(3), ForgetRequest.class_(2)]
+)
+def test_from_zero_a_view_takes_no_more_noise_than_final_models(run, request_):
+    outcome = unlearn(replace(run, record=None), request_, ZERO)
+    claim = outcome.certificate
+    assert (claim.status, claim.scope) == ("certified", "view_joint")
+    assert claim.noise_std == gaussian_noise_std(1.0, 1e-5, 1.01e-3)
+    corrected = outcome.state.params[0] - claim.noise_std * noise_of(outcome)
+    exact = exact_minimizer(run, run.data.without(outcome.request)).theta
+    assert float((corrected - exact).norm()) <= ZERO.residual_cap
+    assert "does not use the trained models" in str(outcome)
+    assert "drown" not in str(outcome)
+
+
+@pytest.mark.parametrize(("protocol", "same"), [(ZERO, True), (SECURE, False)])
+def test_no_sum_from_zero_depends_on_forgotten_rows(run, protocol, same, monkeypatch):
+    store = replace(DATA.store, inputs=DATA.store.inputs.clone())
+    store.inputs[REQUEST.resolve(DATA).mask(DATA)] *= -5
+    other = simulate("ring", replace(DATA, store=store), MODEL, run.config)
+    gradient, views = Objective.gradient, []
+
+    def watched(self, theta):
+        found = gradient(self, theta)
+        views[-1] += [theta.tolist(), found.tolist()]
+        return found
+
+    monkeypatch.setattr(Objective, "gradient", watched)
+    for world in (run, other):
+        views.append([])
+        outcome = unlearn(world, REQUEST, protocol)
+        views[-1] += [*outcome.messages, outcome.state.params.tolist()]
+    assert (views[0] == views[1]) == same
+    assert ("mean model" not in {m.kind for m in outcome.messages}) == same
+
+
+def test_noise_that_drowns_the_model_is_told_with_the_remedy(run):
+    assert "Use curvature='exact_cg'" in unlearn(run, REQUEST, VIEW).info["note_noise"]
+    wide = NewtonFisher(residual_cap=1.0)
+    assert "Lower residual_cap" in unlearn(run, REQUEST, wide).info["note_noise"]
 
 
 # --- with secure aggregation ----------------------------------------------------------

@@ -1,0 +1,194 @@
+"""Newton/Fisher with its default fields: cheaper than retraining, on any model."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+from networks import blobs
+from torch import nn
+
+from dfl_unlearn import (
+    ForgetRequest,
+    LocalSteps,
+    NewtonFisher,
+    PeerData,
+    SimulationConfig,
+    simulate,
+    unlearn,
+)
+from dfl_unlearn.curvature import natural
+from dfl_unlearn.curvature.kronecker import KroneckerHessian
+from dfl_unlearn.curvature.operators import Objective
+from dfl_unlearn.curvature.running import RunningFisher
+from dfl_unlearn.data.poison import Trigger, backdoored
+from dfl_unlearn.engine.messages.transport import HEADER_BYTES
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.zoo import linear, logistic
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.newton import path
+
+DATA = blobs([30, 20, 25, 25])
+REQUEST = ForgetRequest.samples(peer=3, fraction=0.2)
+TRIGGER = Trigger(size=2)
+
+
+def training(rounds, **local):
+    return SimulationConfig(rounds=rounds, local=LocalSteps(**local), evaluate_every=0)
+
+
+def digits():
+    return PeerData.load("digits", peers=8, partition="dirichlet", alpha=0.5)
+
+
+def hits(run, state, inputs, labels):
+    given = run.model.predict_all(state.params, inputs).argmax(-1)
+    return float((given == labels).double().mean())
+
+
+@pytest.fixture(scope="module")
+def small():
+    return simulate("ring", DATA, "logistic", training(8))
+
+
+@pytest.fixture(scope="module")
+def poisoned():
+    data, _ = backdoored(digits(), trigger=TRIGGER, target=0, fraction=0.5, peer=3)
+    return simulate("ring", data, "mlp")
+
+
+# --- strongly convex models ----------------------------------------------------------
+
+
+@pytest.mark.long
+def test_a_certificate_costs_less_than_short_training_with_all_counted(monkeypatch):
+    run = simulate("ring", digits(), "logistic", training(200))
+    gradient, passes = Objective.gradient, []
+
+    def counted(self, theta):
+        passes.append(self.rows)
+        return gradient(self, theta)
+
+    monkeypatch.setattr(Objective, "gradient", counted)
+    outcome = unlearn(run, REQUEST, NewtonFisher(recovery_rounds=0))
+    assert outcome.certificate.status == "certified"
+    spent = outcome.cost.gradient_evaluations
+    assert sum(passes) + passes[0] < spent < 0.7 * run.info["sample_gradients"]
+    sent = [(m.kind, m.nbytes - HEADER_BYTES) for m in outcome.messages]
+    assert sent.count(("gradient", 8 * 650)) == 14 * len(passes)
+    assert sent.count(("kronecker factors", 8 * (65 * 33 + 55))) == 14
+
+
+@pytest.mark.parametrize("bias", [True, False])
+@pytest.mark.parametrize(("classes", "size"), [(0, 1.0), (2, 1.0), (3, 0.0)])
+def test_the_product_is_the_hessian_for_one_output_or_even_odds(classes, size, bias):
+    model = (logistic if classes else linear)((6,), classes, bias=bias)
+    objective = Objective(
+        model=model,
+        inputs=DATA.store.inputs,
+        labels=DATA.store.labels % 2,
+        weights=np.linspace(0, 0.02, 100),
+    )
+    vector = model.init(RngTree(0)).double()
+    factors = KroneckerHessian(objective)
+    factors.update(size * vector)
+    back = factors.solve(objective.hessian(size * vector) @ vector)
+    np.testing.assert_allclose(back, vector, rtol=1e-9)
+
+
+def test_newton_steps_finish_where_quasi_newton_steps_fall_short(small, monkeypatch):
+    assert unlearn(small, REQUEST, NewtonFisher()).cost.hvps == 0
+    monkeypatch.setattr(path, "_QUASI_NEWTON_STEPS", 2)
+    outcome = unlearn(small, REQUEST, NewtonFisher())
+    assert outcome.cost.hvps > 0
+    assert outcome.certificate.status == "certified"
+
+
+def test_a_start_within_the_cap_is_corrected_all_the_same(small):
+    outcome = unlearn(small, REQUEST, NewtonFisher(residual_cap=1e4))
+    norms = outcome.trace["gradient_norm"]
+    assert norms[-1] <= 0.1 * norms[0]
+
+
+def test_runs_of_the_first_release_keep_their_steps(small):
+    old = unlearn(replace(small, keyed=False), REQUEST, NewtonFisher())
+    plain = unlearn(small, REQUEST, NewtonFisher(solver="newton"))
+    assert list(old.trace["gradient_norm"]) == list(plain.trace["gradient_norm"])
+
+
+def test_an_unknown_solver_is_refused():
+    with pytest.raises(InvalidArgumentError, match="solver"):
+        NewtonFisher(solver="fast")
+
+
+# --- networks ------------------------------------------------------------------------
+
+
+@pytest.mark.long
+def test_a_network_loses_a_trigger_and_keeps_its_accuracy(poisoned):
+    run, test = poisoned, poisoned.data.test
+    outcome, again, retrained = (
+        unlearn(run, ForgetRequest.whole_peer(3), name)
+        for name in ("newton-fisher", "newton-fisher", "retrain")
+    )
+    triggered = TRIGGER.apply(test.inputs[test.labels != 0])
+    assert hits(run, run.state, triggered, 0) > 0.5
+    assert hits(run, outcome.state, triggered, 0) < 0.02
+    best = hits(run, retrained.state, test.inputs, test.labels)
+    assert hits(run, outcome.state, test.inputs, test.labels) > best - 0.02
+    assert outcome.cost.sample_gradients < 0.4 * retrained.cost.sample_gradients
+    assert outcome.certificate.status == "heuristic"
+    assert "note_steps" not in outcome.info
+    assert torch.equal(outcome.state.params, again.state.params)
+
+
+@pytest.mark.long
+def test_a_network_loses_a_class(poisoned):
+    x, y = poisoned.data.test.inputs, poisoned.data.test.labels
+    outcome = unlearn(poisoned, ForgetRequest.class_(6), "newton-fisher")
+    assert hits(poisoned, poisoned.state, x[y == 6], 6) > 0.9
+    assert hits(poisoned, outcome.state, x[y == 6], 6) == 0
+    assert hits(poisoned, outcome.state, x[y != 6], y[y != 6]) > 0.92
+
+
+@pytest.mark.long
+def test_a_fit_that_is_not_regained_is_told(poisoned, monkeypatch):
+    monkeypatch.setattr(natural, "_WAY_BACK", 1.0)
+    monkeypatch.setattr(natural, "_RATE", 1e-6)
+    assert "Raise recovery_rounds" in str(unlearn(poisoned, REQUEST, "newton-fisher"))
+
+
+class Mixed(nn.Module):
+    """Layers without factors, and such that are called twice, in place or never."""
+
+    def __init__(self):
+        super().__init__()
+        self.conv = nn.Conv2d(1, 2, 3, padding="same")
+        self.recurrent = nn.GRU(6, 8, batch_first=True)
+        self.twice = nn.Sequential(nn.Linear(8, 8), nn.ReLU(inplace=True))
+        self.never = nn.Linear(2, 2)
+        self.last = nn.Sequential(nn.LayerNorm(8), nn.Dropout(0.1), nn.Linear(8, 3))
+
+    def forward(self, x):
+        x = self.recurrent(self.conv(x.view(-1, 1, 2, 3)).flatten(2))[0][:, -1]
+        return self.last(x + self.twice(self.twice(x)))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("loss", ["cross-entropy", nn.MultiMarginLoss()])
+def test_any_layers_and_losses_are_taken(loss):
+    model = FlatModel.from_module(Mixed(), loss, start="fresh")
+    config = training(30, optimizer="adam", learning_rate=0.03)
+    run = simulate("ring", DATA, model, config)
+    outcome = unlearn(run, REQUEST, NewtonFisher(recovery_rounds=0))
+    assert hits(run, outcome.state, DATA.test.inputs, DATA.test.labels) > 0.9
+
+
+def test_the_running_fisher_of_a_regression_is_its_hessian():
+    model, x = linear((6,), l2=0.3), DATA.store.inputs.double()
+    vector, fisher = model.init(RngTree(0)).double(), RunningFisher(model)
+    fisher.update(vector, (x, x[:, 0]), np.random.default_rng(0))
+    mean = Objective(model=model, inputs=x, labels=x[:, 0], weights=np.full(100, 0.01))
+    back = fisher.solve(mean.hessian(vector) @ vector, 0.3)
+    np.testing.assert_allclose(back, vector, rtol=1e-9)
