@@ -13,7 +13,7 @@ ends half way, and pauses while it costs too much of the fit. The damping :math:
 rises where a step gains less than was predicted and falls where it gains as much: the
 rule of Levenberg and Marquardt, as in Martens and Grosse (2015).
 
-The constants were chosen on digits, MNIST and CIFAR-10; see ``docs/newton.md``.
+The constants were chosen on digits, MNIST and CIFAR-10. ``docs/newton.md`` has figures.
 """
 
 import math
