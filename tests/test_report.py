@@ -299,3 +299,11 @@ def test_consensus_has_ticks_that_do_not_depend_on_its_height():
     axis = page.data["consensus"]["layout"]["yaxis"]
     assert axis["rangemode"] == "tozero"
     assert axis["nticks"] == 6
+
+
+@pytest.mark.parametrize("peer", [0, 3])
+def test_a_network_that_a_peer_had_left_before_has_a_page(peer):
+    run = simulate("ring", blobs([6] * 4), "logistic", SimulationConfig(rounds=4))
+    request = ForgetRequest.whole_peer(peer, departure="leave")
+    smaller = unlearn(run, request, "retrain", reference=True).reference
+    assert "A diamond is a peer that has left" in Page(report_page(smaller)).text

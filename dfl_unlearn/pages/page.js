@@ -69,6 +69,14 @@ page.draw = (place, spec) =>
     responsive: true,
   });
 
+// Moves traces that ask for it some pixels sideways, so that no bar hides another.
+page.standAside = function (place) {
+  for (const { uid, meta } of place.data) {
+    const drawn = meta && place.querySelector(`.scatterlayer .trace${uid}`);
+    if (drawn) drawn.style.translate = `${5 * meta.aside}px`;
+  }
+};
+
 page.start = async function () {
   for (const place of document.querySelectorAll(".chart")) {
     const text = place.parentElement.querySelector('script[type="application/json"]');
@@ -81,6 +89,8 @@ page.start = async function () {
     const then = hook?.(place, spec, () => (ready ? page.draw(place, spec) : undefined));
     ready = true;
     await page.draw(place, spec);
+    page.standAside(place);
+    place.on("plotly_afterplot", () => page.standAside(place));
     then?.();
     performance.mark(place.id); // read by benchmarks/page.py
     await new Promise((resolve) => setTimeout(resolve)); // lets the page answer between

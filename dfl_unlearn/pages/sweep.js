@@ -75,6 +75,14 @@
     return { type: log ? "log" : "linear", title: { text: escape(title) }, ...(log ? { dtick: "D2", tickformat: Math.min(...values) >= 1 ? "~s" : "~g" } : {}) };
   };
 
+  // Marks side by side are scaled like bars, from 0, unless their range is given.
+  const around = function (points) {
+    const low = Math.min(...points.map((point) => point.mean - point.spread));
+    const high = Math.max(...points.map((point) => point.mean + point.spread));
+    const margin = 0.08 * (high - low || Math.abs(high) || 1);
+    return [low - margin, high + margin];
+  };
+
   const orderOf = (values) =>
     [...new Set(values)].sort((a, b) =>
       typeof a === "number" && typeof b === "number" ? a - b : 0,
@@ -201,6 +209,7 @@
         legend: { orientation: "h", y: 1.02, yanchor: "bottom" },
         hovermode: "closest",
       };
+      if (!numeric && points.length && layout.yaxis.type === "linear") layout.yaxis.range = around(points);
       const words =
         points.length === 0
           ? `${title} has no values against ${x.name}; choose another metric, world or axis.`

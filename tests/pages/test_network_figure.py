@@ -89,3 +89,11 @@ def test_the_page_of_64_peers_and_200_rounds_stays_below_3_megabytes():
     assert 50 < len(network.frames(view.influence())) <= 120
     assert '"pairs":' in page
     assert len(page.encode()) < 3e6
+
+
+def test_the_smallest_share_never_has_the_colour_of_nothing():
+    for n in range(2, 100):
+        stops = network.influence_colours(n)
+        empty = max(at for at, colour in stops if colour == "var(--unreached)")
+        places = 1 - network.heights(np.array([0, 1e-30]), n) / network.scale_floor(n)
+        assert places[0] < empty < places[1]

@@ -178,3 +178,14 @@ def test_the_first_screen_holds_the_curves_and_figures_speak_in_words(browser, f
         assert page.tab.text_content("#heat .ytitle") == "epsilon"
         shown = page.tab.locator("figure, thead, .lead").all_text_contents()
         assert not [text for text in shown if "unlearning." in text]
+
+
+def test_no_bar_hides_another_and_marks_fill_their_figure(browser, file):
+    with opened(browser, file) as page:
+        choose(page, "privacy-utility-choice", "network = torus n=9")
+        bars = (page.tab.locator(f".tracecurve{k} .yerror").first for k in (0, 1))
+        newton, walk = (bar.bounding_box()["x"] for bar in bars)
+        assert walk - newton == pytest.approx(5, abs=0.1)
+        assert (
+            page.js("document.getElementById('explorer').layout.yaxis.range[0]") > 0.6
+        )

@@ -122,7 +122,7 @@ def _heat_map(view: ResultsView, trace: InfluenceTrace) -> Chart:
                 "ticks": "",
             },
         },
-        height=int(np.clip(130 + 9 * len(names), 280, 520)),
+        height=int(np.clip(70 + 14 * len(names), 280, 630)),
         caption="A cell is empty where no message can have carried the data yet. Both "
         "scales are logarithmic.",
         hook="heatMap",

@@ -81,7 +81,7 @@ def network_chart(view: ResultsView, pairs: PairwiseInfluence | None) -> Chart:
             "margin": {"l": 5, "r": 5, "t": 5, "b": 5},
             "hovermode": "closest",
         },
-        height=440 if n <= 24 else 560,
+        height=480 if n <= 24 else 560,
         caption=_caption(view),
         hook="network",
         extra=extra,
@@ -115,7 +115,9 @@ def influence_colours(n: int) -> list[list[Any]]:
     - returns: Stops; the first band is for peers that nothing has reached.
     """
     stops = np.linspace(0, 1, 11)
-    first: list[list[Any]] = [[0, "var(--unreached)"], [_BAND, "var(--unreached)"]]
+    # The band ends below the lowest share, which rounding would else push into it.
+    edge, empty = round(0.9 * _BAND, 4), "var(--unreached)"
+    first: list[list[Any]] = [[0, empty], [edge, empty], [edge, to_hex(INFLUENCE(0.0))]]
     return first + [
         [round(_BAND + (1 - _BAND) * float(x), 4), to_hex(INFLUENCE(float(x)))]
         for x in stops

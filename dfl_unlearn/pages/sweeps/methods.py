@@ -4,7 +4,7 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from dfl_unlearn.pages.document import Chart
+from dfl_unlearn.pages.document import Chart, log_axis
 from dfl_unlearn.pages.sweeps.marks import (
     LEGEND,
     claim_words,
@@ -68,6 +68,8 @@ def _variant(sweep: SweepLines, metric: str, words: str) -> dict[str, Any] | Non
     colours = palette([protocol for protocol, _ in by_trace])
     positive = [cost for cost in costs.values() if cost > 0]
     least = min(positive, default=1.0) / 3
+    places = [cost or least for cost in costs.values()]
+    free = f" (0 drawn at {least:.3g})" if 0 in costs.values() else ""
     data = []
 
     def told(groups: Sequence[Group], marks: int) -> dict[str, Any]:
@@ -97,7 +99,7 @@ def _variant(sweep: SweepLines, metric: str, words: str) -> dict[str, Any] | Non
     tops = (gap + (spread or 0.0) for gap, spread, _ in sweep.gaps.values())
     highest = max(LEAST_GAP, *tops)
     layout = sweep_layout(
-        xaxis=axis(words, type="log", exponentformat="SI", dtick=1),
+        xaxis=axis(words + free, **log_axis(min(places) / 1.6, max(places) * 1.6)),
         yaxis=axis(
             "gap to retraining",
             type="log",

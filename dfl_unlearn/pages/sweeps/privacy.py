@@ -46,7 +46,8 @@ def privacy_chart(panels: Sequence[PrivacyPanel]) -> Chart | None:
         title=f"{what} against epsilon",
         height=420,
         caption="Mean over the seeds; bars are one standard deviation over them, and "
-        f"absent with a single seed. {LEGEND} Their epsilon is nominal. Protocols "
+        "absent with a single seed; where they would hide each other, curves stand a "
+        f"little apart. {LEGEND} Their epsilon is nominal. Protocols "
         "without any stand at the right. A click on a name hides it, and the axis then "
         "fits what is left.",
     )
@@ -60,7 +61,9 @@ def _variant(panel: PrivacyPanel, colours: Mapping[str, str]) -> dict[str, Any]:
         for world, colour, dash, visible in _YARDSTICKS
         for series in panel.yardsticks(world)
     ]
-    data += [_trace(curve, colours[curve.name]) for curve in panel.curves]
+    for k, curve in enumerate(panel.curves):
+        aside = {"uid": f"curve{k}", "meta": {"aside": curve.aside if curve.x else 0}}
+        data.append(_trace(curve, colours[curve.name]) | aside)
     exact = {"tickvals": panel.ticks, "ticktext": [f"{x:g}" for x in panel.ticks]}
     layout = sweep_layout(
         xaxis=axis("epsilon (smaller guarantees more)", type="log", domain=[0, 1]),
