@@ -306,4 +306,7 @@ def test_a_network_that_a_peer_had_left_before_has_a_page(peer):
     run = simulate("ring", blobs([6] * 4), "logistic", SimulationConfig(rounds=4))
     request = ForgetRequest.whole_peer(peer, departure="leave")
     smaller = unlearn(run, request, "retrain", reference=True).reference
-    assert "A diamond is a peer that has left" in Page(report_page(smaller)).text
+    page = Page(report_page(smaller))
+    assert "A diamond is a peer that has left" in page.text
+    assert f"peer {peer}" not in page.figures["accuracy"]
+    assert "-1 hops" not in str(page.data)

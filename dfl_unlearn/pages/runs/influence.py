@@ -62,7 +62,7 @@ def _heat_map(view: ResultsView, trace: InfluenceTrace) -> Chart:
     if n <= MOST_SOURCES:
         order, shares = shown.peers, shown.shares
         names = [
-            plot_text(f"{view.called(i)}, {hops_apart(int(trace.hops[i]))}")
+            plot_text(f"{view.called(i)}, {_distance(int(trace.hops[i]))}")
             for i in order
         ]
         short = [plot_text(number_and_name(view.topology.labels, i)) for i in order]
@@ -128,6 +128,10 @@ def _heat_map(view: ResultsView, trace: InfluenceTrace) -> Chart:
         hook="heatMap",
         extra=extra,
     )
+
+
+def _distance(hops: int) -> str:
+    return hops_apart(hops) if hops >= 0 else "not linked"
 
 
 def _by_hop(view: ResultsView, trace: InfluenceTrace) -> Chart:

@@ -72,7 +72,7 @@ def _words(view: ResultsView, trace: InfluenceTrace) -> Mapping[str, str]:
         f"{_MEASURES[trace.mode]}"
     )
     if trace.source in network.gone(view):
-        spread += f" Since then {who} has left the network."
+        spread += " This peer has left the network."
     reach = replace(trace, labels=view.topology.labels).reach()
     return {"reach": wording.sentence(str(reach)), "spread": spread}
 

@@ -30,10 +30,11 @@ def of_peer(view: ResultsView, peer: int) -> list[Chart]:
     if history is None or not len(history.rounds):
         return []
     own = Series(view.called(peer), history.rounds, history.accuracy[:, peer])
-    return [_accuracy(score_curves(view), own)]
+    left = peer in view.topology.left  # its column holds the mean of the others
+    return [_accuracy(score_curves(view), [] if left else [own])]
 
 
-def _accuracy(scores: Scores, own: Series) -> Chart:
+def _accuracy(scores: Scores, own: list[Series]) -> Chart:
     rows = evenly_spaced(len(scores.mean.x), _MOST_POINTS)
     three = (scores.mean, scores.worst, scores.best)
     digits = ".2%" if scores.fraction else ".4g"
@@ -42,18 +43,18 @@ def _accuracy(scores: Scores, own: Series) -> Chart:
     edge = {"mode": "lines", "line": {"width": 0, "color": _BLUE}}
     edge |= {"legendgroup": "band", "name": "worst to best peer"}
     band = {"fill": "tonexty", "fillcolor": "rgba(64, 140, 200, 0.22)"}
+    told = "".join(f"; {one.name} has {_text(scores, one.y[-1], 1)}" for one in own)
     what = scores.name.capitalize()
     return Chart(
         name="accuracy",
         title=f"{what} in training",
         alt=f"{what} over {scores.mean.x[-1]} rounds: it ends at {end} on average, "
-        f"from {low} at the worst peer to {high} at the best; {own.name} has "
-        f"{_text(scores, own.y[-1], 1)}.",
+        f"from {low} at the worst peer to {high} at the best{told}.",
         data=[
             worst | edge | {"showlegend": False},
             best | edge | band,
             mean,
-            curve(own, "var(--orange)", digits, rows),
+            *(curve(one, "var(--orange)", digits, rows) for one in own),
         ],
         layout={
             "xaxis": axis("round"),
