@@ -68,7 +68,7 @@ def answers(tmp_path_factory):
                 text=True,
                 cwd=folder,
                 env={
-                    "PYTHONPATH": str(PLUGINS),
+                    "PYTHONPATH": f"{PLUGINS}:{ROOT}",
                     "PATH": "",
                     "HOME": str(folder),
                     "OMP_NUM_THREADS": "1",  # as conftest.py says
@@ -104,9 +104,8 @@ def test_links_lead_somewhere(path):
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=lambda p: str(p.relative_to(ROOT)))
 def test_files_that_are_named_exist(path):
-    pattern = (
-        r"`((?:dfl_unlearn|tests|benchmarks|experiments|topologies|docs)/[\w./-]+)`"
-    )
+    folders = "dfl_unlearn|tests|benchmarks|examples|experiments|topologies|docs"
+    pattern = rf"`((?:{folders})/[\w./-]+)`"
     named = re.findall(pattern, path.read_text())
     assert [name for name in named if not (ROOT / name).exists()] == []
 
@@ -122,8 +121,9 @@ def test_the_readme_has_two_shell_commands_one_line_each():
 
 
 @pytest.mark.parametrize("registry", [unlearners, methods], ids=lambda r: r.kind)
-def test_the_readme_lists_exactly_the_methods_there_are(registry):
-    network, local = (ROOT / "README.md").read_text().split("### Methods for one model")
+def test_the_page_of_methods_lists_exactly_those_there_are(registry):
+    page = (ROOT / "docs" / "methods.md").read_text()
+    network, local = page.split("## Methods for one model")
     text = local if registry is methods else network
     table = re.findall(r"^\| `([a-z0-9-]+)` \|", text, re.MULTILINE)
     assert sorted(table) == sorted(

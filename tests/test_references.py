@@ -10,7 +10,15 @@ from pathlib import Path
 import pytest
 from test_docs import DOCUMENTS, ROOT
 
-FOLDERS = ("dfl_unlearn", "tests", "docs", "experiments", "benchmarks", "topologies")
+FOLDERS = (
+    "dfl_unlearn",
+    "tests",
+    "docs",
+    "examples",
+    "experiments",
+    "benchmarks",
+    "topologies",
+)
 TEXTS = sorted(
     path
     for path in [*ROOT.glob("*"), *(p for f in FOLDERS for p in (ROOT / f).rglob("*"))]
@@ -95,7 +103,11 @@ def test_links_to_headings_meet_one(path):
 
 
 def test_the_list_of_documents_has_all_of_them():
-    docs = ROOT / "docs"
-    listed = set(re.findall(r"\]\(([^)]+\.md)\)", (docs / "README.md").read_text()))
-    pages = {str(path.relative_to(docs)) for path in docs.rglob("*.md")}
-    assert pages - {"README.md"} - listed == set()
+    lists = (ROOT / "docs" / "README.md", ROOT / "docs" / "decisions" / "README.md")
+    listed = {
+        (path.parent / target).resolve()
+        for path in lists
+        for target in re.findall(r"\]\(([^)]+)\)", path.read_text())
+    }
+    pages = {*(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").glob("*.py")}
+    assert {path.resolve() for path in pages - {lists[0]}} - listed == set()

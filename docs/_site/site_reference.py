@@ -1,0 +1,133 @@
+"""Write the reference from the package: its names, registries and commands."""
+
+import inspect
+import re
+import textwrap
+from pathlib import Path
+
+import dfl_unlearn
+
+# What documents import from below the top: title of a page -> its modules.
+MODULES = {
+    "Graph networks": (
+        "graph.sources",
+        "graph.own",
+        "graph.training",
+        "graph.forget",
+        "graph.verify",
+    ),
+    "Language models": ("language.models", "language.forget", "language.tiny"),
+    "Tools for methods": (
+        "data.batch",
+        "unlearning.one_model.local",
+        "unlearning.one_model.optimizers",
+        "unlearning.one_model.work",
+    ),
+    "Errors": ("errors",),
+}
+
+
+def write_reference(folder: Path) -> None:
+    """Write an index, a page per topic, and the pages of names and commands."""
+    index = _title("Reference", "=")
+    index += "Every name in these tables is imported ``from dfl_unlearn``.\n\n"
+    pages = {}
+    for topic, names in dfl_unlearn._TOPICS.items():
+        rows = [(f":py:obj:`~dfl_unlearn.{name}`", _about(name)) for name in names]
+        index += _title(topic, "-") + _table(rows)
+        pages[topic] = "".join(map(_described, names))
+    pages["Registered names"] = _registered()
+    pages["Commands"] = _commands()
+    for title, modules in MODULES.items():
+        pages[title] = "".join(
+            _title(f"dfl_unlearn.{module}", "-")
+            + f".. automodule:: dfl_unlearn.{module}\n   :members:\n\n"
+            for module in modules
+        )
+
+    folder.mkdir()
+    index += _title("All pages", "-") + ".. toctree::\n   :maxdepth: 1\n\n"
+    for title, text in pages.items():
+        stem = title.lower().replace(" ", "-")
+        (folder / f"{stem}.rst").write_text(_title(title, "=") + text, "utf-8")
+        index += f"   {stem}\n"
+    (folder / "index.rst").write_text(index, "utf-8")
+
+
+def _about(name: str) -> str:
+    value = getattr(dfl_unlearn, name)
+    if callable(value):
+        return _first_line(value)
+    return f"The :ref:`registry of {value.kind} <registered-{value.kind}>`."
+
+
+def _described(name: str) -> str:
+    value = getattr(dfl_unlearn, name)
+    if inspect.isclass(value):
+        return f".. autoclass:: dfl_unlearn.{name}\n   :members:\n\n"
+    if callable(value):
+        return f".. autofunction:: dfl_unlearn.{name}\n\n"
+    return (
+        f".. py:data:: {name}\n   :module: dfl_unlearn\n\n   {_about(name)} "
+        f"``{name}.names()`` lists its entries, ``{name}.build(name, **options)`` "
+        f"makes one, and ``@{name}.register(name)`` adds yours.\n\n"
+    )
+
+
+def _registered() -> str:
+    from dfl_unlearn.cli.commands.list_ import KINDS, load_registry
+
+    text = "What can be named in a call, in a file or on the command line.\n\n"
+    for registry in map(load_registry, KINDS):
+        entries = {name: registry.get(name) for name in registry.names()}
+        text += f".. _registered-{registry.kind}:\n\n" + _title(registry.kind, "-")
+        text += _table(
+            [
+                (f"``{name}``", _first_line(entry) + _options(entry))
+                for name, entry in entries.items()
+            ]
+        )
+    return text
+
+
+def _options(entry: object) -> str:
+    options = [
+        f"``{option.name}={option.default!r}``"
+        if isinstance(option.default, int | float | str)
+        else f"``{option.name}``"
+        for option in inspect.signature(entry).parameters.values()
+        if option.kind is option.KEYWORD_ONLY or option.default is not option.empty
+    ]
+    return f" Options: {', '.join(options)}." if options else ""
+
+
+def _commands() -> str:
+    import click
+    from typer.main import get_command
+
+    from dfl_unlearn.cli import app
+
+    text = ""
+    for name, command in sorted(get_command(app).commands.items()):
+        command.rich_markup_mode = None
+        called = f"dfl-unlearn {name}"
+        usage = command.get_help(
+            click.Context(command, info_name=called, terminal_width=88)
+        )
+        usage = re.sub(r"\[/?bold]|\\(?=\[)", "", usage)  # markup for terminals
+        text += _title(called, "-") + ".. code-block:: text\n\n"
+        text += textwrap.indent(usage, "   ") + "\n\n"
+    return text
+
+
+def _first_line(value: object) -> str:
+    return (inspect.getdoc(value) or "").partition("\n")[0]
+
+
+def _title(text: str, line: str) -> str:
+    return f"{text}\n{line * len(text)}\n\n"
+
+
+def _table(rows: list[tuple[str, str]]) -> str:
+    cells = "".join(f"   * - {name}\n     - {about}\n" for name, about in rows)
+    return f".. list-table::\n   :widths: 1 3\n\n{cells}\n"

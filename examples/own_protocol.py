@@ -1,0 +1,68 @@
+"""
+Your own protocol
+=================
+
+A protocol is a frozen dataclass with one method. This one shrinks every peer's model
+towards zero and trains on without the forgotten rows.
+"""
+
+from dataclasses import dataclass
+
+from dfl_unlearn import (
+    Cost,
+    Outcome,
+    PeerData,
+    PeerState,
+    Trigger,
+    backdoored,
+    compare,
+    continue_training,
+    protocols,
+    simulate,
+)
+
+
+@protocols.register("shrink")
+@dataclass(frozen=True, kw_only=True)
+class Shrink:
+    """Scale all parameters down, then train on what is kept."""
+
+    keep: float = 0.1
+    rounds: int = 30
+
+    def unlearn(self, run, request, rng):
+        shrunk = PeerState(params=self.keep * run.state.params, round=run.state.round)
+        kept = run.data.without(request)
+        state, gradients = continue_training(run, kept, shrunk, self.rounds)
+
+        transport = run.transport()  # counts what peers send
+        for _ in range(self.rounds):
+            transport.exchange("recovery", state.params[0].nbytes)
+        return Outcome(
+            run=run,
+            request=request,
+            protocol=self,
+            state=state,
+            certificate=None,  # no proof, so no claim
+            cost=Cost(rounds=self.rounds, sample_gradients=gradients),
+            ledger=run.ledger,
+            messages=transport.log,
+        )
+
+
+# %%
+# Does it remove a backdoor? It is compared like any other protocol.
+
+data = PeerData.load("digits", peers=8)
+data, request = backdoored(
+    data, peer=3, fraction=0.5, trigger=Trigger(size=2), target=0
+)
+run = simulate("ring", data, "logistic", rounds=200)
+
+comparison = compare(run, request, ["shrink", "fine-tune", "newton-fisher"])
+print(comparison)
+comparison.plot("shrink.png", size="column")
+
+# %%
+# :doc:`/docs/adding` shows how a protocol draws noise and issues a certificate, how the
+# command line finds it, and how the package's contract tests run on it.

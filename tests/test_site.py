@@ -1,0 +1,117 @@
+"""The site builds without a warning, runs every recipe, and works without a network."""
+
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+from browser import launched, missing
+from filelock import FileLock
+from test_docs import ROOT
+
+import dfl_unlearn
+
+pytest.importorskip("sphinx_gallery", reason="needs pip install -e '.[docs]'")
+bs4 = pytest.importorskip("bs4")
+
+# Recipe -> what its output must say for its text to be true.
+SAYS = {
+    "own_graph": r"Medici.*15 peers.*30 peers",
+    "own_data": r"\[100 300 200 600\].*east",
+    "own_model": r"newton-fisher[^\n]*heuristic",
+    "forget_a_peer": (  # also the figures of the README's example
+        r"\(before\) +[78]\d\.\d %.*newton-fisher +0\.\d %.*rr-du[^\n%]* 0\.\d %"
+        r".*fine-tune +[78]\d\.\d %.*CERTIFIED — newton-fisher"
+    ),
+    "influence_figure": r"has reached everybody after round \d",
+    "sweep_for_a_paper": r"(3 +certified.*){4}",
+    "own_protocol": r"shrink +\d",
+    "own_metric": r"confidence +.*\d",
+    "resume_a_run": r"round 70.*same bits: True.*300 rounds",
+    "cluster": r"same bits: True",
+}
+
+
+def make(folder):
+    return subprocess.run(
+        [sys.executable, ROOT / "docs" / "_site" / "make.py", folder],
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        capture_output=True,
+        text=True,
+    )
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    """The built pages; workers of one session share a build."""
+    base = tmp_path_factory.getbasetemp()
+    base = base.parent if "PYTEST_XDIST_WORKER" in os.environ else base
+    complaints = base / "documentation.txt"
+    with FileLock(base / "documentation.lock"):
+        if not complaints.exists():
+            done = make(base / "documentation")
+            code = done.returncode
+            complaints.write_text(f"exit {code}\n{done.stderr}" if code else "")
+    if complaints.read_text():
+        pytest.fail(complaints.read_text(), pytrace=False)
+    return base / "documentation" / "html"
+
+
+def read(path):
+    return bs4.BeautifulSoup(path.read_text(), "html.parser")
+
+
+def test_every_recipe_is_looked_at():
+    assert {path.stem for path in (ROOT / "examples").glob("*.py")} == set(SAYS)
+
+
+def test_a_folder_with_other_files_is_refused_and_left_alone(tmp_path):
+    (tmp_path / "source").mkdir()
+    (tmp_path / "source" / "thesis.tex").touch()
+    done = make(tmp_path)
+    assert done.returncode == 2
+    assert f"got {tmp_path}; name a new one" in done.stderr
+    assert [path.name for path in tmp_path.rglob("*")] == ["source", "thesis.tex"]
+
+
+@pytest.mark.ray
+@pytest.mark.parametrize("recipe", SAYS)
+def test_a_recipe_is_shown_with_its_output_and_a_picture(site, recipe):
+    page = read(site / "recipes" / f"{recipe}.html")
+    output = "".join(part.text for part in page.select(".sphx-glr-script-out"))
+    assert re.search(SAYS[recipe], output, re.DOTALL), output
+    assert "Warning" not in output
+    assert page.select("img.sphx-glr-single-img")
+
+
+@pytest.mark.ray
+def test_the_reference_links_to_every_name(site):
+    links = read(site / "reference" / "index.html").select("td:first-child a")
+    assert ["__version__", *(link.text for link in links)] == dfl_unlearn.__all__
+
+
+@pytest.mark.ray
+def test_pages_load_nothing_from_elsewhere_and_link_to_what_is_there(site):
+    address = re.compile(r'<(a|img|link|script)\b[^>]*? (?:href|src)="([^"#?]+)')
+    pages = [site / "index.html", *site.glob("[a-z]*/**/*.html")]
+    assert len(pages) > 50
+    assert [
+        f"{page.name}: {target}"
+        for page in pages
+        for tag, target in set(address.findall(page.read_text()))
+        if not ((tag == "a" and "://" in target) or (page.parent / target).exists())
+    ] == []
+
+
+@pytest.mark.ray
+@pytest.mark.browser
+@pytest.mark.skipif(bool(missing()), reason=missing())
+def test_search_works_from_disk(site):
+    with launched() as browser:
+        tab = browser.new_context(offline=True).new_page()
+        tab.goto((site / "index.html").as_uri())
+        tab.fill("input.sidebar-search", "light cone")
+        tab.keyboard.press("Enter")
+        tab.click("#search-results a[href*=glossary]")
+        tab.wait_for_selector("h1:has-text('Glossary')")
