@@ -7,11 +7,11 @@ can be refused without training is refused before anything is written.
 
 import dataclasses
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dfl_unlearn._base import validate
 from dfl_unlearn._base.fields import MEANT, stored_fields, stored_options, to_tables
@@ -69,6 +69,9 @@ from dfl_unlearn.topology.schedules import schedules
 from dfl_unlearn.unlearning.checks import check_before_training
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, label_of
 from dfl_unlearn.unlearning.protocol_json import REGISTRIES
+
+if TYPE_CHECKING:
+    from dfl_unlearn.pages.runs.comparison import Example
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -344,6 +347,7 @@ def run_experiment(
     tell: Callable[[str], None] | None = None,
     refusals: list[Refusal] | None = None,
     max_graph_mb: int | None = None,
+    also: "Iterable[Example]" = (),
 ) -> tuple[TrainedRun, list[Outcome], list[ResultsTable]]:
     """Train, forget, evaluate and report; everything lands in one run folder.
 
@@ -360,6 +364,7 @@ def run_experiment(
         refusals: Takes what was refused; with None the first refusal is raised when
             all else is done and written.
         max_graph_mb: Limit of a graph file's size in MB; None is 256.
+        also: Further runs for the page; see ``write_report``.
 
     Returns:
         The run, the outcomes, and one table of metrics per outcome.
@@ -374,7 +379,7 @@ def run_experiment(
     with together():
         folder.write_text("config.toml", to_toml(config))
         folder.write_json("config.json", config)
-    return _carried_out(experiment, folder, parts, tell, refusals)
+    return _carried_out(experiment, folder, parts, tell, refusals, also)
 
 
 def resume_experiment(
@@ -451,6 +456,7 @@ def _carried_out(
     parts: tuple[Topology, PeerData, FlatModel],
     tell: Callable[[str], None] | None,
     refusals: list[Refusal] | None,
+    also: "Iterable[Example]" = (),
 ) -> tuple[TrainedRun, list[Outcome], list[ResultsTable]]:
     """Do what is missing of an experiment in its folder."""
     tell = tell if tell is not None else _silent
@@ -477,7 +483,9 @@ def _carried_out(
     ]
     if experiment.report.figures or experiment.report.html:
         tell("drawing figures and the page")
-    write_results(folder, run, outcomes, tables, experiment.report, refusals=refused)
+    write_results(
+        folder, run, outcomes, tables, experiment.report, refusals=refused, also=also
+    )
     if refusals is not None:
         refusals.extend(refused)
     elif refused:

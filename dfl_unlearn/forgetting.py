@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from dfl_unlearn._files.damage import understood
 from dfl_unlearn._files.files import together
@@ -31,6 +31,9 @@ from dfl_unlearn.unlearning.identity import settings
 from dfl_unlearn.unlearning.kept.attempts import same_protocol
 from dfl_unlearn.unlearning.kept.store import load_outcomes
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
+
+if TYPE_CHECKING:
+    from dfl_unlearn.pages.runs.comparison import Example
 
 _KNOWN = ("settings", "run")
 """Columns of a table that a run folder says once, not in every row."""
@@ -158,6 +161,7 @@ def write_results(
     report: ReportSection,
     page: str | Path | None = None,
     refusals: Sequence[Refusal] = (),
+    also: "Iterable[Example]" = (),
 ) -> Path | None:
     """Write metric rows, tables, figures and the page of a run.
 
@@ -169,6 +173,7 @@ def write_results(
         report: Which figures and whether the page.
         page: Where the page goes; None is ``report.html`` in the folder.
         refusals: What was refused; noted in the results.
+        also: Further runs for the page; see ``write_report``.
 
     Returns:
         Where the page was written, or None.
@@ -210,7 +215,9 @@ def write_results(
         return None
     from dfl_unlearn.report import write_report
 
-    return write_report(view, page if page is not None else folder.path("report.html"))
+    return write_report(
+        view, page if page is not None else folder.path("report.html"), also=also
+    )
 
 
 def _known_rows(folder: RunFolder) -> tuple[Counter[Any], list[Any]]:

@@ -4,7 +4,7 @@ What stands on it is in ``pages``: ``pages.run`` and ``pages.sweep`` have the or
 module a section.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -12,6 +12,7 @@ from dfl_unlearn._files.files import write_file, writing
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.graph.verify import VerificationReport
 from dfl_unlearn.pages.run import run_page
+from dfl_unlearn.pages.runs.comparison import Example
 from dfl_unlearn.pages.sweep import sweep_page
 from dfl_unlearn.pages.verification import PICTURES, verification_page
 from dfl_unlearn.plots import filled, render, verification
@@ -23,7 +24,9 @@ from dfl_unlearn.unlearning.contracts import Outcome
 Source = Outcome | Sequence[Outcome] | TrainedRun | ResultsView | SweepView | str | Path
 
 
-def write_report(source: Source, path: str | Path) -> Path:
+def write_report(
+    source: Source, path: str | Path, *, also: Iterable[Example] = ()
+) -> Path:
     """Write one HTML page with interactive figures inside, whole or not at all.
 
     The page is read from disk and asks nothing of the network. Equal work gives equal
@@ -35,12 +38,13 @@ def write_report(source: Source, path: str | Path) -> Path:
             as a view or its folder.
         path: The file, e.g. ``"report.html"``; its folder is made. The page of a sweep
             links to the cases that lie below that folder.
+        also: Further runs for the page of a run, each as title, text, code and view.
 
     Returns:
         The path.
     """
     path = Path(path)
-    page = report_page(source, folder=path.parent)
+    page = report_page(source, folder=path.parent, also=also)
     with writing(path):
         path.parent.mkdir(parents=True, exist_ok=True)
     write_file(path, page.encode())
@@ -70,12 +74,15 @@ def write_verification(report: VerificationReport, folder: str | Path) -> Path:
     return page
 
 
-def report_page(source: Source, *, folder: Path | None = None) -> str:
+def report_page(
+    source: Source, *, folder: Path | None = None, also: Iterable[Example] = ()
+) -> str:
     """Return the page as text.
 
     Args:
         source: What to report on, as for ``write_report``.
         folder: Where the page will lie, for its links; None is without links.
+        also: As for ``write_report``.
 
     Returns:
         A whole HTML document.
@@ -83,4 +90,4 @@ def report_page(source: Source, *, folder: Path | None = None) -> str:
     view = view_of(source)
     if isinstance(view, SweepView):
         return sweep_page(view, folder=folder)
-    return run_page(view)
+    return run_page(view, also)

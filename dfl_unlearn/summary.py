@@ -2,6 +2,7 @@
 
 import textwrap
 from collections.abc import Sequence
+from dataclasses import replace
 
 from dfl_unlearn._base import validate
 from dfl_unlearn._base.naming import called
@@ -22,7 +23,7 @@ def training_lines(trained: TrainedRun) -> list[str]:
     assert history is not None
     last = history.accuracy[-1]
     return [
-        f"TRAINED  {trained.topology.n} peers, {trained.state.round} rounds, "
+        f"TRAINED  {len(trained.topology.members)} peers, {trained.state.round} rounds, "
         f"{trained.info['seconds']:.2f} s: {trained.rising_score} {last.mean():.4f} "
         f"(worst peer {last.min():.4f})"
     ]
@@ -47,7 +48,8 @@ def influence_lines(trained: TrainedRun, source: int) -> list[str]:
         cells = "".join(f"{shares[r - 1, hop]:>{width}.2%}" for r in chosen)
         lines.append(f"  {hop:>3} {cells}")
     on = "".join(f"{f'{spread[r - 1]:.1f} peers':>{width}}" for r in chosen)
-    return [*lines, f"  on  {on}"]
+    reach = replace(trace.reach(), who=who)
+    return [*lines, f"  on  {on}", *wrapped(str(reach), first="  ", later="    ")]
 
 
 def comparison_lines(

@@ -158,7 +158,8 @@ def _tell_places(run: "TrainedRun", *, page: bool) -> None:
     # Names are looked up in the usual runs folder only.
     name = quote(folder if common.runs else run.folder.name)
     say("")
-    say(f"Next: dfl-unlearn unlearn {name} --peer {min(5, run.topology.n - 1)} --all")
+    other = run.data.retained.nonzero()[0][:6][-1]
+    say(f"Next: dfl-unlearn unlearn {name} --peer {other} --all")
     if not run.config.faults.models:
         say(f"      dfl-unlearn audit {name} --replicas 100")
     config = quote(f"{folder}/config.toml")

@@ -258,11 +258,16 @@ def _notes(
     extractor = run.data.extractor
     if extractor is not None and extractor.source == "assumed":
         yield f"About the extractor {extractor.value}: {extractor.note}."
+    said: dict[str, list[Row]] = {}
     for row in tried:
         assert row.outcome is not None
         for key, text in row.outcome.info.items():
             if key.startswith("note"):
-                yield f"{row.name}: {text}"
+                said.setdefault(str(text), []).append(row)
+    for text, rows in said.items():
+        names = _listed([row.name for row in rows])
+        plain = len(rows) == len(tried) or names.lower() in text.lower()
+        yield text if plain else f"{names}: {text}"
 
 
 def _gain(run: TrainedRun, yardsticks: Sequence[Row], tried: Sequence[Row]) -> str:

@@ -46,7 +46,8 @@ def test_the_demo_shows_a_trigger_go_on_one_screen(tmp_path, capsys, monkeypatch
     assert len(lines) < 50
     assert max(map(len, lines)) <= 100
     assert lines[-1] == "Results are in runs/first; open runs/first/report.html"
-    assert (tmp_path / "runs/first/report.html").is_file()
+    assert "peer 3 has reached everybody after round 4" in out
+    assert "Forgetting class 3" in (tmp_path / "runs/first/report.html").read_text()
     rows = [line.split() for line in lines if line.count(" % ") >= 3 and line[0] == " "]
     trigger, test = ({row[0]: float(row[k]) for row in rows} for k in (1, 5))
     assert min(trigger["(before)"], trigger["fine-tune"]) > 70

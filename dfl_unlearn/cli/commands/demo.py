@@ -1,6 +1,10 @@
 """``dfl-unlearn demo``: the first run, without a file."""
 
-from typing import Annotated
+import inspect
+import textwrap
+from collections.abc import Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -16,8 +20,12 @@ from dfl_unlearn.cli.options import (
     Workers,
     set_common,
 )
-from dfl_unlearn.cli.output import say
+from dfl_unlearn.cli.output import common, say
 from dfl_unlearn.cli.work import Remote, conduct, executed
+
+if TYPE_CHECKING:
+    from dfl_unlearn.comparing import ProtocolComparison
+    from dfl_unlearn.pages.runs.comparison import Example
 
 
 def demo(
@@ -38,11 +46,33 @@ def demo(
     with all figures and [bold]report.html[/bold].
     """
     set_common(runs, as_json, quiet, debug)
-    from dfl_unlearn.experiment import DEMO, read_experiment
+    from dfl_unlearn.experiment import DEMO, read_experiment, run_experiment
 
     experiment = read_experiment({**DEMO, "name": name})
     remote = Remote(ray_address, ray_allow_remote)
     experiment = executed(experiment, engine, workers, remote, allow_large=allow_large)
     if not as_json:
         say("Peer 3 plants a trigger: digits with a white corner shall be read as 0.")
-    conduct(experiment, page=True)
+    how = partial(run_experiment, runs=common.runs, also=_further_examples())
+    conduct(experiment, page=True, how=how)
+
+
+def _further_examples() -> "Iterator[Example]":
+    """Yield the page's second example, with the very lines that make it."""
+    body = textwrap.dedent(inspect.getsource(_head_on_features).partition("\n")[2])
+    yield (
+        "A head on frozen features",
+        "Certificates hold for linear models. On the features of a frozen extractor "
+        "such a model is far more accurate than on pixels. Here the features are random "
+        'and need no download; for photographs take "dinov2-small".',
+        body.replace("return ", "result = ").strip(),
+        _head_on_features(),
+    )
+
+
+def _head_on_features() -> "ProtocolComparison":
+    from dfl_unlearn import ForgetRequest, PeerData, compare, simulate
+
+    data = PeerData.load("digits", peers=8).with_features("random", width=256)
+    run = simulate("ring", data, "head", rounds=60)
+    return compare(run, ForgetRequest.class_(3), ["newton-fisher", "retrain"])

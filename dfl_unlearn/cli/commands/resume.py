@@ -132,5 +132,6 @@ def resume(
         tell_block(training_lines(trained))
     say("")
     say(f"Digest: {trained.digest}")
-    say(f"Next: dfl-unlearn unlearn {clean(run_name)} --peer 0 --fraction 0.1")
+    peer = trained.data.retained.nonzero()[0][0]
+    say(f"Next: dfl-unlearn unlearn {clean(run_name)} --peer {peer} --fraction 0.1")
     tell_place(folder)

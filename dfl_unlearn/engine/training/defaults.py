@@ -62,7 +62,8 @@ def converging(
     validate.of_type(PeerData, data=data)
     data = labelled_for(model, data)
     model = as_model(model, data)
-    usual = CONVEX_ROUNDS if model.convex else NETWORK_ROUNDS
+    linear = model.convex and model.jacobian_bound is None
+    usual = CONVEX_ROUNDS if linear else NETWORK_ROUNDS
     rounds = usual if rounds is None else rounds
     validate.integer(rounds=rounds, at_least=1, at_most=MAX_ROUNDS)
     least = 1 if _is_head(model) else STEPS
@@ -93,6 +94,9 @@ def _is_head(model: FlatModel) -> bool:
 def _steps(data: PeerData, model: FlatModel, count: int) -> tuple[str, float, float]:
     """Return optimizer, first rate and momentum for ``count`` steps in all."""
     classifies = model.loss_name in ("cross-entropy", "binary-logistic")
+    if model.jacobian_bound is not None:  # a linearized network
+        curvature = model.jacobian_bound**2 * (1 / 64 if classifies else 10)
+        return "sgd", 1 / max(curvature + 40 * model.l2, count * model.l2 / 2), 0.9
     scale = None if model.reads_texts else _scale(data)
     if model.convex and scale is not None:
         curvature = scale[1] + (len(model.segments) > 1)  # a bias is one more input
