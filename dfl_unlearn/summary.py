@@ -21,9 +21,9 @@ def training_lines(trained: TrainedRun) -> list[str]:
     """Return how training went, in one line."""
     history = trained.history
     assert history is not None
-    last = history.accuracy[-1]
+    last, peers = history.accuracy[-1], len(trained.topology.members)
     return [
-        f"TRAINED  {len(trained.topology.members)} peers, {trained.state.round} rounds, "
+        f"TRAINED  {peers} peers, {trained.state.round} rounds, "
         f"{trained.info['seconds']:.2f} s: {trained.rising_score} {last.mean():.4f} "
         f"(worst peer {last.min():.4f})"
     ]
@@ -34,12 +34,12 @@ def influence_lines(trained: TrainedRun, source: int) -> list[str]:
     if trained.record is None:
         return []
     trace = best_influence(trained, source)
-    shares, spread = trace.by_hop(), trace.effective_spread()
+    shares = trace.by_hop()
     rounds = len(trace.rounds)
     chosen = sorted({min(r, rounds) for r in (*_ROUNDS, rounds)})
     how = trace.mode.replace("_", " ")
     who = called(trained.topology.labels, source)
-    width = max(11, len(f" {trained.topology.n:.1f} peers"), len(f" round {rounds}"))
+    width = max(11, len(f" round {rounds}"))
     lines = [
         f"INFLUENCE  of {who}, mean share per peer by hop ({how})",
         "  hop " + "".join(f"{f'round {r}':>{width}}" for r in chosen),
@@ -47,9 +47,8 @@ def influence_lines(trained: TrainedRun, source: int) -> list[str]:
     for hop in range(shares.shape[1]):
         cells = "".join(f"{shares[r - 1, hop]:>{width}.2%}" for r in chosen)
         lines.append(f"  {hop:>3} {cells}")
-    on = "".join(f"{f'{spread[r - 1]:.1f} peers':>{width}}" for r in chosen)
     reach = replace(trace.reach(), who=who)
-    return [*lines, f"  on  {on}", *wrapped(str(reach), first="  ", later="    ")]
+    return [*lines, *wrapped(str(reach), first="  ", later="    ")]
 
 
 def comparison_lines(

@@ -121,10 +121,15 @@ class SideBySide:
             return f"Forgetting {self.what} by {_listed([r.name for r in tried])}."
         column = self.columns[0]
         before = _rounded(column, self.rows[0])
+        rows = (
+            "its test rows"
+            if self.request.kind == "class"
+            else "the test rows of classes that nobody else holds"
+        )
         start = {
             TRIGGER: f"the planted trigger fooled the network on {before} of the "
             "images before",
-            CLASS: f"the network recognized {before} of its test rows before",
+            CLASS: f"the network recognized {before} of {rows} before",
         }.get(column.metric, f"{column.meaning} was {before} before")
         parts = _afterwards(column, tried)
         if all(row.name != "retrain" for row in tried):
@@ -207,7 +212,8 @@ def _of_request(
     what = request_words(request, run.topology.labels)
     if request.kind in ("peer", "class") and not request.is_nothing:
         size = request.size(run.data)
-        what += f" ({size:,} row{'' if size == 1 else 's'})"
+        what = f"{what[:-1]}, " if what.endswith(")") else f"{what} ("
+        what += f"{size:,} row{'' if size == 1 else 's'})"
     measured = {metric for row in tried for metric in row.scores}
     shown = [column for column in columns if column.metric in measured]
     before, *others = (row.scores.get(TRIGGER, math.nan) for row in yardsticks)

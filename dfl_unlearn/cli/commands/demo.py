@@ -63,7 +63,7 @@ def _further_examples() -> "Iterator[Example]":
     yield (
         "A head on frozen features",
         "Certificates hold for linear models. On the features of a frozen extractor "
-        "such a model is far more accurate than on pixels. Here the features are random "
+        "such a model is more accurate than on pixels. Here the features are random "
         'and need no download; for photographs take "dinov2-small".',
         body.replace("return ", "result = ").strip(),
         _head_on_features(),
