@@ -39,6 +39,7 @@ MORE = {
     "noisy-fine-tune, every peer": unlearners.build(
         "noisy-fine-tune", noise_placement="every_peer", rounds=2
     ),
+    "newton-fisher, from zero": NewtonFisher(scope="view_joint"),
     "rr-du, capped": RrDu(residual_cap=60.0, hops=40),
     "fine-tune, certified": FineTune(epsilon=1.0, residual_cap=20.0),
 }
