@@ -28,7 +28,7 @@ def run_facts(run: "TrainedRun") -> dict[str, str]:
     network, data = run.topology, run.data
     links = "arcs" if network.directed else "links"
     facts = {
-        "network": f"{network.name or 'unnamed'}, {len(network.members)} peers, "
+        "network": f"{network.name or 'own graph'}, {len(network.members)} peers, "
         f"{network.graph.number_of_edges():,} {links}",
         "data": f"{data.name}, {_sizes(data.retained[network.members])}, "
         f"{len(data.test):,} test rows",

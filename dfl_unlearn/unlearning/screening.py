@@ -161,10 +161,11 @@ def advised(outcome: "Outcome") -> "Outcome":
         outcome: Of a request that was not screened.
 
     Returns:
-        It; only the share of rows is looked at, which costs nothing.
+        It; only the share of rows is looked at, which costs nothing. A request for a
+        whole peer gets no note, since it asks for all rows by its nature.
     """
     excess = Screening().excess(outcome.run, outcome.request)
-    if not excess:
+    if not excess or outcome.request.kind == "peer":
         return outcome
     note = f"screening advises against requests like this one: {excess}"
     return replace(outcome, notes=(*outcome.notes, note))

@@ -48,6 +48,10 @@ def loud(epsilon=0.001):
     return NewtonFisher(epsilon=epsilon, residual_cap=1.0, recovery_rounds=0)
 
 
+def test_by_default_a_whole_peer_is_forgotten_without_advice(run):
+    assert unlearn(run, ForgetRequest.whole_peer(1), "fine-tune").notes == ()
+
+
 def test_by_default_a_large_request_is_carried_out_with_a_note(run):
     outcome = unlearn(run, LARGE, "newton-fisher")
     assert outcome.status == "complete"

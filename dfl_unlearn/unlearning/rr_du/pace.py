@@ -24,6 +24,7 @@ _LEAST_HOPS, _HOPS_PER_PEER, _MOST_HOPS = 500, 60, 1_000_000
 _LEAST_COST, _MOST_COST = 1 / 10, 1 / 3  # shares of the gradients of retraining
 _ENOUGH_HOPS = 2500  # up to here more steps serve better than larger batches
 _LEAST_ROWS = 4
+_PASSES = 3  # over the retained rows, as far as the cost allows
 _WARMUP = 0.05  # share of the hops
 _OF_A_WEIGHT = 0.15  # Adam's rate over the median size of an initial parameter
 _OF_TRAINING = 5.0  # and at most over training's, which is small for pretrained weights
@@ -65,7 +66,8 @@ class Pace:
             kept = run.data.without(request)
             retraining = config.rounds * samples_per_round(kept, config)
             if batch is not None and rows is not None:
-                aim = int(_LEAST_COST * retraining)
+                passes = min(_PASSES * kept.retained.sum(), _MOST_COST * retraining)
+                aim = int(max(_LEAST_COST * retraining, passes))
                 hops = max(hops, min(aim // batch, _ENOUGH_HOPS), aim // rows)
                 hops = min(hops, _MOST_HOPS)
                 rows = min(rows, max(batch, aim // hops))
