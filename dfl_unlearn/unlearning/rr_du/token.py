@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from copy import deepcopy
-from functools import partial
 
 import numpy as np
 import torch
@@ -76,8 +75,8 @@ class Token:
         protocol, route = self._protocol, self._route
         theta = self._run.state.mean()
         if self._claim.start_noise > 0:
-            release = partial(self._released, release=self._claim.start, visit=0)
-            theta = self._claim.variant.start(theta, release, self._claim.start_noise)
+            released = self.noised_start()
+            theta = self._claim.variant.start(released, self._claim.start_noise)
         self.start_norm = float(theta.norm())
         centre = theta.clone()
         visit = 0
@@ -106,6 +105,11 @@ class Token:
             if hop in kept:
                 copies[hop] = self._copy(theta)
         return theta if route.faulty is None else copies[route.last][0]
+
+    def noised_start(self) -> Tensor:
+        """Charge the ledger and return the common model, clipped and with its noise."""
+        theta = self._claim.variant.clipped(self._run.state.mean())
+        return self._released(theta, self._claim.start, visit=0)
 
     def _copy(self, theta: Tensor) -> tuple[Tensor, StepRule]:
         """Return what a holder keeps of the token before it sends it on."""

@@ -6,7 +6,6 @@ never had the data.
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable
 from functools import cached_property
 
 import torch
@@ -32,9 +31,6 @@ _LEARNS_AGAIN = (
     "The noise of rr-du drowns the trained model, so its walk learns again from the "
     "retained rows and the result hardly depends on ε."
 )
-
-Release = Callable[[Tensor], Tensor]
-"""Charges the ledger and returns its argument with noise."""
 
 
 class Variant(ABC):
@@ -85,14 +81,18 @@ class Variant(ABC):
         """Return what the calibration adds to the claim."""
         return []
 
-    def start(self, theta: Tensor, release: Release, noise_std: float) -> Tensor:
-        """Return where the token starts; the common model ``theta`` is written to."""
+    def clipped(self, theta: Tensor) -> Tensor:
+        """Return a model as it is before its noise."""
+        theta = theta.clone()
         if self.ball is not None:
             project_ball_(theta, self.ball)
-        theta = release(theta)
-        if self.protocol.public_radius is not None:
-            project_ball_(theta, self.protocol.public_radius)
         return theta
+
+    def start(self, released: Tensor, noise_std: float) -> Tensor:
+        """Return where the token starts; ``released`` may be written to."""
+        if self.protocol.public_radius is not None:
+            project_ball_(released, self.protocol.public_radius)
+        return released
 
     def start_info(self, noise_std: float, size: int) -> dict[str, float | str]:
         """Return what readers are told of the start, from public values."""
@@ -179,13 +179,13 @@ class NearInitial(StartInBall):
             model = model.starting_from(None)  # trained elsewhere: maybe the result
         return initial_params(model, 0, config, RngTree(config.seed)).double()
 
-    def start(self, theta: Tensor, release: Release, noise_std: float) -> Tensor:
-        """Return the initial parameters plus the shrunken release."""
-        assert self.ball is not None
-        learned = theta - self.initial
-        project_ball_(learned, self.ball)
-        share = self.signal_share(noise_std, len(theta))
-        return self.initial + share * release(learned)
+    def clipped(self, theta: Tensor) -> Tensor:
+        """Return the nearest model in the ball."""
+        return self.initial + super().clipped(theta - self.initial)
+
+    def start(self, released: Tensor, noise_std: float) -> Tensor:
+        """Return the release, shrunk towards the initial parameters."""
+        return self.initial.lerp(released, self.signal_share(noise_std, len(released)))
 
 
 class CheckedCap(Variant):

@@ -40,6 +40,7 @@ from dfl_unlearn.errors import (
     UnknownPeerError,
     UnsupportedRequestError,
 )
+from dfl_unlearn.evaluation.audits.audit import audit_epsilon
 from dfl_unlearn.experiment import read_experiment, run_experiment
 from dfl_unlearn.topology.departure import without_peer
 from dfl_unlearn.unlearning.kept.lost_state import resume_replaying
@@ -135,6 +136,8 @@ def test_what_does_not_go_with_leaving_is_refused():
         unlearn(run, [LEAVE, LATER], "retrain", coalesce=True)
     with pytest.raises(InvalidArgumentError, match=r"without the peers \[2\]"):
         unlearn(run, LEAVE, "fine-tune", reference=leave_out(run, relay))
+    with pytest.raises(UnsupportedRequestError, match="no peer leaves"):
+        audit_epsilon(run, LEAVE, "newton-fisher")
     with pytest.raises(DataError, match="no rows of peer 2"):
         simulate(departed().topology, DATA, "logistic", run.config)
 

@@ -21,6 +21,7 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.engine.simulator import peer_scores
 from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.evaluation.audits.audit import audit_epsilon
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.unlearning.rr_du.pace import Pace
 from dfl_unlearn.unlearning.rr_du.step_rules import DistanceOverGradients
@@ -57,10 +58,9 @@ def test_the_start_goes_from_the_initial_to_the_trained_model_as_epsilon_grows()
 
 
 def test_what_is_released_of_any_two_models_is_within_the_sensitivity():
-    run, seen = trained(), []
+    run = trained()
     variant = choose_variant(RrDu(), run)
-    for far in (1e3, -1e3):
-        variant.start(variant.initial + far, lambda x: seen.append(x) or x, 1.0)
+    seen = [variant.clipped(variant.initial + far) for far in (1e3, -1e3)]
     claimed = unlearn(run, REQUEST, RrDu(hops=1)).certificate.sensitivity
     assert 0.999 * claimed < float((seen[0] - seen[1]).norm()) <= claimed
 
@@ -122,6 +122,15 @@ def test_a_cap_on_trust_is_no_claim_for_a_neural_network(model, status):
     claim = unlearn(trained(model), REQUEST, protocol).certificate
     assert claim.status == status
     assert (claim.epsilon is None) == (status == "heuristic")
+
+
+@pytest.mark.long
+def test_an_audit_measures_the_noise_of_a_start_in_its_ball():
+    protocol = RrDu(hops=2, public_radius=0.05)  # so small that both worlds are clipped
+    audit = audit_epsilon(trained(), REQUEST, protocol, replicas=80)
+    assert audit.verdict == "consistent"
+    assert audit.noise_std_measured == pytest.approx(audit.claim.noise_std, rel=0.05)
+    assert 0 < audit.shift_measured <= audit.claim.sensitivity
 
 
 @pytest.mark.long

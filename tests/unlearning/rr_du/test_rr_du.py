@@ -123,11 +123,12 @@ def test_the_start_is_within_the_measured_distance_of_the_minimizer(run):
 @pytest.mark.parametrize("relearning", ["fitted", "plain"])
 def test_the_start_is_in_its_ball_before_the_noise(run, monkeypatch, far, relearning):
     """However far away a model is, what is released lies within the radius."""
+    centre = run.model.init(run.rng) if relearning == "fitted" else 0.0
     seen = []
     release = GaussianRelease.__call__
 
     def released(self, value, **fields):
-        seen.append((float(value.double().norm()), self.sensitivity))
+        seen.append((float((value - centre).norm()), self.sensitivity))
         return release(self, value, **fields)
 
     monkeypatch.setattr(GaussianRelease, "__call__", released)
@@ -137,7 +138,6 @@ def test_the_start_is_in_its_ball_before_the_noise(run, monkeypatch, far, relear
     )
     assert outcome.certificate.status == "certified"
     ((length, sensitivity),) = seen
-    centre = run.model.init(run.rng) if relearning == "fitted" else 0.0
     norm = float((state.mean() - centre).norm())
     assert length == pytest.approx(min(norm, 5.0), rel=1e-6)
     assert 2 * length <= sensitivity == outcome.certificate.sensitivity

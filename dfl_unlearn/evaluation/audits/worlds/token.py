@@ -81,6 +81,12 @@ class TokenWorlds(Replicated):
     def bare(self, params: Tensor, tree: RngTree) -> Tensor:
         """Return the noised start before it is put into the public ball."""
         view = in_float64(self.setting).view(params, tree)
+        if self._claim.variant.ball is not None:  # without it, it is another release
+            request = self.setting.request
+            route = self.protocol.route(view, request)
+            claim = Claim.of(self.protocol, view, request, route)
+            token = Token(self.protocol, view, request, tree, route, claim)
+            return token.noised_start().expand(len(params), -1)
         bare = replace(self.protocol, public_radius=None)
         if not self._claim.visit_noise > 0:  # no visit costs anything: skip the walk
             bare = replace(bare, hops=1)
@@ -94,8 +100,9 @@ class TokenWorlds(Replicated):
         return rows.mean(1, keepdim=True).expand_as(rows)
 
     def shift(self, rows: Tensor) -> float:
-        """Return the distance of the common start."""
-        return float((rows[0] - self.target.rows[0]).norm())
+        """Return the distance of the common start, as it is released."""
+        clipped = self._claim.variant.clipped
+        return float((clipped(rows[0]) - clipped(self.target.rows[0])).norm())
 
 
 class _Path:

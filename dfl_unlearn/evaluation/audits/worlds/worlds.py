@@ -61,6 +61,12 @@ class Setting:
     @classmethod
     def of(cls, run: TrainedRun, request: ForgetRequest) -> "Setting":
         """Return the setting of a request that is resolved."""
+        if request.leaves or run.topology.left:
+            raise UnsupportedRequestError(
+                "request: must be in a network that no peer leaves or has left for an "
+                f"audit, got {request!r}; audit it with departure='relay' on the run "
+                "as it was trained"
+            )
         return cls(
             run=run,
             request=request,
