@@ -39,7 +39,12 @@ def identify_attempt(
         requests of one name are told apart. Where peers hold something that earlier
         requests' rows went into and that was never released, those are paid again.
     """
-    asked = [request.kind, request.peers, request.items, request.normalization]
+    asked: list[object] = [
+        request.kind,
+        request.peers,
+        request.items,
+        request.normalization,
+    ]
     asked += [request.departure] if request.leaves else []
     carried = tuple(past.request_id for past in run.carried_out)
     return Attempt(
