@@ -12,7 +12,7 @@ yardsticks:
 - the exact minimizer of what is kept, and retraining by gossip;
 - private training of the same head, with epsilon 1 for a single row, which is far less
   than any of the requests takes away;
-- the models of the zoo on the pixels, before any request (first seed, last network).
+- models of the zoo on the pixels, before any request (first seed, last network).
 
 Accuracies are means over the peers, after a class has gone on the other classes.
 Seconds are CPU time. Finished cases are kept, so the script goes on where it stopped.
@@ -69,7 +69,7 @@ class Settings:
     private_rounds: int = 100
     private_rate: float = 0.5  # the best of 0.5, 2 and 6 on the test rows
     pixel_rounds: int = 150
-    on_pixels: tuple[str, ...] = ("logistic", "mlp", "small-cnn", "resnet8")
+    on_pixels: tuple[str, ...] = ("logistic", "mlp", "small-cnn")
     networks: tuple[str, ...] = NETWORKS
     seeds: tuple[int, ...] = (0, 1, 2)
 
