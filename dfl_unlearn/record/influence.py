@@ -207,7 +207,9 @@ def influence_trace(
             "in its rounds), got None; use engine.tracing.influence.track_influence"
         )
     if mode == "mixing_power":
-        return mixing_power(topology, source, record.rounds, mixing=mixing)
+        return mixing_power(
+            topology, source, record.rounds, mixing=mixing, form=record.dynamics.form
+        )
     if gradient_norms is None:
         if record.gradient_norms is None:
             raise MissingRecordError(
@@ -337,7 +339,12 @@ def _bounds(
 
 
 def mixing_power(
-    topology: Topology, source: int, rounds: int, *, mixing: Mixing | None = None
+    topology: Topology,
+    source: int,
+    rounds: int,
+    *,
+    mixing: Mixing | None = None,
+    form: str = "atc",
 ) -> InfluenceTrace:
     """Return the structure-only influence of a peer: the mean of W's powers.
 
@@ -346,6 +353,8 @@ def mixing_power(
         source: The peer.
         rounds: How many powers, T.
         mixing: What mixed in each round of a network that failed; None is W.
+        form: The training iteration. With ``cta`` a step leaves its peer one round
+            later, so the powers run from 0 to t - 1.
 
     Returns:
         A trace whose row t is ``(1/t) sum_{k=1..t} W^k e_source``, or the same with
@@ -357,7 +366,14 @@ def mixing_power(
     total = np.zeros(topology.n)
     boxes = Inboxes()
     for t in range(rounds):
-        if mixing is None:
+        if form == "cta":
+            mixed = (
+                topology.weights @ total
+                if mixing is None
+                else boxes.mix(mixing(t), total)
+            )
+            total = mixed + power
+        elif mixing is None:
             power = topology.weights @ power
             total += power
         else:
@@ -517,9 +533,13 @@ def best_trace(
     try:
         trace = influence_trace(record, topology, source, "norm_bound", mixing=mixing)
     except (UnsupportedRequestError, MissingRecordError):
-        return mixing_power(topology, source, record.rounds, mixing=mixing)
+        return mixing_power(
+            topology, source, record.rounds, mixing=mixing, form=record.dynamics.form
+        )
     if trace.vacuous.any():
-        return mixing_power(topology, source, record.rounds, mixing=mixing)
+        return mixing_power(
+            topology, source, record.rounds, mixing=mixing, form=record.dynamics.form
+        )
     return trace
 
 

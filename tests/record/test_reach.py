@@ -8,7 +8,9 @@ import pytest
 from networks import blobs
 
 from dfl_unlearn import SimulationConfig, load_topology, simulate
+from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.tracing.of_peer import influence
+from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.errors import UnknownPeerError
 from dfl_unlearn.record.influence import mixing_power
 
@@ -54,3 +56,13 @@ def test_everybody_is_reached_after_a_round_per_hop_from_a_peer_by_its_name():
     for wrong, message in (("bobb", "did you mean 'bob'"), (5, "got 5"), (-1, "-1")):
         with pytest.raises(UnknownPeerError, match=message):
             influence(run, wrong)
+
+
+@pytest.mark.parametrize(("form", "rounds"), [("atc", 3), ("cta", 4)])
+def test_an_estimate_arrives_in_the_round_that_the_data_do(form, rounds):
+    config = SimulationConfig(rounds=6, trainer=DSgd(form=form))
+    run = simulate(
+        "ring", PeerData.load("gaussian-classes", peers=6), "logistic", config
+    )
+    for mode in ("exact", "mixing_power"):
+        assert influence(run, 1, mode=mode).reach().everybody == rounds

@@ -231,6 +231,7 @@ def best_influence(run: TrainedRun, source: int) -> InfluenceTrace:
             source,
             run.config.rounds,
             mixing=mixing_of(run, "mixing_power"),
+            form=run.config.trainer.form,
         )
     if influence_is_cheap(run):
         try:
@@ -243,7 +244,13 @@ def best_influence(run: TrainedRun, source: int) -> InfluenceTrace:
         mixing = mixing_of(run)
     except UnsupportedRequestError:
         mixing = mixing_of(run, "mixing_power")
-        return mixing_power(run.topology, source, run.record.rounds, mixing=mixing)
+        return mixing_power(
+            run.topology,
+            source,
+            run.record.rounds,
+            mixing=mixing,
+            form=run.config.trainer.form,
+        )
     return best_trace(run.record, run.topology, source, mixing=mixing)
 
 

@@ -75,5 +75,7 @@ def _traces(run: TrainedRun, rounds: NDArray[np.int64]) -> Iterable[InfluenceTra
             return traces
     mixing = mixing_of(run, "mixing_power")
     kept = None if mixing is None else cache(mixing)
-    last = int(rounds[-1])
-    return (mixing_power(run.topology, i, last, mixing=kept) for i in range(n))
+    last, form = int(rounds[-1]), run.config.trainer.form
+    return (
+        mixing_power(run.topology, i, last, mixing=kept, form=form) for i in range(n)
+    )
