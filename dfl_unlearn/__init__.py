@@ -23,6 +23,7 @@ _TOPICS = {
     },
     "Data": {
         "PeerData": "dfl_unlearn.data.peers",
+        "FeatureOptions": "dfl_unlearn.data.extractors.contract",
         "backdoored": "dfl_unlearn.data.poison",
         "Trigger": "dfl_unlearn.data.poison",
     },
@@ -55,6 +56,7 @@ _TOPICS = {
         "RrDu": "dfl_unlearn.unlearning.rr_du.rr_du",
         "Retrain": "dfl_unlearn.unlearning.protocols.retrain",
         "FineTune": "dfl_unlearn.unlearning.protocols.fine_tune",
+        "NoisyFineTune": "dfl_unlearn.unlearning.protocols.noisy_fine_tune",
         "AtPeer": "dfl_unlearn.unlearning.at_peer.at_peer",
         "R2d": "dfl_unlearn.unlearning.rewind.r2d",
         "DpGossipBaseline": "dfl_unlearn.baselines.dp_gossip",
@@ -107,6 +109,7 @@ __all__ = [  # noqa: RUF022
     "Topology",
     # Data
     "PeerData",
+    "FeatureOptions",
     "backdoored",
     "Trigger",
     # Models
@@ -135,6 +138,7 @@ __all__ = [  # noqa: RUF022
     "RrDu",
     "Retrain",
     "FineTune",
+    "NoisyFineTune",
     "AtPeer",
     "R2d",
     "DpGossipBaseline",
@@ -175,6 +179,7 @@ if TYPE_CHECKING:
     from dfl_unlearn.accounting.certificate import Certificate
     from dfl_unlearn.baselines.dp_gossip import DpGossipBaseline
     from dfl_unlearn.comparing import ProtocolComparison, compare
+    from dfl_unlearn.data.extractors.contract import FeatureOptions
     from dfl_unlearn.data.forget import ForgetRequest
     from dfl_unlearn.data.peers import PeerData
     from dfl_unlearn.data.poison import Trigger, backdoored
@@ -213,6 +218,7 @@ if TYPE_CHECKING:
     from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
     from dfl_unlearn.unlearning.ordinary import train_ordinary
     from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
+    from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune
     from dfl_unlearn.unlearning.protocols.retrain import Retrain
     from dfl_unlearn.unlearning.rewind.r2d import R2d
     from dfl_unlearn.unlearning.rr_du.rr_du import RrDu

@@ -5,7 +5,7 @@
     python experiments/quickstart.py peer=5 epsilon=0.5
 
 Writes the figures and ``report.html`` into ``runs/quickstart/``. The picture at the top
-of the README is this script's ``influence.gif``, the still ones its ``topology.png``.
+in the docs is this script's ``influence.gif``, the still ones its ``topology.png``.
 """
 
 from dataclasses import dataclass
