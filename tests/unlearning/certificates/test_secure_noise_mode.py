@@ -123,7 +123,7 @@ def test_the_start_of_a_secure_walk_lies_on_its_grid(run, monkeypatch):
         seen.append(theta.clone())
         return project_ball_(theta, radius)
 
-    monkeypatch.setattr("dfl_unlearn.unlearning.rr_du.token.project_ball_", watched)
+    monkeypatch.setattr("dfl_unlearn.unlearning.rr_du.variants.project_ball_", watched)
     (entry,) = unlearn(run, REQUEST, WALK).ledger.entries
     (start,) = seen
     assert whole_steps(start, entry.mechanism.grid)
