@@ -40,9 +40,8 @@ from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.record.plan import RecordPart
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
-from dfl_unlearn.unlearning.newton import steps
+from dfl_unlearn.unlearning.newton import mean, steps
 from dfl_unlearn.unlearning.newton.fields import NewtonFields
-from dfl_unlearn.unlearning.newton.mean import FromZero, MeanModel
 from dfl_unlearn.unlearning.newton.own_models import IndependentNoise, NoisedCorrection
 from dfl_unlearn.unlearning.newton.requester_alone import RequesterAlone
 from dfl_unlearn.unlearning.newton.stack import StackOfModels
@@ -155,11 +154,11 @@ class NewtonFisher(NewtonFields):
         if self.alone:
             return RequesterAlone(self)
         if self.from_zero:
-            return FromZero(self)
+            return mean.FromZero(self)
         if self.stacked:
             return StackOfModels(self)
         return {
-            "broadcast_model": MeanModel,
+            "broadcast_model": mean.MeanModel,
             "broadcast_correction": NoisedCorrection,
             "independent": IndependentNoise,
         }[self.noise_placement](self)
