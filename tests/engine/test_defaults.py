@@ -45,17 +45,20 @@ def test_a_network_converges():
 def test_a_regression_converges_at_any_scale(model, scale):
     x = scale * torch.randn(300, 5, generator=torch.Generator().manual_seed(0))
     *parts, test = [(part, part.sum(1)) for part in x.split(60)]
-    run = simulate("ring", PeerData.from_tensors(parts, test=test), model, rounds=20)
+    bound = None if scale == 1 else 5.0 * scale
+    data = PeerData.from_tensors(parts, test=test, feature_bound=bound)
+    run = simulate("ring", data, model, rounds=20 if model == "mlp" else 200)
     assert -run.history.accuracy[-1].mean() < 0.01 * test[1].var()
 
 
-def test_training_rows_do_not_choose_the_rate():
+def test_no_rows_choose_the_rate():
     def dimmed(rows):
         return TensorBatch(rows.inputs / 10, rows.labels)
 
     usual = converging(DIGITS, "logistic")
     assert converging(replace(DIGITS, store=dimmed(DIGITS.store)), "logistic") == usual
-    assert converging(replace(DIGITS, test=dimmed(DIGITS.test)), "logistic") != usual
+    assert converging(replace(DIGITS, test=dimmed(DIGITS.test)), "logistic") == usual
+    assert converging(replace(DIGITS, feature_bound=16.0), "logistic") != usual
 
 
 @pytest.mark.parametrize("rounds", [1, 2, 7])

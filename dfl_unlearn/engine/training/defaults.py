@@ -1,17 +1,15 @@
 """Training that converges without being tuned.
 
-Nothing is read from the peers' training rows, since a rate that they chose would stay
-in a network that is retrained without them. The scale of the inputs comes from common
-test rows, else from a public bound.
+No row is read, since a rate that rows chose would stay in a network that is retrained
+without them; test rows may be copies of theirs. The scale of the inputs comes from the
+data's public bound.
 """
 
 import math
 
-import torch
 from torch import nn
 
 from dfl_unlearn._base import validate
-from dfl_unlearn._base.arrays import as_features
 from dfl_unlearn._base.limits import MAX_ROUNDS
 from dfl_unlearn.data.assembly.bounds import public_square
 from dfl_unlearn.data.peers import PeerData
@@ -29,7 +27,6 @@ STEPS = 2
 MOST_STEPS = 10
 """Local steps of a round: fewer rounds get more of them, up to the second number."""
 
-_ROWS = 512
 _BATCH = 32
 
 
@@ -42,12 +39,12 @@ def converging(
 ) -> SimulationConfig:
     """Return the training that ``simulate`` uses where it is given none.
 
-    Linear models take plain steps whose size follows from the scale of the inputs.
-    Networks take steps with momentum where they classify inputs of about unit size, and
-    Adam's otherwise. The rate falls in four stages.
+    Linear models take plain steps, sized by the bound on the inputs.
+    Networks use momentum where they classify inputs that are bounded by about
+    1, and Adam's otherwise. The rate falls in four stages.
 
     Args:
-        data: What the peers hold; their training rows are not looked at.
+        data: What the peers hold; its rows are not looked at.
         model: The model, as ``simulate`` takes it.
         rounds: Gossip rounds; None is 1,000 for linear models and 300 for networks.
         seed: Seed of every draw of the run.
@@ -97,34 +94,21 @@ def _steps(data: PeerData, model: FlatModel, count: int) -> tuple[str, float, fl
     if model.jacobian_bound is not None:  # a linearized network
         curvature = model.jacobian_bound**2 * (1 / 64 if classifies else 10)
         return "sgd", 1 / max(curvature + 40 * model.l2, count * model.l2 / 2), 0.9
-    scale = None if model.reads_texts else _scale(data)
-    if model.convex and scale is not None:
-        curvature = scale[1] + (len(model.segments) > 1)  # a bias is one more input
+    width = math.prod(data.store.inputs.shape[1:])
+    square = public_square(data.store.inputs, data.feature_bound, data.norm_bound)
+    if not model.convex:
+        small = square is not None and square <= 2 * width
+        return ("sgd", 0.05, 0.9) if classifies and small else ("adam", 0.005, 0.0)
+    square = width if square is None else square
+    bias = len(model.segments) > 1
+    if not classifies:
+        curvature = 2 * (square + bias)
+    elif _is_head(model) and data.norm_bound == 1:
+        curvature = 1 / 32
+    else:
         # The logistic losses curve far less than their worst case, and never diverge.
-        rate = 1 / ((0.2 if classifies else 4.0) * curvature + 4 * model.l2)
-        if classifies and _is_head(model) and data.norm_bound == 1:
-            rate = 1 / (1 / 32 + 4 * model.l2)
-        if model.l2:  # this leaves e^-10 of the start; more only keeps peers apart
-            rate = min(rate, 20 / (count * model.l2))
-        return "sgd", 2.0 ** round(math.log2(rate)), 0.0
-    if classifies and scale is not None and scale[0] <= 2:
-        return "sgd", 0.05, 0.9
-    return "adam", 0.05 if model.convex else 0.005, 0.0
-
-
-def _scale(data: PeerData) -> tuple[float, float] | None:
-    """Return the mean square of a feature, and the largest second moment of a batch."""
-    inputs = data.test.inputs
-    if not inputs.is_floating_point() and inputs.dtype != torch.uint8:
-        return None  # tokens
-    if len(inputs) >= _BATCH and data.own_tests is None:
-        some = inputs[:: -(-len(inputs) // _ROWS)]
-        rows = as_features(some, torch.float64).reshape(len(some), -1)
-        moments = torch.linalg.eigvalsh(rows @ rows.T / len(rows))
-        total, largest = float(moments.sum()), float(moments[-1])
-        if total > 0:
-            return total / rows.shape[1], largest + total / _BATCH
-    bound = public_square(data.store.inputs, data.feature_bound, data.norm_bound)
-    if bound is None:
-        return None
-    return bound / math.prod(data.store.inputs.shape[1:]), bound / 2
+        # The largest second moment of digits and of MNIST is 1.4 sqrt(width).
+        curvature = 0.2 * (1.4 * square / math.sqrt(width) + bias)
+    # The second term leaves e^-10 of the start; larger steps only keep peers apart.
+    rate = 1 / max(curvature + 4 * model.l2, count * model.l2 / 20)
+    return "sgd", 2.0 ** round(math.log2(rate)), 0.0
