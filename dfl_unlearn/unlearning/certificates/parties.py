@@ -114,6 +114,11 @@ def exposure_of(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
             f"{len(known_to)} earlier noised {releases}, for {requests} {named}: made "
             "from data that the rows were still in, so nothing here covers that"
         )
+    if run.carried_out:
+        lines.append(
+            "messages of earlier requests were made with these rows and may carry no "
+            "noise; who keeps them can compare them with what comes after"
+        )
     reached = _reached(run, request.peers, rounds)
     if reached:
         lines.append(
@@ -126,7 +131,9 @@ def exposure_of(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
 def _reached(run: TrainedRun, owners: Sequence[int], rounds: int) -> list[int]:
     """Return the peers that got a model which some other owner's data had reached."""
     n = run.topology.n
-    if rounds >= n - 1 or run.config.schedule is not None or run.topology.left:
+    # An earlier request may have sent what these rows made to everybody.
+    changed = run.config.schedule is not None or run.topology.left or run.carried_out
+    if rounds >= n - 1 or changed:
         return [i for i in range(n) if len(owners) > 1 or i not in owners]
     found = np.zeros(n, dtype=np.bool_)
     for owner in owners:

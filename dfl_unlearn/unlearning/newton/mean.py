@@ -188,6 +188,13 @@ class FromZero(MeanModel):
             "no message tells of the forgotten ones.",
         )
 
+    def exposure(self) -> tuple[str, ...]:
+        """Say what the sums give away of the rows that stay."""
+        return (
+            "sums over the retained rows carry no noise: with those of a later "
+            "request they give away the rows that it forgets",
+        )
+
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
         """Say why there is none."""
         return no_bound("for steps that start from zero")
