@@ -1,10 +1,10 @@
 """Length, batches and steps of a walk, fitted to the run where it has to learn again.
 
 All of it follows from public values: the settings of training, its initial parameters,
-and how many rows each peer holds.
+and how many rows each peer was trained on.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from torch import Tensor
 
@@ -63,7 +63,11 @@ class Pace:
         if own_steps or not isinstance(variant, NearInitial):
             return cls(hops=hops, rows=rows)
         if protocol.hops is None and protocol.local_batches == RrDuFields.local_batches:
-            kept = run.data.without(request)
+            # How many rows of a peer go is not public; that all of them do is.
+            kept = replace(run.data, dropped=None, vacated=None)
+            if request.kind == "peer":
+                whole = ForgetRequest.whole_peer(request.requester)
+                kept = kept.without(whole.resolve(kept))
             retraining = config.rounds * samples_per_round(kept, config)
             if batch is not None and rows is not None:
                 passes = min(_PASSES * kept.retained.sum(), _MOST_COST * retraining)

@@ -18,6 +18,7 @@ from dfl_unlearn.accounting.noise.release import GaussianRelease
 from dfl_unlearn.curvature.operators import Objective
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.folder.refusals import Refusals
 from dfl_unlearn.engine.messages.transport import Guard, Transport
@@ -556,3 +557,14 @@ def test_the_bound_before_says_what_l_comes_from(run):
     assert "L = " in text
     assert "(proven for B); B = " in text
     assert "from the stored rows" in text
+
+
+def test_who_saw_the_sums_of_one_request_is_not_covered_by_the_next():
+    data = PeerData.load("gaussian-classes", peers=12)
+    run = simulate("ring", data, "logistic", SimulationConfig(rounds=2))
+    protocol = NewtonFisher(scope="view_joint")
+    first = unlearn(run, ForgetRequest.samples(0, [0]), protocol)
+    second = unlearn(first.as_run(), ForgetRequest.samples(0, [1]), protocol)
+    assert "peer:6" in first.certificate.observers
+    assert second.certificate.observers == ("public",)
+    assert "messages of earlier requests" in " ".join(second.certificate.exposure)

@@ -164,3 +164,10 @@ def test_an_own_cnn_is_learned_on_a_graph_with_hubs():
             nn.Linear(72, 10),
         )
     assert score(planned(nx.barabasi_albert_graph(12, 3, seed=0), data, cnn, 200)) > 0.9
+
+
+def test_the_length_of_a_walk_does_not_tell_how_many_rows_go():
+    run = planned("ring", blobs([2000] * 4), "logistic", 1000)
+    requests = (ForgetRequest.samples(0, range(m)) for m in (1, 400))
+    one, many = (Pace.of(RrDu(), run, r.resolve(run.data)) for r in requests)
+    assert one.hops == many.hops > 500
