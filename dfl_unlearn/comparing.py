@@ -32,7 +32,8 @@ from dfl_unlearn.unlearning.identity import settings
 
 if TYPE_CHECKING:
     import pandas as pd
-    from matplotlib.figure import Figure
+
+    from dfl_unlearn.plots.paper.figure import PaperFigure
 
 Named = UnlearningProtocol | type[UnlearningProtocol] | str
 USUAL = ("newton-fisher", "rr-du", "fine-tune", "retrain")
@@ -107,7 +108,7 @@ class ProtocolComparison(ResultsView):
         frame = pd.DataFrame(records).set_index("protocol")
         return frame.astype({"epsilon": "float64", "delta": "float64"})
 
-    def plot(self, path: str | Path | None = None, **options: Any) -> "Figure":
+    def plot(self, path: str | Path | None = None, **options: Any) -> "PaperFigure":
         """Draw the table as a figure.
 
         Args:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 from dfl_unlearn._files.damage import understood
 from dfl_unlearn._files.files import together
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.callbacks import showing_progress
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.folder.stored_influence import keep_influence
 from dfl_unlearn.engine.run import TrainedRun
@@ -121,7 +122,8 @@ def try_all(
         ):
             # It is the yardstick, too. A folder keeps outcomes in the order asked for.
             tell(f"forgetting {request.request_id} by retrain")
-            before = [unlearn(run, request, Retrain())]
+            with showing_progress(execution.progress):
+                before = [unlearn(run, request, Retrain())]
             yardstick = before[0].reference
         for protocol in protocols:
             name = label_of(protocol)
@@ -135,13 +137,14 @@ def try_all(
                 yardstick = leave_out(run, request, execution=execution)
             tell(f"forgetting {request.request_id} by {name}")
             try:
-                outcome = unlearn(
-                    run,
-                    request,
-                    protocol,
-                    reference=yardstick if reference and yardstick else False,
-                    folder=folder,
-                )
+                with showing_progress(execution.progress):
+                    outcome = unlearn(
+                        run,
+                        request,
+                        protocol,
+                        reference=yardstick if reference and yardstick else False,
+                        folder=folder,
+                    )
             except passed_over as error:
                 refused = Refusal(
                     request_id=request.request_id, protocol=name, error=error

@@ -97,12 +97,16 @@ def claim_lines(outcomes: Sequence[Outcome]) -> list[str]:
 def table_cells(side: SideBySide) -> list[list[str]]:
     """Return the head and one list of clean cells per row; the last is the claim."""
     scores = [column.short for column in side.columns]
-    cells = [["", *scores, "gradients", "messages", "claim"]]
+    cells = [["", *scores, "gradients", "messages", "time", "claim"]]
     for row in side.rows:
         cost = row.cost
-        counts = ["", ""]
+        counts = ["", "", ""]
         if cost is not None:
-            counts = [f"{cost.gradient_evaluations:,}", f"{cost.messages:,}"]
+            counts = [
+                f"{cost.gradient_evaluations:,}",
+                f"{cost.messages:,}",
+                f"{cost.simulated_seconds:,.1f} s",
+            ]
         scores = [c.shown(row.scores.get(c.metric)) for c in side.columns]
         name = f"({row.name})" if row.outcome is None else row.name
         cells.append([name, *scores, *counts, row.claim])
@@ -129,4 +133,7 @@ def _legend(side: SideBySide) -> str:
         meaning = column.meaning.replace(f"the {column.short} rows", "these rows")
         names.setdefault(meaning, []).append(column.short)
     parts = (f"{', '.join(short)}: {meaning}" for meaning, short in names.items())
-    return "; ".join(["Means over the peers", *parts]) + "."
+    return (
+        "; ".join(["Means over the peers", *parts, "time: of the simulated network"])
+        + "."
+    )

@@ -175,6 +175,31 @@ def test_a_solver_that_fails_costs_no_other_outcome(run, monkeypatch):
     assert "diverged" in found.notes[0]
 
 
+def test_a_lost_class_does_not_hide_short_training():
+    config = SimulationConfig(rounds=150, evaluate_every=0)
+    short = simulate("complete", DIGITS, "logistic", config)
+    found = compare(short, ForgetRequest.class_(0), "newton-fisher")
+    before, retrained, newton = found.to_frame()["test-accuracy"]
+    assert before > newton > retrained
+    assert "had not converged" in found.notes[0]
+
+
+def test_a_condition_is_named_and_retraining_tells_its_rounds(monkeypatch, capsys):
+    own = simulate("ring", DIGITS, torch.nn.Linear(64, 10), rounds=3)
+    monkeypatch.setattr("dfl_unlearn.engine.callbacks.QUIET_SECONDS", 0)
+    notes = compare(own, PEER, "retrain").notes
+    assert any(n.startswith("Conditional") and "no_data" in n for n in notes), notes
+    assert "retraining: round 1 of 3" in capsys.readouterr().err
+
+
+@pytest.mark.long
+def test_a_comparison_gives_its_figure_and_page(result, tmp_path):
+    figure = result.plot(tmp_path / "a.pdf", size="column")
+    assert list(figure.frame()["name"]) == list(result.to_frame().index)
+    assert (tmp_path / "a.pdf").read_bytes().startswith(b"%PDF")
+    assert "all data of peer 1" in result.write_report(tmp_path / "a.html").read_text()
+
+
 def test_a_regression_has_errors_and_names_stay_text():
     x = torch.randn(120, 3, generator=torch.Generator().manual_seed(0))
     *parts, test = [(part, part.sum(1)) for part in x.split(40)]

@@ -9,7 +9,9 @@ error and between two rounds: a run in a folder goes on from its newest checkpoi
 import logging
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 import numpy as np
@@ -31,6 +33,24 @@ def notify(callbacks: Sequence[Callback], hook: str, *args: Any) -> None:
         method = getattr(callback, hook, None)
         if method is not None:
             method(*args)
+
+
+_SHOWN: ContextVar[bool] = ContextVar("progress", default=False)
+
+
+@contextmanager
+def showing_progress(shown: bool) -> Iterator[None]:
+    """Let training in a block show its progress, such as a protocol's retraining."""
+    token = _SHOWN.set(shown)
+    try:
+        yield
+    finally:
+        _SHOWN.reset(token)
+
+
+def progress_is_shown() -> bool:
+    """Tell whether a block of ``showing_progress`` asks for it."""
+    return _SHOWN.get()
 
 
 class LateLines:

@@ -28,7 +28,13 @@ from dfl_unlearn.plots.paper.text import (
     width_of,
     wrapped,
 )
-from dfl_unlearn.results.side_by_side import Column, Row, SideBySide, side_by_side
+from dfl_unlearn.results.side_by_side import (
+    UNCONVERGED,
+    Column,
+    Row,
+    SideBySide,
+    side_by_side,
+)
 from dfl_unlearn.results.view import ResultsView
 
 _YARDSTICK = {"facecolor": "#a3aab4", "edgecolor": "#a3aab4"}
@@ -70,7 +76,7 @@ def comparison(
         figure: The figure to fill.
         metrics: The scores to show; None is the one that tells most about what was
             forgotten, the test score, and those that ``compare`` was asked for.
-        notes: Whether to write below what holds for the whole table, such as that
+        notes: Whether to write below what the strokes mark, and whether
             training had not converged.
 
     Raises:
@@ -95,10 +101,11 @@ def comparison(
         each = math.ceil(len(columns) / parts)
         for first in range(0, len(columns), each):  # more go on in a table below
             pen.table(table.rows, columns[first : first + each])
-        of_rows = tuple(f"{row.name}: " for row in table.rows)
+        if notes and any(row.world == "reference" for row in table.rows):
+            pen.note("Strokes mark the retrained network.")
         for note in table.notes if notes else ():
-            if not note.startswith(of_rows):
-                pen.note(note)
+            if note.startswith(UNCONVERGED):
+                pen.note(note.partition(". ")[0] + ".")
     pen.axes.set(xlim=(0, pen.width), ylim=(pen.y, 0))
     pen.axes.set_axis_off()
     resize(figure, width, pen.y + 2 * MARGIN)

@@ -22,6 +22,7 @@ from dfl_unlearn.unlearning.cost import Cost
 
 TRIGGER = "attack-success"
 CLASS = "test-accuracy-gone"
+UNCONVERGED = "Training had not converged"
 MOST_NAMED = 5
 """Protocols that a headline names; of more it gives the range."""
 
@@ -121,15 +122,15 @@ class SideBySide:
             return f"Forgetting {self.what} by {_listed([r.name for r in tried])}."
         column = self.columns[0]
         before = _rounded(column, self.rows[0])
-        rows = (
-            "its test rows"
+        gone = (
+            "that class"
             if self.request.kind == "class"
-            else "the test rows of classes that nobody else holds"
+            else "the classes that go with it"
         )
         start = {
             TRIGGER: f"the planted trigger fooled the network on {before} of the "
             "images before",
-            CLASS: f"the network recognized {before} of {rows} before",
+            CLASS: f"accuracy on {gone} was {before} before",
         }.get(column.metric, f"{column.meaning} was {before} before")
         parts = _afterwards(column, tried)
         if all(row.name != "retrain" for row in tried):
@@ -152,7 +153,7 @@ def score_columns(run: TrainedRun) -> tuple[Column, ...]:
         Column(
             metric=CLASS,
             short="class",
-            title="forgotten class",
+            title="class still known",
             meaning="accuracy on the test rows of the forgotten class",
         ),
         *(
@@ -252,7 +253,7 @@ def _notes(
 ) -> Iterator[str]:
     if sign := unconverged(run) or _gain(run, yardsticks, tried):
         yield (
-            f"Training had not converged: {sign}. What a protocol gains here comes "
+            f"{UNCONVERGED}: {sign}. What a protocol gains here comes "
             "from further training, not from forgetting; train more rounds."
         )
     if _alike(yardsticks):
@@ -261,9 +262,11 @@ def _notes(
             "other rows teach the same. That column cannot show forgetting here; a "
             "planted trigger or a whole class can."
         )
-    extractor = run.data.extractor
-    if extractor is not None and extractor.source == "assumed":
-        yield f"About the extractor {extractor.value}: {extractor.note}."
+    for row in tried:
+        if row.outcome and row.outcome.certificate and "conditional" in row.status:
+            yield from (
+                f"Conditional: {why}." for why in row.outcome.certificate.reasons
+            )
     said: dict[str, list[Row]] = {}
     for row in tried:
         assert row.outcome is not None
@@ -285,7 +288,11 @@ def _gain(run: TrainedRun, yardsticks: Sequence[Row], tried: Sequence[Row]) -> s
         value = row.scores.get(f"test-{run.score}", math.nan)
         return value if run.score == "accuracy" else -value
 
-    best = max(tried, key=score)
+    again = yardsticks[1].scores
+    if CLASS in again:  # only networks that have lost the class can be compared
+        tried = [r for r in tried if r.scores.get(CLASS, 1) <= again[CLASS] + 0.01]
+        yardsticks = yardsticks[1:]
+    best = max(tried, key=score, default=yardsticks[-1])
     if clearly_better(run, score(best), max(map(score, yardsticks))):
         return f"{best.name} does better on the test rows than retraining"
     return ""

@@ -2,11 +2,12 @@
 
 No row is read, since a rate that rows chose would stay in a network that is retrained
 without them; test rows may be copies of theirs. The scale of the inputs comes from the
-data's public bound.
+data's public bound; without one, features are taken to be of about unit size.
 """
 
 import math
 
+import torch
 from torch import nn
 
 from dfl_unlearn._base import validate
@@ -96,10 +97,11 @@ def _steps(data: PeerData, model: FlatModel, count: int) -> tuple[str, float, fl
         return "sgd", 1 / max(curvature + 40 * model.l2, count * model.l2 / 2), 0.9
     width = math.prod(data.store.inputs.shape[1:])
     square = public_square(data.store.inputs, data.feature_bound, data.norm_bound)
-    if not model.convex:
-        small = square is not None and square <= 2 * width
-        return ("sgd", 0.05, 0.9) if classifies and small else ("adam", 0.005, 0.0)
     square = width if square is None else square
+    if not model.convex:
+        tokens = data.store.inputs.dtype == torch.int64
+        small = square <= 2 * width and not tokens
+        return ("sgd", 0.05, 0.9) if classifies and small else ("adam", 0.005, 0.0)
     bias = len(model.segments) > 1
     if not classifies:
         curvature = 2 * (square + bias)

@@ -14,7 +14,12 @@ from torch import Tensor
 from dfl_unlearn.accounting.ledger import PrivacyLedger
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.backend import Backend, EngineSetup
-from dfl_unlearn.engine.callbacks import Callback, ProgressLog, notify
+from dfl_unlearn.engine.callbacks import (
+    Callback,
+    ProgressLog,
+    notify,
+    progress_is_shown,
+)
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.engine.device import device_arithmetic, device_of
 from dfl_unlearn.engine.failures.rounds import FaultsSeen
@@ -80,7 +85,8 @@ def train(
     rows = [] if start is None else list(start.rows)
     seen = FaultsSeen() if start is None else FaultsSeen.of(start.faults)
     backend = backend_for(execution)
-    progress = ProgressLog(config.rounds, label=label) if execution.progress else None
+    shown = execution.progress or progress_is_shown()
+    progress = ProgressLog(config.rounds, label=label) if shown else None
     hooks = [*callbacks, *([progress] if progress else [])]
     try:
         with keeper.telling_how(), limited_threads(config.blas_threads):

@@ -313,8 +313,7 @@ def _caption(view: ResultsView) -> str:
     if n <= MOST_SOURCES:
         return words + (
             "Click a peer, or choose it above, to see whom it reached and who reached "
-            "it. Arrival rounds are exact; shares are rounded to a few percent of "
-            "themselves."
+            "it. Shares are rounded to a few percent of themselves."
         )
     return words + (
         f"Of more than {MOST_SOURCES} peers this page keeps the influence of one only; "
