@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from dfl_unlearn._base.stats import round_up
+from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.requests.text import request_words
 from dfl_unlearn.engine.run import TrainedRun
@@ -264,9 +265,7 @@ def _notes(
         )
     for row in tried:
         if row.outcome and row.outcome.certificate and "conditional" in row.status:
-            yield from (
-                f"Conditional: {why}." for why in row.outcome.certificate.reasons
-            )
+            yield from _conditions(row.outcome.certificate)
     said: dict[str, list[Row]] = {}
     for row in tried:
         assert row.outcome is not None
@@ -277,6 +276,17 @@ def _notes(
         names = _listed([row.name for row in rows])
         plain = len(rows) == len(tried) or names.lower() in text.lower()
         yield text if plain else f"{names}: {text}"
+
+
+def _conditions(certificate: Certificate) -> Iterator[str]:
+    """Yield why a claim is conditional, in the words of its assumptions."""
+    notes = {a.name: a.note for a in certificate.assumptions if a.note}
+    for reason in certificate.reasons:
+        name = reason.rpartition(": ")[0]
+        if name in notes:
+            yield f"Conditional on the {name}: {notes[name]}."
+        else:
+            yield f"Conditional: {reason}."
 
 
 def _gain(run: TrainedRun, yardsticks: Sequence[Row], tried: Sequence[Row]) -> str:

@@ -79,6 +79,7 @@ def outcome_of(data, model, before, after, reference, request, **changes):
         retrained = SimpleNamespace(state=state(reference, 20))
     fields = {
         "run": run,
+        "topology": run.topology,
         "request": request.resolve(data),
         "protocol": AtPeer(),
         "protocol_name": "newton-fisher",

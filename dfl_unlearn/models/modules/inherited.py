@@ -18,7 +18,8 @@ Saw = Literal["no_data", "other_data", "these_data"]
 _NOTES: dict[Saw | None, tuple[State, str]] = {
     None: (
         "unknown",
-        "nobody said what they were made from: FlatModel.from_module(..., saw=...)",
+        "nobody said what they were made from; for an untrained module give "
+        'FlatModel.from_module(..., saw="no_data")',
     ),
     "other_data": (
         "held",

@@ -196,6 +196,8 @@ def _ground(certificate: Certificate | None) -> str:
 def _evidence(evidence: Evidence) -> Html:
     """Return what was measured on the forgotten rows, folded away and marked."""
     lines = str(evidence).splitlines()[1:]
+    if not lines:
+        return Html()
     return h.folded(HEADING, h.text_block("\n".join(lines)), class_="evidence")
 
 
@@ -264,4 +266,6 @@ def _certificate(certificate: Certificate) -> list[object]:
 
 def _assumption(a: Assumption) -> tuple[object, ...]:
     value = a.value if isinstance(a.value, str) else f"{a.value:.6g}"
-    return a.name, value, a.source, h.tag("span", a.state, class_=a.state), a.note
+    trusted = a.state == "held" and a.source in ("assumed", "estimated")
+    state, look = ("not proven", "unknown") if trusted else (a.state, a.state)
+    return a.name, value, a.source, h.tag("span", state, class_=look), a.note
