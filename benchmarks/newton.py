@@ -25,6 +25,7 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.data.poison import Trigger, backdoored
+from dfl_unlearn.models.modules.initial import drawing_from
 
 TRIGGER = Trigger(size=2)
 
@@ -77,14 +78,14 @@ def convex():
 
 
 def networks():
-    torch.manual_seed(0)
-    own = nn.Sequential(
-        nn.Unflatten(1, (1, 8, 8)),
-        nn.Conv2d(1, 8, 3),
-        nn.ReLU(),
-        nn.Flatten(),
-        nn.Linear(288, 10),
-    )
+    with drawing_from(torch.Generator().manual_seed(0)):
+        own = nn.Sequential(
+            nn.Unflatten(1, (1, 8, 8)),
+            nn.Conv2d(1, 8, 3),
+            nn.ReLU(),
+            nn.Flatten(),
+            nn.Linear(288, 10),
+        )
     for title, model, graph, rounds in (
         ("mlp", "mlp", nx.cycle_graph(8), None),
         ("small-cnn", "small-cnn", nx.cycle_graph(8), None),

@@ -14,6 +14,7 @@ from torch import nn
 
 from dfl_unlearn import ForgetRequest, PeerData, RrDu, TrainedRun, simulate, unlearn
 from dfl_unlearn.engine.simulator import peer_scores
+from dfl_unlearn.models.modules.initial import drawing_from
 
 MODELS = ("logistic", "head", "mlp", "small-cnn", "own-cnn")
 
@@ -26,8 +27,7 @@ def trained(name: str) -> TrainedRun:
     data = PeerData.load(source, peers=peers, partition="dirichlet", alpha=0.3)
     if not own:
         return simulate("ring", data, name)
-    with torch.random.fork_rng():
-        torch.manual_seed(0)
+    with drawing_from(torch.Generator().manual_seed(0)):
         module = nn.Sequential(
             nn.Unflatten(1, (1, 8, 8)),
             nn.Conv2d(1, 8, 3, padding=1),
