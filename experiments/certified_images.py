@@ -34,7 +34,14 @@ from certified_images_figure import draw
 from settings import check_names, choose, folder_of
 from torch import Tensor
 
-from dfl_unlearn import ForgetRequest, PeerData, load_topology, simulate, unlearn
+from dfl_unlearn import (
+    ForgetRequest,
+    NewtonFisher,
+    PeerData,
+    load_topology,
+    simulate,
+    unlearn,
+)
 from dfl_unlearn._files.files import write_file
 from dfl_unlearn.accounting.calibrate import noise_multiplier_for
 from dfl_unlearn.data.poison import Trigger, backdoored
@@ -48,7 +55,16 @@ from dfl_unlearn.unlearning.certificates.retained import exact_minimizer
 Line = dict[str, Any]
 REQUESTS = ("class", "peer", "backdoor")
 NETWORKS = ("ring", "4-regular")
-PROTOCOLS = ("newton-fisher", "rr-du", "fine-tune", "at-peer", "retrain")
+PROTOCOLS = (
+    "newton-fisher",
+    "newton-fisher view_joint",
+    "rr-du",
+    "noisy-fine-tune",
+    "fine-tune",
+    "at-peer",
+    "retrain",
+)
+VARIANTS = {"newton-fisher view_joint": NewtonFisher(scope="view_joint")}
 GONE, TARGET = 3, 0  # in CIFAR-10: cats, and airplanes
 
 
@@ -231,7 +247,7 @@ def trained(settings: Settings, data: PeerData, seed: int, network: str) -> Trai
 def attempt(run: TrainedRun, request: ForgetRequest, protocol: str, kind: str) -> Line:
     """Return scores, claim and cost of one protocol."""
     began = time.process_time()
-    outcome = unlearn(run, request, protocol)
+    outcome = unlearn(run, request, VARIANTS.get(protocol, protocol))
     seconds, certificate = time.process_time() - began, outcome.certificate
     return {
         "method": protocol,

@@ -15,7 +15,7 @@ NAMES = {
     "newton-fisher": "Newton/Fisher",
     "rr-du": "RR-DU",
     "retrain": "Retraining",
-    "fine-tune": "Fine-tuning",
+    "fine-tune": "Fine-tuning, 10 rounds",
 }
 CLAIMS = {
     "exact": "exact",
