@@ -389,8 +389,9 @@ class PeerData:
                 ``timm/model``; ``torchvision/model``; a folder with such a model; or a
                 module or function from a batch of rows, or a list of texts, to
                 features.
-            public: Inputs that are no peer's, to centre and whiten by. None takes the
-                test rows, unless these may be the peers' own.
+            public: Inputs that are no peer's, to centre and whiten by; claims are
+                conditional on that. None takes the test rows, unless these may be the
+                peers' own.
             **options: Fields of ``FeatureOptions``, e.g. ``pixels=98``,
                 ``device="cuda"``, ``saw="older_data"``, ``width=256``.
 

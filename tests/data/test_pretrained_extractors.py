@@ -159,7 +159,7 @@ def test_wrong_and_damaged_folders_are_refused(vit, bert):
         DATA.with_features(bert)
     scaled = (IMAGES / 64 - 2, LABELS)
     with pytest.raises(DataError, match="without Normalize"):
-        PeerData.from_tensors([scaled], scaled).with_features(vit)
+        PeerData.from_tensors([scaled], scaled).with_features(vit, centre=False)
     config = json.loads((vit / "config.json").read_text())
     (vit / "config.json").write_text(json.dumps(config | {"num_hidden_layers": 2}))
     with pytest.raises(InputFileError, match="no weights for"):

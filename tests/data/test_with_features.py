@@ -98,7 +98,7 @@ def test_a_peers_row_changes_no_bit_of_any_other(extractor, options):
     ("extractor", "options", "status"),
     [
         ("random", {}, "certified"),
-        ("random", {"public": DIGITS.store.inputs[:9]}, "certified_conditional"),
+        ("random", {"public": torch.eye(64)}, "certified_conditional"),
         (Counting(), {}, "certified_conditional"),
         (Counting(), {"saw": "other_data"}, "certified_conditional"),
         (Counting(), {"saw": "these_data"}, "heuristic"),
@@ -106,6 +106,18 @@ def test_a_peers_row_changes_no_bit_of_any_other(extractor, options):
 )
 def test_the_status_follows_from_what_was_seen(extractor, options, status):
     assert status_of([DIGITS.with_features(extractor, **options).extractor]) == status
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+def test_a_peers_row_is_refused_as_a_public_one_in_any_type(dtype):
+    row = TensorBatch(DIGITS.store.inputs[-1:].to(dtype), DIGITS.store.labels[-1:])
+    with pytest.raises(DataError, match="public: must hold no row of a peer"):
+        DIGITS.with_features("random", public=row.inputs.numpy())
+    with pytest.raises(DataError, match="test: must hold no row of a peer"):
+        replace(DIGITS, test=row).with_features("random")
+    owned = replace(DIGITS, own_tests=(DIGITS.test,) * 4)
+    with pytest.raises(DataError, match="public: must hold no row of a peer"):
+        owned.with_features("random", public=DIGITS.test.inputs[:2].to(dtype))
 
 
 def test_a_second_extractor_does_not_hide_what_the_first_saw():

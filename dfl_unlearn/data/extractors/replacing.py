@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn._base import validate
+from dfl_unlearn._base.arrays import as_features
 from dfl_unlearn._base.assumption import Assumption
 from dfl_unlearn.data.batch import INPUT_TYPES, TensorBatch
 from dfl_unlearn.data.extractors import drawn
@@ -60,12 +61,16 @@ def on_features(
         )
     options.torch_device()
     centre = _centre(data, options, public)
+    if centre is not None:
+        _check_apart(data, centre, tests=public is None)
     extractor = _extractor(data, options, own)
     if options.pixels is not None:
         extractor = replace(extractor, name=f"{extractor.name}, {options.pixels} px")
     assumption = seen(extractor, options.saw, data.oldest)
-    if centre is not None and _may_go(data, centre, tests=public is None):
-        assumption = _centred_by_peers(assumption)
+    if public is not None:
+        assumption = _centred_on_trust(assumption, "rows that were given for it")
+    elif centre is not None and _tests_are_owned(data):
+        assumption = _centred_on_trust(assumption, "test rows that may be the peers'")
     triggered = _triggered(data)
     batches = [data.store, data.test, *(data.own_tests or ()), *triggered]
     parts = [batch.inputs for batch in batches] + ([] if centre is None else [centre])
@@ -157,19 +162,28 @@ def _tests_are_owned(data: PeerData) -> bool:
     return data.own_tests is not None or data.peer_names is not None
 
 
-def _may_go(data: PeerData, rows: Tensor, *, tests: bool) -> bool:
-    """Tell whether rows that are to serve as public ones may be a peer's."""
-    if tests and _tests_are_owned(data):
-        return True
-    held = row_keys(data.store.inputs, data.texts)
-    return not set(row_keys(rows, data.texts)).isdisjoint(held)
+def _check_apart(data: PeerData, rows: Tensor, *, tests: bool) -> None:
+    """Refuse a peer's row among public ones; a lower status would tell of that row."""
+    public = _contents(rows, data.texts)
+    own = () if tests else data.own_tests or ()
+    if any(public & _contents(each.inputs, data.texts) for each in (data.store, *own)):
+        raise DataError(
+            f"{'test' if tests else 'public'}: must hold no row of a peer, since "
+            "features are centred by it, got one that a peer has too; take such rows "
+            "out, or do without centring by centre=False"
+        )
 
 
-def _centred_by_peers(known: Assumption) -> Assumption:
-    note = (
-        "the features are centred by rows that may be the peers' own, and what these "
-        "did to the centre is not covered (centre=False avoids it)"
-    )
+def _contents(rows: Tensor, texts: bool) -> set[bytes]:
+    """Return digests of rows that are the same whatever type their numbers have."""
+    if texts:
+        return set(row_keys(rows, texts))
+    parts = (as_features(x, torch.float32) + 0.0 for x in rows.split(1024))  # no -0.0
+    return {key for part in parts for key in row_keys(part, texts)}
+
+
+def _centred_on_trust(known: Assumption, rows: str) -> Assumption:
+    note = f"the features are centred by {rows}, and the claim needs these to be public"
     return replace(known, source="assumed", note=f"{known.note}; {note}")
 
 
