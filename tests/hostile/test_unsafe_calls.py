@@ -68,6 +68,10 @@ ALLOWED = {
         "torch.set_rng_state",
         "torch.cuda.manual_seed",
     },
+    # Libraries draw weights before they load the stored ones. The user's generator is
+    # put back, so that later draws do not depend on whether features were in the cache.
+    "dfl_unlearn/data/extractors/modules.py": {"torch.random.fork_rng"},
+    "dfl_unlearn/data/extractors/pretrained.py": {"torch.random.fork_rng"},
     # Sockets are checked there after every start of Ray.
     "dfl_unlearn/engine/ray/runtime.py": {"ray.init"},
     # Planetoid's files, pinned by hash, through an allow-list of six globals.
@@ -78,6 +82,7 @@ IMPORTERS = {
     "dfl_unlearn/__init__.py",
     "dfl_unlearn/_moved.py",
     "dfl_unlearn/cli/commands/list_.py",
+    "dfl_unlearn/data/extractors/hub.py",
     "dfl_unlearn/language/extra.py",
     "dfl_unlearn/registry.py",
 }
