@@ -6,9 +6,9 @@
 
 Peers on a ring hold equal shares, and half of one peer's rows are forgotten. 60 rows
 that no peer holds are public: a perceptron and a convolutional network are trained on
-them, which gives the *start*. MNIST is a subset: 960 rows for the peers, drawn by the
-seed, and the first 1,000 test rows, all averaged to 14 x 14 pixels. Accuracy is that of
-the peers' mean model on the test rows; delta is 1e-5.
+them, which gives the *start*. MNIST is a subset: 640 rows for the peers, drawn by the
+seed, and the first 1,000 test rows, cropped and averaged to 12 x 12 pixels. Accuracy is
+that of the peers' mean model on the test rows; delta is 1e-5.
 
 ``linearized`` and ``head alone`` are trained by gossip and forget by newton-fisher.
 ``private training`` begins at the start as well, and its epsilon is for ONE row.
@@ -78,7 +78,7 @@ class Settings:
     seeds: tuple[int, ...] = (0, 1, 2)
     epsilons: tuple[float, ...] = (1.0, 2.0, 4.0, 8.0)
     public_rows: int = 60
-    mnist_rows: int = 960
+    mnist_rows: int = 640
     test_rows: int = 1000
     l2: float = 1e-3
     rounds: int = 300
@@ -191,7 +191,7 @@ def shared_out(
     def taken(rows: Any, index: Any) -> tuple[torch.Tensor, torch.Tensor]:
         x = as_features(rows.inputs[index], torch.float32)
         if dataset == "mnist":
-            x = torch.nn.functional.avg_pool2d(x.reshape(-1, 28, 28), 2)
+            x = torch.nn.functional.avg_pool2d(x.reshape(-1, 28, 28)[:, 2:-2, 2:-2], 2)
         return x.flatten(1), rows.labels[index]
 
     order = RngTree(seed).numpy("data-split").permutation(len(source.train))

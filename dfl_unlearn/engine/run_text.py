@@ -92,6 +92,8 @@ def _model(run: "TrainedRun") -> str:
     recipe = run.model.recipe or {}
     name = str(recipe.get("use", "own module"))
     words = f"{name}, {run.model.size:,} parameters, {run.model.loss_name} loss"
+    if name == "linearized":
+        return f"{words}, network: {recipe['network']}"
     if getattr(run.model, "start", None) is not None:
         return f"{words}, started from given weights"
     return words if run.history is None else f"{words}, started from fresh weights"

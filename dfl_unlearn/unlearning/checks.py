@@ -231,6 +231,7 @@ def check_conditions(outcome: Outcome, name: str) -> None:
         for known in certificate.assumptions
     )
     stepped = certificate.epsilon != 0 and not certificate.covers_before
+    stepped = stepped and not getattr(outcome.protocol, "after_any_steps", False)
     conditions = outcome.run.conditions(outcome.request, start=begun, steps=stepped)
     for condition in conditions:
         if condition not in certificate.assumptions:

@@ -10,6 +10,7 @@ from worlds import BOUND, REQUEST, trained
 from dfl_unlearn import (
     ForgetRequest,
     NewtonFisher,
+    PeerData,
     SimulationConfig,
     load_run,
     resume,
@@ -73,6 +74,24 @@ def test_a_module_of_ones_own_is_linearized_at_the_stored_point(data, tmp_path):
         load_run(tmp_path, data=data)
     with pytest.raises(InvalidArgumentError, match="27 parameters"):
         load_run(tmp_path, data=data, model=module(4))
+
+
+def test_rows_need_no_public_bound_since_the_model_has_one(data):
+    run = simulate(
+        "ring", replace(data, norm_bound=None), small(), trained("usual").config
+    )
+    assert unlearn(run, REQUEST, "rr-du").certificate.status == "certified"
+
+
+def test_a_regression_trains_by_default_and_is_certified(data):
+    x = data.store.inputs
+    peers = [(part, part[:, 0].abs()) for part in x.split(8)]
+    numbers = PeerData.from_tensors(peers, test=peers[0])
+    model = linearized(mlp((4,), 0, hidden=(8,)), l2=0.01, bound=2.0)
+    run = simulate("ring", numbers, model, rounds=30)
+    start = model.loss(torch.zeros(model.size), numbers.store)
+    assert model.loss(run.state.mean(), numbers.store) < start / 2
+    assert unlearn(run, REQUEST, "newton-fisher").certificate.status == "certified"
 
 
 def test_both_kernels_take_the_same_steps(data):

@@ -267,7 +267,8 @@ def influence_is_cheap(run: TrainedRun, sources: int = 1) -> bool:
     if run.record is None:
         return False
     work = run.record.rounds * samples_per_round(run.data, run.config) * run.model.size
-    return sources * work * (1 if run.model.convex else _AUTOGRAD) <= _AFFORDABLE
+    linear = run.model.convex and run.model.structure is not None
+    return sources * work * (1 if linear else _AUTOGRAD) <= _AFFORDABLE
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

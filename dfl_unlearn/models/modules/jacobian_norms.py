@@ -30,7 +30,7 @@ class JacobianNorms:
 
     def __call__(self, inputs: Tensor) -> Tensor:
         """Return the norms of rows ``(B, ...)``: ``(B,)`` float64, no gradients."""
-        found: Tensor = _Untransformed.apply(inputs.detach(), self)  # type: ignore[no-untyped-call]
+        found: Tensor = _Untransformed.apply(inputs.detach(), self)
         return found
 
     def __getstate__(self) -> dict[str, Any]:

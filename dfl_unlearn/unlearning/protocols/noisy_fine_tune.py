@@ -58,6 +58,7 @@ class NoisyFineTune:
 
     claim: ClassVar[Literal["certified"]] = "certified"
     noised_only: ClassVar[bool] = True
+    after_any_steps: ClassVar[bool] = True  # the ball bounds whatever training did
 
     def __post_init__(self) -> None:
         """Check the fields."""

@@ -215,7 +215,7 @@ def _certificate(
                 note="they read the release and retained rows; other models, the "
                 "optimizers' states and personal parts are dropped",
             ),
-            *run.conditions(request),
+            *run.conditions(request, steps=False),
         ],
         observers=("public",),
         exposure=(

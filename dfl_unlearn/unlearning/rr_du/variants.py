@@ -381,6 +381,8 @@ def _gradient_bound(
             f"gradients and l2 > 0 (loss {run.model.loss_name}, l2 {run.model.l2:g}), "
             "got None; state how far the common model may be from the minimizer"
         )
+    if run.model.jacobian_bound is not None:  # L does not rest on the inputs
+        return float(found.value), [found]
     radius_source = Assumption(
         name="input radius (B)",
         value=radius,

@@ -4,11 +4,13 @@ from dataclasses import replace
 
 import pytest
 import torch
+from torch import nn
 from worlds import REQUEST, trained, watching
 
 from dfl_unlearn import ForgetRequest, SimulationConfig, simulate, unlearn
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.errors import InvalidHyperparameterError, SensitivityUnprovenError
+from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import mlp
 from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune
 
@@ -71,6 +73,15 @@ def test_a_peer_that_has_left_sends_nothing(run, placement):
     later = unlearn(first.as_run(), REQUEST, protocol)
     assert later.certificate.status == "certified"
     assert {message.source for message in later.messages} == {1, 2, 3}
+
+
+def test_a_network_with_dropout_is_certified(run):
+    module = nn.Sequential(nn.Linear(4, 5), nn.Dropout(0.5), nn.Linear(5, 3))
+    model = FlatModel.from_module(module, "cross-entropy", start="fresh")
+    dropped = simulate("ring", run.data, model, run.config)
+    assert (
+        unlearn(dropped, REQUEST, "noisy-fine-tune").certificate.status == "certified"
+    )
 
 
 def test_a_start_that_saw_the_rows_is_refused(run):
