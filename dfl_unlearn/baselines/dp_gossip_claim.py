@@ -106,7 +106,7 @@ def private_steps(run: TrainedRun) -> list[SampledGaussianMechanism]:
             "over the rows that happen to be in a batch, without noise, hides nothing: "
             "train with trainer=DpGossip() or use another protocol"
         )
-    if record is None:
+    if record is None or run.carried_out:  # a commit may keep the record
         raise SensitivityUnprovenError(
             "run: must be as training left it, got a state that was brought in or that "
             "an earlier request changed; ask for all rows in one request on the "

@@ -153,8 +153,9 @@ def _certificate(
         observers=("public",),
         exposure=(
             "whoever sees messages or earlier models, as every peer does, or the "
-            "result of another attempt, has the guarantee of training alone: epsilon "
-            f"{1.001 * of_messages:.4g} at this delta",
+            "result of another attempt on the same rows, has the guarantee of training "
+            f"alone: epsilon {1.001 * of_messages:.4g} at this delta",
+            "attempts on other rows go on training on these, and are not covered",
             "losses, gradient norms and accuracies that the simulator writes down "
             "carry no noise; nobody in the network sees them",
         ),
@@ -171,6 +172,11 @@ def _certificate(
 def _check_rounds(run: TrainedRun, trainer: DpGossip) -> None:
     """Refuse rounds that are not all the same map, with noise at every peer."""
     config, weights = run.config, run.topology.weights
+    if not run.keyed:
+        raise SensitivityUnprovenError(
+            "rounds: must be 0 for a run of version 0.1.0, whose attempts would share "
+            "the noise of these rounds, got more; train it again, or set rounds=0"
+        )
     sums = np.concatenate([abs(weights).sum(axis=axis) for axis in (0, 1)])
     for wrong, got, needed in (
         (not run.model.convex, "a model that is not convex", "linearized(...)"),

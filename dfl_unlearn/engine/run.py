@@ -284,6 +284,16 @@ class TrainedRun:
         )
 
     @property
+    def untrained_model(self) -> FlatModel:
+        """The model, with a start that is not the result of the run's training.
+
+        Where states were brought in, the module's own weights may be that result, and
+        are left out.
+        """
+        trained_here = "arithmetic" in self.info  # requests and folders hand it on
+        return self.model if trained_here else self.model.starting_from(None)
+
+    @property
     def averages_by_weights(self) -> bool:
         """Whether gossip is the product with W, for whole models."""
         return self.model.mix_block is None and not self.config.local_layers

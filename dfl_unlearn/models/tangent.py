@@ -15,7 +15,6 @@ References:
 """
 
 import copy
-import warnings
 from collections.abc import Mapping
 from typing import Any, Literal, cast
 
@@ -25,7 +24,7 @@ from torch import Tensor, nn
 from dfl_unlearn._base import validate
 from dfl_unlearn._base.arrays import as_features
 from dfl_unlearn._base.assumption import Assumption, Source, State
-from dfl_unlearn.errors import UnsupportedModelError
+from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.losses import KnownLoss
 from dfl_unlearn.models.modules.dropout import Dropout
@@ -210,7 +209,7 @@ class LinearizedModel(FlatModel):
     def check_data(
         self, inputs: Tensor, num_classes: int, labels: Tensor | None = None
     ) -> None:
-        """Refuse data that the network does not take; warn of public rows among them.
+        """Refuse data that the network does not take, or with public rows in them.
 
         Args:
             inputs: Shape ``(R, ...)``.
@@ -219,6 +218,7 @@ class LinearizedModel(FlatModel):
 
         Raises:
             UnsupportedModelError: If torch cannot linearize the network in float64.
+            InvalidArgumentError: If a row went into the point.
         """
         self.network.check_data(inputs, num_classes, labels)
         tangent = cast(_Tangent, self._module)
@@ -235,15 +235,13 @@ class LinearizedModel(FlatModel):
                 f"{found!r}; take fixed types and such layers out of it, or train a "
                 "head on its frozen features"
             )
-        if labels is not None and self._public:
+        if labels is not None and self._public and self.origin != "these_data":
             parts = inputs.split(self.rows_at_a_time)
             if same := sum(key in self._public for x in parts for key in _digests(x)):
-                warnings.warn(
-                    f"public: {same} of the peers' rows equal rows that the start was "
-                    "trained on, where no request reaches them; take them out of one "
-                    "of the two",
-                    UserWarning,
-                    stacklevel=4,
+                raise InvalidArgumentError(
+                    f"public: must be rows that no peer holds, got {same} of the "
+                    "peers' among them, where no request reaches them; take them out, "
+                    "or say saw='these_data', which makes claims heuristic"
                 )
 
 

@@ -15,10 +15,12 @@ from typing import Any
 
 import numpy as np
 
+from dfl_unlearn._base.arrays import raw_bytes
 from dfl_unlearn.accounting.books.entries import Attempt
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.folder.settings import config_to
 from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.models.tangent import LinearizedModel
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 from dfl_unlearn.unlearning.newton.variant import UNNOISED
 from dfl_unlearn.unlearning.protocol_json import form_of
@@ -80,7 +82,18 @@ def _origin(run: TrainedRun) -> list[Any]:
         run.state.round,
         [(past.request_id, past.round, past.attempt) for past in run.carried_out],
         run.ledger.head,
+        *_public_maps(run),
     ]
+
+
+def _public_maps(run: TrainedRun) -> list[Any]:
+    """Return what rows go through before the parameters: features, a linearization."""
+    data, model, found = run.data, run.model, list[Any]()
+    if options := (data.recipe or {}).get("features"):
+        found.append({name: options[name] for name in options if name != "cache"})
+    if isinstance(model, LinearizedModel):
+        found.append([model.recipe, sha256(raw_bytes(model.point)).hexdigest()])
+    return found
 
 
 def _rests_on_secrets(run: TrainedRun, protocol: UnlearningProtocol) -> bool:

@@ -14,7 +14,7 @@ from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import SensitivityUnprovenError
 from dfl_unlearn.evaluation.audits.worlds.worlds import SilentTree
 from dfl_unlearn.models.zoo import linear, mlp
-from dfl_unlearn.unlearning.kept.store import load_outcomes
+from dfl_unlearn.unlearning.kept.store import commit_outcome, load_outcomes
 
 ONE = ForgetRequest.samples(peer=0, indices=[0])
 
@@ -95,3 +95,21 @@ def test_a_folder_keeps_the_rounds_and_their_claim(tmp_path):
     (read,) = load_outcomes(run)
     assert (read.protocol, read.certificate) == (outcome.protocol, outcome.certificate)
     assert torch.equal(read.state.params, outcome.state.params)
+
+
+@pytest.mark.parametrize("protocol", [DpGossipBaseline(rounds=1), "noisy-fine-tune"])
+def test_private_rounds_that_would_share_their_noise_are_refused(protocol):
+    run = replace(trained("private, full batches"), keyed=False)
+    with pytest.raises(SensitivityUnprovenError, match=r"version 0\.1\.0"):
+        unlearn(run, REQUEST, protocol)
+
+
+@pytest.mark.long
+def test_a_kept_record_does_not_hide_an_earlier_request_without_noise(tmp_path):
+    run = trained("private, full batches").save(tmp_path)
+    outcome = unlearn(run, REQUEST, "at-peer", folder=tmp_path)
+    run = commit_outcome(outcome, keep_checkpoints=True)
+    assert run.record is not None
+    for rounds in 0, 1:
+        with pytest.raises(SensitivityUnprovenError, match="earlier request"):
+            unlearn(run, ONE, DpGossipBaseline(rounds=rounds))

@@ -154,7 +154,7 @@ def test_public_rows_train_the_start_and_give_the_bound():
     model = linearized("mlp", public=(X.numpy(), Y.numpy()), steps=50)
     assert torch.equal(model.predict(torch.zeros(model.size), X).argmax(1), Y)
     assert model.factors(X).min() == 1 > model.factors(1.1 * X).min()
-    with pytest.warns(UserWarning, match="2 of the peers' rows equal"):
+    with pytest.raises(DflUnlearnError, match="got 2 of the peers'"):
         model.check_data(torch.cat([X[:2], 2 * X[2:]]), 3, Y)
 
 

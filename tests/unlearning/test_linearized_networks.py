@@ -25,6 +25,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models import linearized
 from dfl_unlearn.models.zoo import logistic, mlp
+from dfl_unlearn.unlearning.identity import identify_attempt
 from dfl_unlearn.unlearning.ordinary import train_ordinary
 
 pytestmark = pytest.mark.long
@@ -171,3 +172,17 @@ def test_ordinary_training_starts_from_the_peers_that_stay():
     expected = run.model.point + factor * outcome.state.params[0]
     torch.testing.assert_close(after.model.start, expected)
     assert after.topology.left == (3,)
+
+
+def test_other_points_bounds_and_features_have_other_noise():
+    run, network = trained("usual"), mlp((4,), 3)
+    runs = [
+        run.replaced(model=linearized(network, **fields))
+        for fields in ({}, {"seed": 1}, {"bound": 1.0})
+    ]
+    runs += [
+        run.replaced(data=replace(run.data, recipe={"features": {"pixels": pixels}}))
+        for pixels in (28, 98)
+    ]
+    keys = {identify_attempt(one, REQUEST, NewtonFisher()).key for one in runs}
+    assert len(keys) == len(runs)

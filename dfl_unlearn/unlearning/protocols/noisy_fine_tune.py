@@ -38,7 +38,7 @@ class NoisyFineTune:
         reference: What the world without the rows noises: ``fresh``, the centre of the
             ball; ``retrained``, its own clipped model, which halves the radius.
         radius: Of the ball, in parameter units; the noise follows from it. The centre
-            is the model's given start, and 0 where weights are drawn.
+            is the model's given start; 0 where it is drawn or states were brought in.
         noise_std: In place of ``radius``, which then follows from it. ``init`` is,
             layer by layer, the deviation with which torch draws weights.
         noise_placement: ``one_source``: the first peer that keeps rows sends its noised

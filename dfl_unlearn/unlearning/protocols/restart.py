@@ -66,7 +66,8 @@ class Ball:
             radius, noise, unit = 1 / ratio, 1.0, _initial_deviations(run.model)
         else:
             radius, noise = protocol.noise_std / ratio, protocol.noise_std
-        one, other = (run.model.init(RngTree(seed)).double() for seed in (0, 1))
+        model = run.untrained_model
+        one, other = (model.init(RngTree(seed)).double() for seed in (0, 1))
         return cls(
             centre=torch.where(one == other, one, 0.0),  # what no seed changes
             unit=unit,
@@ -85,6 +86,11 @@ def check_restart(
             f"model: must begin where no peer's rows led for noisy-fine-tune, got "
             f"{known.name} that saw them, which no noise here hides; train from fresh "
             "weights"
+        )
+    if run.config.private is not None and not run.keyed:
+        raise SensitivityUnprovenError(
+            "run: must give every attempt noise of its own for noisy-fine-tune, got a "
+            "private one of version 0.1.0; train it again, or use retrain"
         )
     if not run.averages_by_weights:
         raise UnsupportedRequestError(

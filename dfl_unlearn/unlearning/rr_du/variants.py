@@ -174,9 +174,7 @@ class NearInitial(StartInBall):
     @cached_property
     def initial(self) -> Tensor:
         """The centre, ``(P,)`` float64; ``TrainedRun.conditions`` says what it saw."""
-        model, config = self._run.model, self._run.config
-        if self._run.state.round == 0 and model.start is not None:
-            model = model.starting_from(None)  # trained elsewhere: maybe the result
+        model, config = self._run.untrained_model, self._run.config
         return initial_params(model, 0, config, RngTree(config.seed)).double()
 
     def clipped(self, theta: Tensor) -> Tensor:

@@ -7,12 +7,14 @@ import torch
 from torch import nn
 from worlds import REQUEST, trained, watching
 
-from dfl_unlearn import ForgetRequest, SimulationConfig, simulate, unlearn
+from dfl_unlearn import ForgetRequest, RrDu, SimulationConfig, simulate, unlearn
 from dfl_unlearn.engine.config import LocalSteps
+from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, SensitivityUnprovenError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import mlp
 from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune
+from dfl_unlearn.unlearning.rr_du.variants import NearInitial
 
 
 @pytest.fixture(scope="module")
@@ -93,3 +95,14 @@ def test_a_start_that_saw_the_rows_is_refused(run):
 def test_radius_and_noise_exclude_each_other():
     with pytest.raises(InvalidHyperparameterError, match="noise_std=2"):
         NoisyFineTune(radius=1.0, noise_std=2.0)
+
+
+def test_weights_that_were_trained_elsewhere_are_no_public_centre(run):
+    model = run.model.starting_from(run.state.params[0] + 5)
+    brought = TrainedRun.from_states(run.topology, run.data, model, run.state.params)
+    later = unlearn(brought, ForgetRequest.whole_peer(2), "fine-tune").as_run()
+    for one in brought, later:
+        outcome = unlearn(one, REQUEST, NoisyFineTune(noise_std=1e-6, rounds=0))
+        assert outcome.state.params.abs().max() < 1e-4
+        assert NearInitial(RrDu(), one).initial.abs().max() < 1
+    assert run.replaced(model=model).untrained_model is model
