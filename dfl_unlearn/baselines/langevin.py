@@ -94,7 +94,10 @@ def after_langevin_rounds(
     """Return the state after more private rounds, which the ledger is charged with."""
     certificate = _certificate(run, request, rounds, delta)
     data, transport = run.data.without(request), run.transport()
-    state, gradients = continue_training(run, data, run.state, rounds)
+    # As for every release, the noise goes by the request's id beside the attempt's key.
+    draws = run.rng.child(request.request_id) if run.ledger.attempt else run.rng
+    drawing = run.replaced(rng=draws)
+    state, gradients = continue_training(drawing, data, run.state, rounds)
     each = samples_each(data, run.config)
     for _ in range(rounds):
         transport.work(each)
