@@ -146,7 +146,7 @@ class InfluenceTrace:
             tenth=tenth,
             half=half,
             reached=int(reached.sum()),
-            peers=len(reached),
+            peers=touched.shape[1],
             rounds=int(self.rounds.max(initial=0)),
             mode=self.mode,
         )
