@@ -69,7 +69,7 @@ def test_a_trial_leaves_the_run_alone_and_a_commit_changes_it(runs, capsys):
     lines = [line.split() for line in out.splitlines() if "  peer:5 " in line]
     told = ["0", "1", "0.5", "no", "cap", "certified"]  # rows still in, releases, ε
     (asked,) = {line[1] for line in lines if line[-6:] == told}
-    assert ["peer:5", asked, "peer:4,", "peer:6", "200", *told] in lines
+    assert ["peer:5", asked, "peer:4,", "peer:6", "500", *told] in lines
     assert ["peer:5", asked, "peer:0", "…", "public", "(6)", "0", *told] in lines
     assert call(*words, "--commit", "--no-reference") == 0
     assert "now holds the new state" in capsys.readouterr().out

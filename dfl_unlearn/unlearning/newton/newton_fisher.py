@@ -53,7 +53,7 @@ from dfl_unlearn.unlearning.newton.variant import Variant
 class NewtonFisher(NewtonFields):
     """Newton correction of all peers' models, released with calibrated noise.
 
-    Certified for strongly convex models (linear and logistic with l2 > 0); on networks
+    Certified for strongly convex models (linear or linearized, l2 > 0); on networks
     the result is ``heuristic``, and its numbers are nominal only. ``docs/newton.md``
     says what the defaults do and cost.
 

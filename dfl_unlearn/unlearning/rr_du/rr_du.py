@@ -53,7 +53,7 @@ class RrDu(RrDuFields):
     """Random walk of a token that starts at the requester as a noised model.
 
     Certified for any model, since the start is put into a public ball; for strongly
-    convex models (linear and logistic with l2 > 0) in a network that recorded its
+    convex models (linear or linearized, l2 > 0) in a network that recorded its
     training residual a ``residual_cap`` may do with less noise. At epsilon 1 the start
     is mostly noise, and the walk learns again from the retained data.
 
