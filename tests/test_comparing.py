@@ -200,6 +200,22 @@ def test_a_comparison_gives_its_figure_and_page(result, tmp_path):
     assert "all data of peer 1" in result.write_report(tmp_path / "a.html").read_text()
 
 
+@pytest.mark.long
+def test_a_figure_does_not_hide_that_few_gradients_took_long():
+    run = simulate("ring", DIGITS, "logistic", rounds=20)
+    result = compare(run, PEER, ["newton-fisher", "fine-tune", "retrain"])
+
+    def texts(**options):
+        return " ".join(t.get_text() for t in result.plot(**options).axes[0].texts)
+
+    seconds = result.to_frame()["simulated-seconds"]
+    assert seconds["newton-fisher"] > seconds["retrain"] > seconds["fine-tune"]
+    assert "in simulated time: newton-fisher." in texts(size="column")
+    assert f"{seconds['newton-fisher']:.1f} s" in texts(costs=["time"])
+    with pytest.raises(DflUnlearnError, match=r"costs: .*euros"):
+        result.plot(costs=["euros"])
+
+
 def test_a_regression_has_errors_and_names_stay_text():
     x = torch.randn(120, 3, generator=torch.Generator().manual_seed(0))
     *parts, test = [(part, part.sum(1)) for part in x.split(40)]

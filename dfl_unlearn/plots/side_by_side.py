@@ -16,7 +16,7 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Rectangle
 
 from dfl_unlearn._base import validate
-from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.plots import plots
 from dfl_unlearn.plots._style import GREY, INK, STATUS, TWO_COLUMNS, short, size
 from dfl_unlearn.plots.paper.figure import MARGIN, heading, keep_rows, resize, room
@@ -41,6 +41,12 @@ _YARDSTICK = {"facecolor": "#a3aab4", "edgecolor": "#a3aab4"}
 # A white bar on its pale track would read as an empty one.
 _FILLS = {**STATUS, "none": _YARDSTICK}
 _TRACK = {"facecolor": "#eef0f3", "edgecolor": "none"}
+_COSTS: dict[str, tuple[str, str, Callable[[float], str]]] = {
+    "gradients": ("gradients computed", "gradient_evaluations", short),
+    "bytes": ("data sent", "payload_bytes", size),
+    "messages": ("messages sent", "messages", short),
+    "time": ("network time", "simulated_seconds", "{:,.1f} s".format),
+}
 
 
 @dataclass(frozen=True)
@@ -64,6 +70,7 @@ def comparison(
     figure: Figure,
     *,
     metrics: Sequence[str] | None = None,
+    costs: Sequence[str] | None = None,
     notes: bool = True,
 ) -> None:
     """Protocols beside the network before and the retrained one: scores, cost, claim.
@@ -76,11 +83,14 @@ def comparison(
         figure: The figure to fill.
         metrics: The scores to show; None is the one that tells most about what was
             forgotten, the test score, and those that ``compare`` was asked for.
-        notes: Whether to write below what the strokes mark, and whether
-            training had not converged.
+        costs: Any of ``gradients``, ``bytes``, ``messages`` and ``time`` (of the
+            simulated network); None is the first, on a wide figure the first two.
+        notes: Whether to write below what the strokes mark, which protocols take
+            longer than retraining, and that training had not converged.
 
     Raises:
         MissingInputError: If there is no outcome to compare.
+        InvalidArgumentError: If no column is left.
     """
     validate.of_type(bool, notes=notes)
     if not (tables := side_by_side(view)):
@@ -89,6 +99,11 @@ def comparison(
             "unlearn returns"
         )
     width, narrow = room(figure, TWO_COLUMNS)
+    if costs is None:
+        costs = ["gradients"] if narrow else ["gradients", "bytes"]
+    validate.of_type((list, tuple), why="e.g. ['time']", costs=costs)
+    for name in costs:
+        validate.one_of(tuple(_COSTS), costs=name)
     pen = _Pen(figure.subplots(), width - 2 * MARGIN, narrow)
     for table in tables:
         if len(tables) > 1:
@@ -96,15 +111,23 @@ def comparison(
         scores = _scores(
             table, metrics, (f"test-{view.run.score}", *view.shown_metrics)
         )
-        columns = list(_columns(table.rows, scores, narrow))
+        columns = list(_columns(table.rows, scores, costs))
+        if not columns:
+            raise InvalidArgumentError(
+                "metrics, costs: must name a column, got none; leave one of them out"
+            )
         parts = math.ceil(len(columns) / max(2, int(width / scaled(0.98))))
         each = math.ceil(len(columns) / parts)
         for first in range(0, len(columns), each):  # more go on in a table below
             pen.table(table.rows, columns[first : first + each])
         if notes and any(row.world == "reference" for row in table.rows):
             pen.note("Strokes mark the retrained network.")
+        if notes and "time" not in costs and (slower := _slower(table.rows)):
+            pen.note(f"Slower than retraining in simulated time: {', '.join(slower)}.")
         for note in table.notes if notes else ():
-            if note.startswith(UNCONVERGED):
+            if note in view.remarks:
+                pen.note(note)
+            elif note.startswith(UNCONVERGED):
                 pen.note(note.partition(". ")[0] + ".")
     pen.axes.set(xlim=(0, pen.width), ylim=(pen.y, 0))
     pen.axes.set_axis_off()
@@ -126,7 +149,7 @@ def _scores(
 
 
 def _columns(
-    rows: Sequence[Row], scores: Sequence[Column], narrow: bool
+    rows: Sequence[Row], scores: Sequence[Column], costs: Sequence[str]
 ) -> Iterator[_Bars]:
     for column in scores:
         values = [row.scores.get(column.metric, math.nan) for row in rows]
@@ -135,12 +158,14 @@ def _columns(
             title = column.metric.replace("-", " ").replace("mse", "error")
         full = 1.0 if column.unit == "fraction" else None
         yield _Bars(title, values, column.shown, full)
-    costs = [row.cost for row in rows]
-    work = [cost.gradient_evaluations if cost else math.nan for cost in costs]
-    yield _Bars("gradients computed", work, short)
-    if not narrow:
-        sent = [cost.payload_bytes if cost else math.nan for cost in costs]
-        yield _Bars("data sent", sent, size)
+    for title, field, text in map(_COSTS.__getitem__, costs):
+        yield _Bars(title, [getattr(row.cost, field, math.nan) for row in rows], text)
+
+
+def _slower(rows: Sequence[Row]) -> list[str]:
+    """Return the protocols that keep the network busy for longer than retraining."""
+    times = {row.name: row.cost.simulated_seconds for row in rows if row.cost}
+    return [name for name in times if times[name] > times.get("retrain", math.inf)]
 
 
 def _data(table: SideBySide, row: Row) -> dict[str, Any]:
@@ -151,6 +176,8 @@ def _data(table: SideBySide, row: Row) -> dict[str, Any]:
         **{column.metric: row.scores.get(column.metric) for column in table.columns},
         "gradients": row.cost.gradient_evaluations if row.cost else None,
         "bytes": row.cost.payload_bytes if row.cost else None,
+        "messages": row.cost.messages if row.cost else None,
+        "time": row.cost.simulated_seconds if row.cost else None,
         "claim": row.status,
         "epsilon": certificate.epsilon if certificate else None,
         "delta": certificate.delta if certificate else None,
