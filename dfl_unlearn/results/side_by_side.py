@@ -274,7 +274,7 @@ def _notes(
                 said.setdefault(str(text), []).append(row)
     for text, rows in said.items():
         names = _listed([row.name for row in rows])
-        plain = len(rows) == len(tried) or names.lower() in text.lower()
+        plain = len(rows) == len(tried) > 1 or names.lower() in text.lower()
         yield text if plain else f"{names}: {text}"
 
 
