@@ -285,7 +285,7 @@ def _converging(table: Mapping[str, Any], where: str) -> dict[str, Any]:
     experiment = read_experiment(
         {**table, "training": {**given, "converge": False}}, where
     )
-    _, data, model = build_parts(experiment)
+    _, data, model = build_parts(_with_few_rows(experiment))
     config = converging(data, model, rounds=given.get("rounds"))
     chosen = to_tables(config, _REGISTRIES.values())
     own = given.get("local", {})
@@ -301,6 +301,21 @@ def _converging(table: Mapping[str, Any], where: str) -> dict[str, Any]:
             local.pop(replaced, None)
     kept = {key: chosen[key] for key in ("rounds", "dtype", "evaluate_every")}
     return {**table, "training": {**kept, **given, "local": {**local, **own}}}
+
+
+def _with_few_rows(experiment: Experiment) -> Experiment:
+    """Return a stand-in with the same shapes and bounds, for the large data sets."""
+    source = experiment.data
+    if source.use not in ("mnist", "cifar10"):
+        return experiment
+    features = source.features
+    if features is not None and experiment.model.use == "head":
+        features = type(features)(use="random")  # any rows of norm 1 give its rates
+    elif features is not None:
+        return experiment
+    fields = {**source.fields, "rows": 64, "test_rows": 64}
+    few = DataSection(use=source.use, fields=fields, features=features)
+    return Experiment(data=few, model=experiment.model)
 
 
 def _as_meant(table: Mapping[str, Any], where: str) -> dict[str, Any]:

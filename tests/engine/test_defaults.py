@@ -100,3 +100,19 @@ def test_a_file_gets_lines_of_progress_with_the_time_left(monkeypatch, capsys):
         == "... training: round 405 of 1000, mean loss 1.0000, about 10 min left"
     )
     assert 10 <= len(lines) <= 30
+
+
+@pytest.mark.parametrize("model", ["logistic", "head"])
+def test_reading_a_file_decodes_few_photographs_and_needs_no_extractor(
+    monkeypatch, model
+):
+    def load(name, *, dataset_options, **options):
+        assert (dataset_options["rows"], dataset_options["test_rows"]) == (64, 64)
+        return DIGITS
+
+    monkeypatch.setattr(PeerData, "load", load)
+    features = {"features": {"use": "./no-such-folder"}} if model == "head" else {}
+    table = {"data": {"use": "cifar10", **features}, "model": {"use": model}}
+    found = read_experiment({**table, "training": {"converge": True}})
+    assert found.data.fields["rows"] is None
+    assert found.training.local.learning_rate == (32 if model == "head" else 0.5)

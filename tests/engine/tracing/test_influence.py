@@ -377,12 +377,14 @@ def test_bounds_follow_a_changing_network_too(form):
     power = track_influence(run, 1, "mixing_power")
     total, unit = np.zeros(6), np.eye(6)[1]
     for t in range(config.rounds):
-        total = schedule.at(t).weights @ (total + unit)
+        mix = schedule.at(t).weights
+        total = mix @ total + unit if form == "cta" else mix @ (total + unit)
         np.testing.assert_allclose(power.norms[t], total / (t + 1), rtol=1e-12)
     bound = track_influence(run, 1, "norm_bound").norms
     exact = track_influence(run, 1).norms
     assert (bound >= exact - 1e-12).all()
     assert (bound[exact == 0] == 0).all()
+    assert (power.norms[exact == 0] == 0).all()
 
 
 def test_relabelled_peers_relabel_the_influence():
