@@ -153,7 +153,7 @@ def test_a_head_on_rows_of_norm_one_finds_its_large_rate():
 @pytest.mark.long
 def test_an_own_cnn_is_learned_on_a_graph_with_hubs():
     data = PeerData.load("digits", peers=12, partition="dirichlet", alpha=0.3)
-    with torch.random.fork_rng():
+    with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         cnn = nn.Sequential(
             nn.Unflatten(1, (1, 8, 8)),
