@@ -4,6 +4,7 @@ A partition is a function ``(labels, n, rng, *, ...)`` that returns, per peer, t
 ascending numbers of its rows; no row goes to two peers.
 """
 
+import heapq
 import numbers
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -143,10 +144,14 @@ def dirichlet(
         cuts = np.rint(np.cumsum(share)[:-1] * len(rows)).astype(np.int64)
         for part, piece in zip(parts, np.split(rows, cuts), strict=True):
             part.extend(piece.tolist())
+    # Whoever has most has more than is asked for, so those who take never give.
+    givers = [(-len(part), peer) for peer, part in enumerate(parts)]
+    heapq.heapify(givers)
     for part in parts:
         while len(part) < min_per_peer:
-            largest = max(parts, key=len)
+            largest = parts[giver := givers[0][1]]
             part.append(largest.pop(int(generator.integers(len(largest)))))
+            heapq.heapreplace(givers, (-len(largest), giver))
     return _sorted(parts)
 
 
