@@ -1,64 +1,141 @@
-"""The share of evaluation in the CPU time of a run with one every ten rounds.
+"""The share of evaluation in a run with one every ten rounds, and what it gets wrong.
 
-Rounds are timed in the steady state, evaluation on the state that they end with: scores
-and the distance to consensus, once on the usual part of the test rows and once with
-``evaluate_rows``. Beside them stands a large product of as many multiplications.
+The run has default settings and shows its progress. Whatever time passes outside the
+rounds, from the end of the first to the end of the last, counts as evaluation; the
+start and the end of the run, which would lower the share, are left out.
 
-    python benchmarks/evaluation.py --peers 10000 --rows 400
+``--errors`` compares the last scores with those on all test rows, which it times beside
+a large product of as many multiplications. ``--overlap`` needs two cores: it times a
+round and an evaluation one after the other, and in two threads.
+
+    python benchmarks/evaluation.py --errors
+    python benchmarks/evaluation.py --kernel compiled --test-on-training-rows
 """
 
 import argparse
 import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 import numpy as np
+from tables import verdict
 
-from dfl_unlearn import ExecutionConfig, PeerData, SimulationConfig, simulate
-from dfl_unlearn.data.sample import rows_measured
-from dfl_unlearn.engine.rounds.history import peer_scores
+from dfl_unlearn import (
+    ExecutionConfig,
+    PeerData,
+    RecordPlan,
+    SimulationConfig,
+    TrainedRun,
+    simulate,
+)
+from dfl_unlearn.engine.rounds.history import peer_scores, scores_and_consensus
+from dfl_unlearn.engine.rounds.inline import Inline
+from dfl_unlearn.engine.scoring.estimate import ROWS, estimated_scores
 from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.rng import RngTree
 
-EVERY = 10
 
+class Stamps:
+    """Notes the seconds of every round, and those that passed beside it."""
 
-class Stamps(list):
+    def __init__(self) -> None:
+        self.rounds: list[float] = []
+        self.ends: list[float] = []
+
     def on_round(self, info) -> None:
-        self.append(time.process_time())
+        self.rounds.append(info.seconds)
+        self.ends.append(time.perf_counter())
+
+    @property
+    def beside(self) -> float:
+        return self.ends[-1] - self.ends[0] - sum(self.rounds[1:])
 
 
 def timed(work, *args, **more):
-    began = time.process_time()
+    began = time.perf_counter()
     result = work(*args, **more)
-    return time.process_time() - began, result
+    return time.perf_counter() - began, result
+
+
+def errors(run: TrainedRun) -> None:
+    """Print how far estimates and plain samples are from the scores on all rows."""
+    given = run.model, run.state.params, run.data
+    square = np.ones((2048, 2048), dtype=np.float32)
+    pace = min(timed(np.matmul, square, square)[0] for _ in range(3)) / 2048**3
+    seconds, true = timed(peer_scores, *given, rows="all")
+    print(
+        f"all rows: {seconds:.1f} s (a large product "
+        f"{pace * len(run.data.test) * run.state.params.numel():.1f} s); mean "
+        f"{true.mean():.4f}, worst {true.min():.4f}\n"
+        "root mean square errors in points: the mean, a peer, the worst score"
+    )
+    ways = {
+        "estimated, 10 seeds": [
+            estimated_scores(*given, rng=RngTree(seed)) for seed in range(10)
+        ],
+        **{f"evaluate_rows={k}": [peer_scores(*given, rows=k)] for k in (ROWS, 2000)},
+    }
+    for name, found in ways.items():
+        scores = np.array(found)
+        off = scores.mean(1) - true.mean(), scores - true, scores.min(1) - true.min()
+        print(f"  {name:20}", *(f"{100 * np.sqrt(np.mean(e**2)):6.2f}" for e in off))
+
+
+def overlap(run: TrainedRun) -> None:
+    """Print what a second thread saves; the round then needs a copy of the state."""
+    used, engine = run.info["arithmetic"], Inline()
+    nothing = RecordPlan(parts=frozenset())
+    config = replace(run.config, kernel=used["kernel"], record=nothing)
+    setup = replace(run.setup, config=config)
+    engine.start(setup, run.state)
+
+    def in_turn(t: int) -> None:
+        scores_and_consensus(setup, engine.glance(), arithmetic=used)
+        engine.advance(t)
+
+    def together(t: int) -> None:
+        with ThreadPoolExecutor(1) as pool:
+            state = engine.gather()
+            done = pool.submit(scores_and_consensus, setup, state, arithmetic=used)
+            engine.advance(t)
+            done.result()
+
+    rounds = range(run.state.round, run.state.round + 14, 2)
+    pairs = [(timed(in_turn, t)[0], timed(together, t + 1)[0]) for t in rounds]
+    one, two = np.median(pairs, axis=0)
+    print(f"an evaluation and a round: in turn {one:.2f} s, in two threads {two:.2f} s")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--peers", type=int, default=10_000)
-    parser.add_argument("--rows", type=int, default=400)
+    parser.add_argument("--rounds", type=int, default=SimulationConfig.rounds)
     parser.add_argument("--data", default="mnist")
+    parser.add_argument("--network", default="ring")
+    parser.add_argument("--kernel", default="auto")
+    for flag in ("--test-on-training-rows", "--errors", "--overlap"):
+        parser.add_argument(flag, action="store_true")
     args = parser.parse_args()
     data, stamps = PeerData.load(args.data, peers=args.peers), Stamps()
-    config = SimulationConfig(rounds=EVERY + 2, evaluate_every=0, evaluate_rows=1)
+    if args.test_on_training_rows:
+        data = replace(data, test=data.store)
+    config = SimulationConfig(rounds=args.rounds, kernel=args.kernel)
     shown = ExecutionConfig(progress=True)
     run = simulate(
-        "ring", data, "logistic", config, execution=shown, callbacks=[stamps]
+        args.network, data, "logistic", config, execution=shown, callbacks=[stamps]
     )
-    rounds = EVERY * np.median(np.diff(stamps))
-    print(f"{data.n:,} peers, {len(data.store):,} rows: {EVERY} rounds {rounds:.2f} s")
+    share = stamps.beside / (stamps.beside + sum(stamps.rounds))
+    print(
+        f"{run}\nkernel {run.info['arithmetic']['kernel']}: a round "
+        f"{np.mean(stamps.rounds):.3f} s, an evaluation "
+        f"{stamps.beside / len(run.history.rounds):.3f} s, {share:.1%} of the run  "
+        f"{verdict(share, 0.2, at_most=True)}"
+    )
     with limited_threads(1):
-        square = np.ones((2048, 2048), dtype=np.float32)
-        pace = min(timed(np.matmul, square, square)[0] for _ in range(2)) / 2048**3
-        params, consensus = run.state.params, timed(run.state.consensus_distance)[0]
-        for asked in (None, args.rows):
-            rows = rows_measured(len(data.test), data.n, asked)
-            seconds, scores = timed(peer_scores, run.model, params, data, rows=asked)
-            share = (seconds + consensus) / (seconds + consensus + rounds)
-            print(
-                f"evaluate_rows={asked}: {rows:,} rows, scores {seconds:.2f} s "
-                f"(a large product {pace * rows * params.numel():.2f} s), "
-                f"consensus {consensus:.2f} s, {share:.0%} of the run; "
-                f"accuracy {scores.mean():.3f}"
-            )
+        if args.errors:
+            errors(run)
+        if args.overlap:
+            overlap(run)
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ from dataclasses import replace
 from dfl_unlearn._base import validate
 from dfl_unlearn._base.naming import called
 from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.run_text import how_scored
 from dfl_unlearn.engine.tracing.influence import best_influence
 from dfl_unlearn.results.side_by_side import SideBySide, side_by_side
 from dfl_unlearn.results.view import ResultsView
@@ -18,14 +19,16 @@ _ROUNDS = (1, 2, 4, 8, 16, 64)
 
 
 def training_lines(trained: TrainedRun) -> list[str]:
-    """Return how training went, in one line."""
+    """Return how training went, in one line, and another for sampled scores."""
     history = trained.history
     assert history is not None
     last, peers = history.accuracy[-1], len(trained.topology.members)
+    part = how_scored(trained)
     return [
         f"TRAINED  {peers} peers, {trained.state.round} rounds, "
         f"{trained.info['seconds']:.2f} s: {trained.rising_score} {last.mean():.4f} "
-        f"(worst peer {last.min():.4f})"
+        f"(worst peer {last.min():.4f})",
+        *([f"         {part}; evaluate_rows='all' takes all"] if part else []),
     ]
 
 

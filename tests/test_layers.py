@@ -48,6 +48,7 @@ FOLDERS = {
         "trainers",
         "failures",
         "messages",
+        "scoring",
         "rounds",
         "events",
         "ray",

@@ -4,10 +4,12 @@ Every peer's model is evaluated on the same test rows, so that the work grows wi
 times rows. Above ``MOST`` answers a network is measured on a part of them: as many as
 give that number, evenly spaced by label, so that all classes keep their shares. As a
 figure of the whole test set, an accuracy p over k rows has a standard error of
-sqrt(p (1 - p) / k); peers are compared on the same rows.
+sqrt(p (1 - p) / k); peers are compared on the same rows. While thousands of peers
+train, fewer rows do: see ``engine.scoring.estimate``.
 """
 
 import logging
+from typing import Literal
 
 import torch
 
@@ -16,21 +18,26 @@ from dfl_unlearn.data.batch import TensorBatch
 MOST = 20_000_000
 LEAST_ROWS = 1_000
 
+Rows = int | Literal["all"] | None
+"""Most rows to measure on; None is as many as follow from the peers."""
+
 _log = logging.getLogger(__name__)
 
 
-def rows_measured(rows: int, peers: int, most: int | None = None) -> int:
+def rows_measured(rows: int, peers: int, most: Rows = None) -> int:
     """Return how many of some rows a network of this size is measured on."""
+    if most == "all":
+        return rows
     return min(rows, most or max(LEAST_ROWS, MOST // peers))
 
 
-def part_measured(rows: int, peers: int, most: int | None = None) -> str:
+def part_measured(rows: int, peers: int, most: Rows = None) -> str:
     """Return in words on which test rows a network is measured; nothing for all."""
     count = rows_measured(rows, peers, most)
     return "" if count == rows else f"measured on {count:,} of {rows:,} test rows"
 
 
-def measured(batch: TensorBatch, peers: int, most: int | None = None) -> TensorBatch:
+def measured(batch: TensorBatch, peers: int, most: Rows = None) -> TensorBatch:
     """Return the rows that a network is measured on: all, or an evenly spaced part.
 
     Args:

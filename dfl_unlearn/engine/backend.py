@@ -104,3 +104,11 @@ class Backend(Protocol):
     def report(self) -> dict[str, Any]:
         """Return who did what, for the manifest; it changes no result."""
         ...
+
+
+def glance(backend: Backend) -> PeerState:
+    """Return the whole state for a reader that is done with it before the next round.
+
+    A backend whose ``gather`` costs a copy that this can save has a method ``glance``.
+    """
+    return getattr(backend, "glance", backend.gather)()

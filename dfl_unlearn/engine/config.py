@@ -256,8 +256,10 @@ class SimulationConfig:
             fastest one's name here, so that two such runs may differ in the last bits.
         evaluate_every: Rounds between evaluations; 0 evaluates only at the end.
         evaluate_rows: Most test rows of these evaluations, >= 1, evenly spaced by
-            label. None takes all, or above 20 million answers a part (``data.sample``).
-            The metrics of a request do not depend on it.
+            label; or ``all``. None takes all up to 20 million answers (peers times
+            rows) and a part above (``data.sample``); scores of more than 2,000 peers
+            are then estimated from 128 rows (``engine.scoring.estimate``). Parameters
+            of a round and the metrics of a request do not depend on it.
         privacy_budget: Caps that the ledger enforces.
         clock: How fast the peers and their lines are, for simulated time. It changes
             parameters only under event-driven trainers, whose events it orders.
@@ -290,7 +292,7 @@ class SimulationConfig:
     clock: NetworkClock = field(default_factory=NetworkClock)
     patience: int | None = None
     local_layers: tuple[str, ...] = ()
-    evaluate_rows: int | None = None
+    evaluate_rows: int | Literal["all"] | None = None
 
     def __post_init__(self) -> None:
         """Check the fields."""
@@ -320,7 +322,9 @@ class SimulationConfig:
         validate.integer(threads=self.threads, at_least=1, at_most=1024)
         validate.one_of(get_args(KernelName), kernel=self.kernel)
         validate.integer(evaluate_every=self.evaluate_every, at_least=0)
-        if self.evaluate_rows is not None:
+        if isinstance(self.evaluate_rows, str):
+            validate.one_of(("all",), evaluate_rows=self.evaluate_rows)
+        elif self.evaluate_rows is not None:
             validate.integer(evaluate_rows=self.evaluate_rows, at_least=1)
         validate.of_type(PrivacyBudget, privacy_budget=self.privacy_budget)
         validate.of_type(NetworkClock, clock=self.clock)

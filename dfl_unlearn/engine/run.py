@@ -55,7 +55,8 @@ class History:
         rounds: Rounds completed, shape ``(E,)``.
         loss: Batch loss of every peer's last round, shape ``(E, N)``.
         accuracy: Test accuracy (a fraction; for regression minus the mean squared
-            error) of every peer, shape ``(E, N)``.
+            error) of every peer, shape ``(E, N)``. In large networks it rests on a
+            sample, which ``print(run)`` names; see ``SimulationConfig.evaluate_rows``.
         consensus: Mean squared distance to the average, shape ``(E,)``.
         seconds: Elapsed training time, shape ``(E,)``; not part of the digest.
         simulated_seconds: When the last peer was done, on the clock of

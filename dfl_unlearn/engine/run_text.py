@@ -7,6 +7,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn._base import naming, validate
 from dfl_unlearn.data.sample import part_measured
+from dfl_unlearn.engine.scoring.estimate import ESTIMATED
 from dfl_unlearn.topology.schedules import schedules
 
 if TYPE_CHECKING:
@@ -52,7 +53,7 @@ def run_facts(run: "TrainedRun") -> dict[str, str]:
         )
     if run.model.replaced:
         facts["model"] += f", {len(run.model.replaced)} batch normalizations replaced"
-    if part := part_measured(len(data.test), data.n, run.config.evaluate_rows):
+    if part := how_scored(run):
         facts["training"] += f", {part}"
     if "faults" in run.info:
         totals = run.info["faults"]["totals"].items()
@@ -62,6 +63,14 @@ def run_facts(run: "TrainedRun") -> dict[str, str]:
     if run.folder is not None:
         facts["folder"] = str(run.folder)
     return {key: validate.clean(text) for key, text in facts.items()}
+
+
+def how_scored(run: "TrainedRun") -> str:
+    """Return in words which test rows a history's scores rest on; nothing for all."""
+    rows = len(run.data.test)
+    if few := run.info.get("arithmetic", {}).get(ESTIMATED):
+        return f"estimated from {few} of {rows:,} test rows"
+    return part_measured(rows, run.data.n, run.config.evaluate_rows)
 
 
 def history_line(history: "History") -> str:

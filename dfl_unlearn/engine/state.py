@@ -38,7 +38,13 @@ class PeerState:
     def mean(self) -> Tensor:
         """Return the average of all peers' parameters, ``(P,)`` float64."""
         columns = self.params.split(max(64, _AT_ONCE // self.n), dim=1)
-        return torch.cat([some.double().mean(0) for some in columns])
+        if self.params.dtype == torch.float64 or not self.params.is_contiguous():
+            return torch.cat([some.double().mean(0) for some in columns])
+        # One buffer for all: the pages of new ones take ten times as long as the sums.
+        wide = self.params.new_empty(columns[0].numel(), dtype=torch.float64)
+        return torch.cat(
+            [wide[: c.numel()].view(c.shape).copy_(c).mean(0) for c in columns]
+        )
 
     def without(self, left: Sequence[int]) -> "PeerState":
         """Return the state with the others' average in the rows of peers that left.

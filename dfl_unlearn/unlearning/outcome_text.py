@@ -9,8 +9,10 @@ from dfl_unlearn._base.settings import changed_settings, settings_line
 from dfl_unlearn._base.stats import round_up
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.requests.text import request_words
+from dfl_unlearn.data.sample import part_measured
 from dfl_unlearn.engine.folder.personal import used_params
 from dfl_unlearn.engine.rounds.history import peer_scores
+from dfl_unlearn.engine.run_text import how_scored
 
 if TYPE_CHECKING:
     from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
@@ -98,9 +100,12 @@ def _score(outcome: "Outcome") -> str:
     if 0 < work <= _QUICK:
         params = used_params(outcome.state.params, outcome.personal)
         told.append(f"{peer_scores(run.model, params, run.data)[members].mean():.4f}")
+        if how := part_measured(len(run.data.test), run.data.n):
+            told[0] += f" ({how})"
     for name, other in (("before", run), ("retrained", outcome.reference)):
         known = None if other is None else other.history
-        if known is not None and len(known.rounds):
+        if other is not None and known is not None and len(known.rounds):
             last = known.accuracy[-1, members].mean()
-            told += [f"{name} {last:.4f}"] if np.isfinite(last) else []
+            part = f" ({how})" if (how := how_scored(other)) else ""
+            told += [f"{name} {last:.4f}{part}"] if np.isfinite(last) else []
     return ", ".join(told)

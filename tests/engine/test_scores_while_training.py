@@ -8,10 +8,30 @@ import torch
 from torch import nn
 
 from dfl_unlearn import PeerData, SimulationConfig, load_run, simulate
+from dfl_unlearn.data import sample
 from dfl_unlearn.engine.rounds import history
+from dfl_unlearn.engine.scoring import estimate, rows
+from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.given import as_model
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.summary import training_lines
+
+
+def scored_blocks(monkeypatch):
+    blocks, means = [], rows.RowScores.means
+
+    def counted(self, params):
+        blocks.append(len(params))
+        return means(self, params)
+
+    monkeypatch.setattr(rows.RowScores, "means", counted)
+    return blocks
+
+
+def call_it_large(monkeypatch):
+    monkeypatch.setattr(estimate, "COUNTED_PEERS", 3)
+    monkeypatch.setattr(estimate, "MOST", 100)
 
 
 def test_fewer_rows_change_the_history_alone_and_are_named(tmp_path):
@@ -35,17 +55,79 @@ def test_equal_models_are_scored_once(monkeypatch, stacked, computed):
     data = PeerData.load("digits", peers=7)
     own = nn.Sequential(nn.Flatten(), nn.LayerNorm(64), nn.Linear(64, 10))
     model = as_model("logistic" if stacked else own, data)
-    params = RngTree(0).normal((2, model.size), "init").float()[[0] * 5 + [1] * 2]
+    params = RngTree(0).normal((2, model.size), "init").float()[[0, 0, 0, 1, 0, 0, 1]]
     right = model.predict_all(params, data.test.inputs).argmax(2) == data.test.labels
-    blocks, outputs = [], history._outputs
-
-    def counted(model, params, inputs):
-        blocks.append(len(params))
-        return outputs(model, params, inputs)
-
-    monkeypatch.setattr(history, "_outputs", counted)
-    monkeypatch.setattr(history, "_SCORE_BYTES", 2 * len(data.test) * 10 * 4)
+    blocks = scored_blocks(monkeypatch)
+    monkeypatch.setattr(rows, "SCORE_BYTES", 2 * len(data.test) * 10 * 4)
     scores = history.peer_scores(model, params, data)
     assert scores.tolist() == right.double().mean(1).tolist()
     assert scores[0] != scores[-1]
     assert blocks == computed
+
+
+def test_models_that_differ_in_one_parameter_are_not_taken_for_equal():
+    params = torch.eye(200)[[*range(200), 0]]
+    assert rows.first_equal(params).tolist() == [*range(200), 0]
+
+
+def test_large_networks_are_estimated_say_so_and_can_take_all_rows(monkeypatch):
+    data, config = PeerData.load("digits", peers=4), SimulationConfig(rounds=2)
+    small = simulate("ring", data, "logistic", config)
+    call_it_large(monkeypatch)
+    monkeypatch.setattr(sample, "MOST", 100)
+    monkeypatch.setattr(sample, "LEAST_ROWS", 10)
+    run, again = (simulate("ring", data, "logistic", config) for _ in range(2))
+    assert run.digest == again.digest
+    assert torch.equal(run.state.params, small.state.params)
+    assert not np.array_equal(run.history.accuracy, small.history.accuracy)
+    for text in (str(run), training_lines(run)[1]):
+        assert f"estimated from 128 of {len(data.test)} test rows" in text
+    whole = simulate("ring", data, "logistic", replace(config, evaluate_rows="all"))
+    assert whole.digest == small.digest
+    assert len(training_lines(whole)) == 1
+    with pytest.raises(InvalidArgumentError, match=r"evaluate_rows: .*all.*'every'"):
+        SimulationConfig(evaluate_rows="every")
+
+
+@pytest.mark.parametrize("name", ["logistic", "mlp", "regression"])
+def test_the_estimate_of_peers_that_agree_is_their_score(monkeypatch, name):
+    data = PeerData.load("digits", peers=30)
+    if name == "regression":
+        x, y = data.store.inputs.flatten(1), data.store.labels + 0.5
+        parts = list(zip(x.chunk(30), y.chunk(30), strict=True))
+        data, name = PeerData.from_tensors(parts, test=(x, y)), nn.Linear(64, 1)
+    model = as_model(name, data)
+    params = model.init(RngTree(1)).repeat(30, 1)
+    params[:10] = 100.0  # of peers that have left
+    true = history.peer_scores(model, params, data)
+    blocks = scored_blocks(monkeypatch)
+    found = estimate.estimated_scores(
+        model, params, data, rng=RngTree(0), left=range(10)
+    )
+    np.testing.assert_allclose(found[10:], true[10:], rtol=1e-5)
+    assert blocks == [2]
+
+
+@pytest.mark.statistical
+def test_estimates_are_unbiased_and_their_mean_is_closer_than_a_plain_samples():
+    """Five standard errors over 40 seeds; a plain sample fails the second bound."""
+    data = PeerData.load("digits", peers=60)
+    run = simulate("random-regular", data, "logistic", SimulationConfig(rounds=10))
+    given, trees = (run.model, run.state.params, data), map(RngTree, range(40))
+    found = np.array([estimate.estimated_scores(*given, rng=r, rows=32) for r in trees])
+    off = found - run.history.accuracy[-1]
+    assert (abs(off.mean(0)) < 5 * off.std(0) / 40**0.5).all()
+    logits = run.model.predict_all(run.state.params, data.test.inputs)
+    plain = float((logits.argmax(2) == data.test.labels).double().mean(0).std())
+    assert off.mean(1).std() < 0.4 * plain / 32**0.5
+
+
+@pytest.mark.parametrize("spread", [0.0, 1e-6, 1.0, 1e25])
+@pytest.mark.parametrize("left", [(), (0, 17)])
+def test_the_estimated_consensus_has_five_digits(spread, left):
+    drawn = RngTree(0).normal((101, 5000), "init")
+    params = (drawn[0] + spread * drawn[1:]).float()
+    params[list(left)] = 7.0
+    true = np.delete(params.double().numpy(), list(left), axis=0).var(0).sum()
+    found = estimate.estimated_consensus(PeerState(params=params), left)
+    np.testing.assert_allclose(found, true, rtol=1e-5)

@@ -9,7 +9,7 @@ import statistics
 from dataclasses import replace
 from typing import Any
 
-from dfl_unlearn.engine.backend import EngineSetup, RoundInfo
+from dfl_unlearn.engine.backend import EngineSetup, RoundInfo, glance
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.machine import workers
 from dfl_unlearn.engine.ray.backend import RaySharded
@@ -68,6 +68,10 @@ class Auto:
     def gather(self) -> PeerState:
         """Return a copy of the whole state."""
         return self._now.gather()
+
+    def glance(self) -> PeerState:
+        """Return the whole state, which the next round may write to."""
+        return glance(self._now)
 
     def stop(self) -> TrainingRecord:
         """Return what was recorded since ``start``."""

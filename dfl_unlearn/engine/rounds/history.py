@@ -2,7 +2,7 @@
 
 import hashlib
 import platform
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import networkx as nx
@@ -11,19 +11,25 @@ import scipy
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
-from torch.func import vmap
 
 import dfl_unlearn
-from dfl_unlearn._base.arrays import as_features, raw_bytes
-from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn._base import validate
+from dfl_unlearn._base.arrays import raw_bytes
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.data.sample import measured
-from dfl_unlearn.engine.activations import row_bytes
+from dfl_unlearn.data.sample import Rows, measured
+from dfl_unlearn.engine.backend import EngineSetup
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.device import device_name
+from dfl_unlearn.engine.device import device_arithmetic, device_name, device_of
 from dfl_unlearn.engine.kernels.compiled import compiler
 from dfl_unlearn.engine.rounds.local import resolve_chunk, resolve_kernel
 from dfl_unlearn.engine.run import History
+from dfl_unlearn.engine.scoring.estimate import (
+    ESTIMATED,
+    estimated_consensus,
+    estimated_scores,
+)
+from dfl_unlearn.engine.scoring.rows import mean_scores
+from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.threads import blas_report
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.models.flat import FlatModel
@@ -31,12 +37,9 @@ from dfl_unlearn.models.flat import FlatModel
 # round, loss, accuracy, consensus, seconds, simulated seconds (NaN: not known)
 Evaluated = tuple[int, NDArray[np.float64], NDArray[np.float64], float, float, float]
 
-_SCORE_BYTES = 2**23  # logits held at once while scoring
-DEVICE_BYTES = 2**30  # and on a GPU what a layer reads and returns
-
 
 def peer_scores(
-    model: FlatModel, params: Tensor, data: PeerData, *, rows: int | None = None
+    model: FlatModel, params: Tensor, data: PeerData, *, rows: Rows = None
 ) -> NDArray[np.float64]:
     """Return every peer's test accuracy, or minus its mean squared error, or loss.
 
@@ -44,61 +47,35 @@ def peer_scores(
         model: The model; without classes it is a regression, or has losses of texts.
         params: State, shape ``(N, P)``; where it lies is computed.
         data: Holds the test set; large networks see a part of it, see ``data.sample``.
-        rows: Most test rows, in place of that part.
+        rows: Most test rows, or ``all``, in place of that part.
 
     Returns:
         One score per peer, shape ``(N,)``; NaN without a test set.
     """
-    return _scores(model, params, measured(data.test, data.n, rows), data.num_classes)
+    test = measured(data.test, data.n, rows)
+    return mean_scores(model, params, test, data.num_classes)
 
 
-def _scores(
-    model: FlatModel, params: Tensor, test: TensorBatch, num_classes: int
-) -> NDArray[np.float64]:
-    device = params.device
-    inputs, labels = test.inputs.to(device), test.labels.to(device)
-    scores = np.full(len(params), np.nan)
-    if len(labels) == 0:
-        return scores
-    width = max(num_classes, 1) * params.element_size()
-    peers = max(1, _SCORE_BYTES // (len(labels) * width))
-    on_cpu = device.type == "cpu"
-    if on_cpu and num_classes > 0 and type(model) is FlatModel:
-        inputs = as_features(inputs, params.dtype)
-        peers = 1 if model.structure is None else peers  # which are looped over anyway
-    for begin in range(0, len(params), peers):
-        rows, last = slice(begin, begin + peers), slice(begin - peers, begin)
-        # Equal models, as after a server's round. Whole blocks only: a product of
-        # another shape may round otherwise, and scores are part of a run's digest.
-        if on_cpu and begin and torch.equal(params[rows], params[last]):
-            scores[rows] = scores[last]
-            continue
-        out = _outputs(model, params[rows], inputs)
-        if num_classes > 0:
-            right = out.argmax(dim=2) == labels
-            scores[rows] = right.double().mean(dim=1).cpu().numpy()
-        elif model.reads_texts:
-            scores[rows] = -out.double().mean(dim=1).cpu().numpy()
-        else:
-            scores[rows] = -(out.double() - labels).square().mean(dim=1).cpu().numpy()
-    return scores
-
-
-def _outputs(model: FlatModel, params: Tensor, inputs: Tensor) -> Tensor:
-    """Return what ``predict_all`` does; on a GPU all peers are one batch."""
-    if params.device.type == "cpu" or model.reads_texts:
-        return model.predict_all(params, inputs)
-    rows = inputs.split(model.rows_at_a_time)
-    one = row_bytes(model, inputs[:1].cpu(), params.dtype)
-    peers = max(1, DEVICE_BYTES // (2 * one * len(rows[0])))
-    every = vmap(model.predict, in_dims=(0, None), chunk_size=peers)
-    try:
-        with torch.no_grad():
-            return torch.cat([every(params, some) for some in rows], dim=1)
-    except RuntimeError as error:
-        if not str(error).startswith("vmap"):  # which does not know every operation
-            raise
-        return model.predict_all(params, inputs)
+def scores_and_consensus(
+    setup: EngineSetup,
+    state: PeerState,
+    *,
+    arithmetic: Mapping[str, Any],
+    left: Sequence[int] = (),
+) -> tuple[NDArray[np.float64], float]:
+    """Return the figures of a state, counted or estimated as the arithmetic says."""
+    model, data, device = setup.model, setup.data, device_of(setup.config)
+    rows = arithmetic.get(ESTIMATED)
+    with device_arithmetic(device):
+        there = state.params.to(device)
+        scores = (
+            estimated_scores(model, there, data, rng=setup.rng, rows=rows, left=left)
+            if rows
+            else peer_scores(model, there, data, rows=setup.config.evaluate_rows)
+        )
+    if rows:
+        return scores, estimated_consensus(state, left)
+    return scores, state.consensus_distance(left)
 
 
 def versions() -> dict[str, str]:
@@ -133,7 +110,7 @@ def own_scores(model: FlatModel, params: Tensor, data: PeerData) -> NDArray[np.f
             "PeerData.from_tensors or from_datasets"
         )
     found = [
-        _scores(model, params[i : i + 1], own, data.num_classes)[0]
+        mean_scores(model, params[i : i + 1], own, data.num_classes)[0]
         for i, own in enumerate(data.own_tests)
     ]
     return np.array(found)
@@ -187,6 +164,15 @@ def describe_arithmetic(model: FlatModel, config: SimulationConfig) -> dict[str,
         "blas": blas_report(),
         "device": device_name(config),
     }
+
+
+def as_begun(arithmetic: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the choices in a recorded arithmetic that its run goes on with."""
+    rows = arithmetic.get(ESTIMATED)
+    if rows is not None:
+        validate.integer(scores_estimated_from_rows=rows, at_least=1)
+    kept = {key: arithmetic[key] for key in ("kernel", "chunk_peers")}
+    return kept | {ESTIMATED: rows}
 
 
 def run_digest(

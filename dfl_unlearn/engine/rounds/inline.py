@@ -31,6 +31,7 @@ class Inline:
         self._networks = mixing_networks(config.trainer, setup.schedule)
         self._round = state.round
         self._gathered: PeerState | None = None
+        self._kept = False  # whether somebody may hold on to it
         self._everyone = np.arange(setup.data.n)
         self.recorder = recorder if recorder is not None else Recorder(setup, state)
         data = LocalData.of(setup.data, config, setup.schedule)
@@ -51,10 +52,9 @@ class Inline:
         began = time.perf_counter()
         faults = self._faults
         with device_arithmetic(self._device):
-            if self._gathered is not None:
-                if self._device.type == "cpu":  # else it was copied from there
-                    self._shard.part()
-                self._gathered = None
+            if self._kept and self._device.type == "cpu":  # else it is a copy already
+                self._shard.part()
+            self._gathered, self._kept = None, False
             self._shard.relink(self._links(t))
             now = None if faults is None else faults.cut(t, [self._everyone])[0]
             self._shard.begin(t, now)
@@ -71,6 +71,11 @@ class Inline:
 
     def gather(self) -> PeerState:
         """Return the whole state; it stays as it is when training goes on."""
+        self._kept = True
+        return self.glance()
+
+    def glance(self) -> PeerState:
+        """Return the whole state, which the next round may write to."""
         if self._gathered is None:
             with device_arithmetic(self._device):
                 slots = {name: rows.cpu() for name, rows in self._shard.lend().items()}

@@ -252,6 +252,10 @@ class Shard:
         for lent in (self._state, self._kept, *self._past):
             for name, rows in lent.items():
                 copy = empty_rows(tuple(rows.shape), rows.dtype, rows.device)
+                if lent is self._state:
+                    # The new buffer gets its pages in the mixing. By then the lent one
+                    # is gone unless it was kept, and there have never been three.
+                    copy, self._next[name] = self._next[name], copy
                 lent[name] = copy.copy_(rows)
 
     def rows(self) -> dict[str, Tensor]:

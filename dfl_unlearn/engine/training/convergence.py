@@ -4,6 +4,7 @@ import numpy as np
 
 from dfl_unlearn.engine.rounds.history import peer_scores
 from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.scoring.estimate import ESTIMATED, POOL
 from dfl_unlearn.engine.threads import limited_threads
 
 POINTS = 0.015
@@ -39,9 +40,9 @@ def unconverged(run: TrainedRun) -> str:
         return ""  # the mean of the parameters is not what these peers tend to
     with limited_threads(run.config.threads):
         mean = run.state.params.mean(dim=0, keepdim=True)
-        together = float(
-            peer_scores(run.model, mean, run.data, rows=run.config.evaluate_rows)[0]
-        )
+        estimated = ESTIMATED in run.info.get("arithmetic", {})
+        rows = POOL if estimated else run.config.evaluate_rows
+        together = float(peer_scores(run.model, mean, run.data, rows=rows)[0])
     if clearly_better(run, together, scores[-1]):
         return (
             f"the peers still disagree, with a {what} of {_shown(run, scores[-1])} "

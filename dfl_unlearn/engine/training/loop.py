@@ -14,7 +14,7 @@ from torch import Tensor
 
 from dfl_unlearn.accounting.ledger import PrivacyLedger
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine.backend import Backend, EngineSetup
+from dfl_unlearn.engine.backend import Backend, EngineSetup, glance
 from dfl_unlearn.engine.callbacks import (
     Callback,
     ProgressLog,
@@ -22,7 +22,6 @@ from dfl_unlearn.engine.callbacks import (
     progress_is_shown,
 )
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
-from dfl_unlearn.engine.device import device_arithmetic, device_of
 from dfl_unlearn.engine.events.backend import Events, in_process
 from dfl_unlearn.engine.failures.rounds import FaultsSeen
 from dfl_unlearn.engine.folder.progress import Progress
@@ -30,15 +29,16 @@ from dfl_unlearn.engine.messages.clock import TrainingClock
 from dfl_unlearn.engine.rounds.history import (
     describe_arithmetic,
     is_evaluated,
-    peer_scores,
     rows_to_history,
     run_digest,
+    scores_and_consensus,
     versions,
 )
 from dfl_unlearn.engine.rounds.inline import Inline
 from dfl_unlearn.engine.rounds.objective import network_objective
 from dfl_unlearn.engine.rounds.recorder import Recorder
 from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.scoring.estimate import describe_scoring
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.engine.training.loss_watch import LossWatch
@@ -74,8 +74,8 @@ def train(
 
     - ledger: Holds the charge of all rounds already; None makes one.
     - start: Where to go on; None is before the first round.
-    - arithmetic: Kernel and chunks to use, as an earlier part of the run did; None
-      chooses them.
+    - arithmetic: Kernel, chunks and scoring to use, as an earlier part of the run did;
+      what it does not name is chosen, and what it gives as None is not used.
     - returns: The run, in memory.
     """
     began = time.perf_counter() - (0.0 if start is None else start.seconds)
@@ -94,7 +94,9 @@ def train(
     hooks = [*callbacks, *([progress] if progress else [])]
     try:
         with keeper.telling_how(), limited_threads(config.blas_threads):
-            used = describe_arithmetic(model, config) | (arithmetic or {})
+            used = describe_arithmetic(model, config) | describe_scoring(data, config)
+            used |= arithmetic or {}
+            used = {key: value for key, value in used.items() if value is not None}
             setup = EngineSetup(
                 schedule=round_networks(topology, config),
                 data=data,
@@ -124,18 +126,15 @@ def train(
                     seen.add(info.round, info.faults)
                     watch.see(info.round, info.loss)
                     if is_evaluated(t + 1, config):
-                        state = backend.gather()
-                        with device_arithmetic(device_of(config)):
-                            there = state.params.to(device_of(config))
-                            scores = peer_scores(
-                                model, there, data, rows=config.evaluate_rows
-                            )
+                        scores, consensus = scores_and_consensus(
+                            setup, glance(backend), arithmetic=used, left=topology.left
+                        )
                         rows.append(
                             (
                                 t + 1,
                                 _of_members(info.loss, topology),
                                 _of_members(scores, topology),
-                                state.consensus_distance(topology.left),
+                                consensus,
                                 time.perf_counter() - began,
                                 info.simulated_seconds,
                             )

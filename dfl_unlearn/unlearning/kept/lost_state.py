@@ -22,7 +22,7 @@ from dfl_unlearn.engine.folder.checkpoint import newest_checkpoint, write_checkp
 from dfl_unlearn.engine.folder.progress import Progress
 from dfl_unlearn.engine.folder.stored import read_ledger, request_from
 from dfl_unlearn.engine.folder.stored_parts import read_history, read_topology
-from dfl_unlearn.engine.rounds.history import history_to_rows
+from dfl_unlearn.engine.rounds.history import as_begun, history_to_rows
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.simulator import resume
 from dfl_unlearn.engine.training.loop import train
@@ -131,7 +131,7 @@ def _trained(
         RngTree(config.seed),
         label="replaying",
         start=start,
-        arithmetic={key: arithmetic[key] for key in ("kernel", "chunk_peers")},
+        arithmetic=as_begun(arithmetic),
         keeps_record=run is None,
     )
     if run is None:

@@ -1,0 +1,130 @@
+"""What many models score on each of the same rows, block of peers by block."""
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+from torch.func import vmap
+
+from dfl_unlearn._base.arrays import as_features
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.engine.activations import row_bytes
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.stacks.linear import LinearLayer
+
+SCORE_BYTES = 2**23  # logits held at once while scoring
+DEVICE_BYTES = 2**30  # and on a GPU what a layer reads and returns
+_TELLING = 32  # parameters by which models are told apart before they are compared
+
+
+class RowScores:
+    """Scores models on some rows: 1 or 0 for a class, else minus the error.
+
+    Attributes:
+        block: Peers to give it at a time.
+    """
+
+    def __init__(
+        self, model: FlatModel, rows: TensorBatch, *, classes: int, like: Tensor
+    ) -> None:
+        """Bring at least one row to the device and the type of ``like``."""
+        self._model, self._classes = model, classes
+        self._inputs = rows.inputs.to(like.device)
+        self._labels = rows.labels.to(like.device)
+        self._layer: LinearLayer | None = None
+        width = max(classes, 1) * like.element_size()
+        self.block = max(1, SCORE_BYTES // (len(rows) * width))
+        if like.device.type == "cpu" and classes > 0 and type(model) is FlatModel:
+            self._inputs = as_features(self._inputs, like.dtype)
+            stack = model.structure
+            if stack is None:
+                self.block = 1  # they are looped over anyway
+            elif len(stack.layers) == 1 and stack.loss == "cross-entropy":
+                self._layer = stack.layers[0] if model.one_output is None else None
+
+    def __call__(self, params: Tensor) -> Tensor:
+        """Return the scores of ``(n, P)`` models, shape ``(n, B)``, float64."""
+        if self._layer is not None:
+            return (self._answers(self._layer, params) == self._labels).double()
+        out = _outputs(self._model, params, self._inputs)
+        if self._classes > 0:
+            return (out.argmax(dim=2) == self._labels).double()
+        if self._model.reads_texts:
+            return -out.double()
+        return -(out.double() - self._labels).square()
+
+    def means(self, params: Tensor) -> NDArray[np.float64]:
+        """Return the mean score of each of ``(n, P)`` models, shape ``(n,)``."""
+        return self(params).mean(dim=1).cpu().numpy()
+
+    def _answers(self, layer: LinearLayer, params: Tensor) -> Tensor:
+        """Return the classes that softmax regressions choose, shape ``(n, B)``.
+
+        The product is that of ``predict_all``, but the logits stay as it lays them:
+        to turn them and take torch's argmax costs half as much as the product.
+        """
+        rows, params = len(self._inputs), params.detach()
+        weights = layer.weight.view(params).flatten(0, 1).numpy()
+        logits = self._inputs.reshape(rows, -1).numpy() @ weights.T
+        if layer.bias is not None:
+            torch.from_numpy(logits).add_(layer.bias.view(params).flatten())
+        return torch.from_numpy(logits.reshape(rows, len(params), -1).argmax(axis=2).T)
+
+
+def mean_scores(
+    model: FlatModel, params: Tensor, rows: TensorBatch, classes: int
+) -> NDArray[np.float64]:
+    """Return each peer's mean score over rows, shape ``(N,)``; NaN without any."""
+    scores = np.full(len(params), np.nan)
+    if len(rows) == 0:
+        return scores
+    scoring = RowScores(model, rows, classes=classes, like=params)
+    if len(params) <= scoring.block:
+        return scoring.means(params)
+    # Equal models, as after a server's round. Whole blocks only: a product of another
+    # shape may round otherwise, and scores are part of a run's digest.
+    same, seen = first_equal(params), dict[bytes, slice]()
+    for begin in range(0, len(params), scoring.block):
+        block = slice(begin, begin + scoring.block)
+        first = seen.setdefault(same[block].tobytes(), block)
+        new = first is block
+        scores[block] = scoring.means(params[block]) if new else scores[first]
+    return scores
+
+
+def first_equal(params: Tensor) -> NDArray[np.int64]:
+    """Return for each peer an earlier one with an equal model, or itself; ``(N,)``.
+
+    A model is compared with the first one that agrees with it in a few places. On a GPU
+    nothing is compared, since the host would wait for every answer.
+    """
+    peers = np.arange(len(params))
+    if params.device.type != "cpu":
+        return peers
+    rows = params.detach().numpy()
+    places = np.linspace(0, rows.shape[1] - 1, _TELLING).astype(np.int64)
+    few = np.ascontiguousarray(rows[:, places])
+    keys = few.view(f"V{_TELLING * few.itemsize}").ravel()
+    _, firsts, group = np.unique(keys, return_index=True, return_inverse=True)
+    same: NDArray[np.int64] = firsts[group]
+    for peer in peers[same != peers]:
+        if not np.array_equal(rows[peer], rows[same[peer]]):
+            same[peer] = peer
+    return same
+
+
+def _outputs(model: FlatModel, params: Tensor, inputs: Tensor) -> Tensor:
+    """Return what ``predict_all`` does; on a GPU all peers are one batch."""
+    if params.device.type == "cpu" or model.reads_texts:
+        return model.predict_all(params, inputs)
+    rows = inputs.split(model.rows_at_a_time)
+    one = row_bytes(model, inputs[:1].cpu(), params.dtype)
+    peers = max(1, DEVICE_BYTES // (2 * one * len(rows[0])))
+    every = vmap(model.predict, in_dims=(0, None), chunk_size=peers)
+    try:
+        with torch.no_grad():
+            return torch.cat([every(params, some) for some in rows], dim=1)
+    except RuntimeError as error:
+        if not str(error).startswith("vmap"):  # which does not know every operation
+            raise
+        return model.predict_all(params, inputs)
