@@ -1,188 +1,307 @@
-"""The engine against other simulators on the same job, each in a process of its own.
+"""Races against gossipy, decentralizepy, Flower and a plain loop, on the same job.
 
-N peers train one reshuffled epoch of 200 samples in batches of 32 per round and mix on
-a random 4-regular graph (Flower: federated averaging, it has no gossip). The programs
-take turns; a ratio is that of one turn, and the median of all turns is shown.
+    python benchmarks/peers.py --write           # the table of docs/benchmarks.md
+    python benchmarks/peers.py softmax mlp --against gossipy,loop
 
-The drivers of the others (``run_gossipy.py``, ``run_flwr.py``, beside them the
-``common.py`` that defines the job) are not part of this repository:
+Every side trains the same rows from the same model, in a process of its own that is
+held to the race's cores. The sides take turns; the median of the turns' ratios counts,
+and only if both learned the same. This package has its default settings and plans 200
+rounds, of which the first are timed. docs/benchmarks.md has the rules.
 
-    DFL_UNLEARN_PEER_DRIVERS=.../peers GOSSIPY_PATH=... python benchmarks/peers.py
-
-``DFL_UNLEARN_PEER_PYTHON`` names their interpreter, if it is not this one. This engine
-takes its compiled kernel; ``--kernel auto`` shows the one without a C compiler.
+A program that is not installed is skipped. decentralizepy's peers send each other
+pickles over ports of 127.0.0.1, so use a machine whose other users you trust.
 """
 
 import argparse
-import json
+import multiprocessing
 import os
-import statistics
-import subprocess
 import sys
+import time
+from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
+from typing import Any, get_args
 
-from tables import verdict, write_table
+if __name__ == "__main__":  # for all sides; engine.py says why without the preset
+    os.environ.update({f"{x}_NUM_THREADS": "1" for x in ("OMP", "MKL", "OPENBLAS")})
+    os.environ.pop("OPENBLAS_CORETYPE", None)
 
-OURS, PLAIN = "this engine", "plain loop"
+import numpy as np
+from tables import write_table
+
+from dfl_unlearn.engine.config import KernelName
+from dfl_unlearn.engine.machine import cores
+
+PAGE = Path(__file__).resolve().parents[1] / "docs" / "benchmarks.md"
+HEAD = (
+    "| race | against | peers | cores | kernel | ms a round: theirs, ours "
+    "| accuracy: theirs, ours | times as fast | aim |\n" + "| --- " * 9 + "|\n"
+)
+OURS, LOOP = "ours", "loop"
+SOURCES = {
+    "gossipy": "see https://github.com/makgyver/gossipy (its release 0.0.1 is too old)",
+    "decentralizepy": "see https://github.com/sacs-epfl/decentralizepy",
+    "flower": "pip install 'dfl-unlearn[flower]'",
+}
+# Each program shuffles in its own way; these leave room for that.
+ACCURACY_APART, MODELS_APART = 0.1, 0.2
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class Race:
-    """One job, who runs it and the ratio that is aimed at.
+    """One job, who runs it and the ratios that are aimed at.
 
     Attributes:
-        job: ``logreg``, ``mlp`` or ``cnn`` of the drivers.
+        model: A name for ``others.job.module_of``.
         peers: N.
-        aims: Who -> how many times as long a round shall take there.
-        workers: Of this engine: 1 is one process.
-        threads: Of the compiled kernel.
+        aims: Who -> how many times as long a round shall take there, or None.
+        rounds: That every side trains; the first is not timed.
+        rows: Of each peer.
+        cores: That every side may use.
+        workers: Of this package: 1 is one process.
+        turns: How often every side trains.
     """
 
-    job: str
+    model: str
     peers: int
-    aims: dict[str, float]
+    aims: dict[str, float | None]
+    rounds: int = 4
+    rows: int = 200
+    cores: int = 1
     workers: int = 1
-    threads: int = 1
+    turns: int = 3
 
 
+LARGE = {"cores": 2, "workers": 2, "turns": 1}
 RACES = {
-    "1": Race(job="logreg", peers=100, aims={"gossipy": 12, PLAIN: 6}),
-    "2": Race(job="mlp", peers=100, aims={"gossipy": 5, PLAIN: 2.7}),
-    "2b": Race(job="mlp", peers=1000, aims={"gossipy": 9}, workers=2),
-    "3": Race(job="cnn", peers=16, aims={"gossipy": 1.5, PLAIN: 1.5}),
-    "4": Race(job="logreg", peers=100, aims={"flwr": 100}, threads=2),
-    "4b": Race(job="logreg", peers=1000, aims={"flwr": 100}, workers=2),
+    "softmax": Race(
+        "softmax", 100, {"gossipy": 25, LOOP: 14, "decentralizepy": None}, 8
+    ),
+    "mlp": Race("mlp", 100, {"gossipy": 11, LOOP: 6, "decentralizepy": None}, 6),
+    "cnn": Race("cnn", 16, {"gossipy": 3, LOOP: 2.5, "decentralizepy": None}, 7),
+    "small-cnn": Race("small-cnn", 16, {"gossipy": 3, LOOP: 2.5}),
+    "tanh": Race("tanh", 16, {LOOP: 1.2}, 8),
+    "lenet": Race("lenet", 16, {LOOP: 1.2}),
+    "gru": Race("gru", 16, {LOOP: 1.2}),
+    "resnet8": Race("resnet8", 16, {LOOP: 1.2}, rows=32),
+    "softmax-100": Race("softmax", 100, {"flower": 100}, 6, cores=2),
+    "softmax-1000": Race("softmax", 1000, {"flower": 100}, **LARGE),
+    "mlp-1000": Race("mlp", 1000, {"gossipy": 9}, **LARGE),
 }
 
 
-def command(who: str, race: Race, rounds: int, kernel: str) -> list[str]:
-    """Return what runs a job and prints its figures."""
-    if who in (OURS, PLAIN):
-        own = [
-            sys.executable,
-            __file__,
-            "--inside",
-            who,
-            "--workers",
-            str(race.workers),
-            "--threads",
-            str(race.threads),
-            "--kernel",
-            kernel,
-        ]
-        return [*own, "--job", race.job, "--peers", str(race.peers)]
-    drivers = os.environ.get("DFL_UNLEARN_PEER_DRIVERS")
-    if not drivers:
-        raise SystemExit("set DFL_UNLEARN_PEER_DRIVERS; see the top of this file")
-    python = os.environ.get("DFL_UNLEARN_PEER_PYTHON", sys.executable)
-    theirs = [python, f"{drivers}/run_{who}.py", "--job", race.job]
-    theirs += ["--n", str(race.peers), "--rounds", str(rounds)]
-    return theirs if who == "flwr" else [*theirs, "--graph", "reg4", "--threads", "1"]
+@dataclass(frozen=True, kw_only=True)
+class Turn:
+    """What one side did once.
+
+    Attributes:
+        seconds: Of the median round after the first.
+        first_s: Until the first round ended, with all that is started or compiled.
+        accuracy: Of the peers' mean model.
+        moved: That model less the first one, ``(P,)``.
+        kernel: That ran, on this package's side.
+    """
+
+    seconds: float
+    first_s: float
+    accuracy: float
+    moved: np.ndarray
+    kernel: str = ""
 
 
-def seconds(who: str, race: Race, rounds: int, kernel: str) -> float:
-    """Return the seconds per round of a fresh process."""
-    done = subprocess.run(
-        command(who, race, rounds, kernel),
-        capture_output=True,
-        text=True,
-        env=os.environ | {"PYTHONDONTWRITEBYTECODE": "1"},
+def side_of(who: str, race: Race, args: argparse.Namespace) -> tuple[Any, dict]:
+    """Import a side; return its module and the options of its ``race``."""
+    options = {}
+    if who == OURS:
+        from others import own_side as side
+
+        options = {
+            "planned": args.planned,
+            "kernel": args.kernel,
+            "workers": race.workers,
+        }
+    elif who == "gossipy":
+        from others import gossipy_side as side
+    elif who == "decentralizepy":
+        from others import decentralizepy_side as side
+
+        options = {"port": args.port}
+    elif who == "flower":
+        from others import flower_side as side
+
+        options = {"cores": race.cores}
+    else:
+        from others import loop_side as side
+    return side, options
+
+
+def take_turn(who: str, race: Race, args: argparse.Namespace) -> Turn:
+    """Train one side in this process."""
+    from others.job import Job
+
+    if hasattr(os, "sched_setaffinity"):
+        os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[: race.cores])
+    side, options = side_of(who, race, args)
+    job = Job.of(race.model, race.peers, rounds=race.rounds, rows=race.rows)
+    began = time.perf_counter()
+    ends, params, *kernel = side.race(job, **options)
+    return Turn(
+        seconds=float(np.median(np.diff(ends))),
+        first_s=ends[0] - began,
+        accuracy=job.accuracy(params.mean(0)),
+        moved=(params.mean(0) - job.first).numpy(),
+        kernel="".join(kernel),
     )
-    found = [line for line in done.stdout.splitlines() if line.startswith("RESULT ")]
-    if not found:
-        raise SystemExit(f"{who} failed: {done.stderr[-1500:]}")
-    return float(json.loads(found[-1][7:])["s_per_round"]["median"])
 
 
-def inside(
-    who: str, job: str, peers: int, workers: int, kernel: str, threads: int
-) -> None:
-    """Run this engine or the plain loop in this process."""
-    import engine
-
-    sys.path.insert(0, str(Path(os.environ["DFL_UNLEARN_PEER_DRIVERS"]).parent))
-    from common import torch_model
-
-    from dfl_unlearn.engine.threads import limited_threads
-    from dfl_unlearn.models.flat import FlatModel
-    from dfl_unlearn.topology.files import load_topology
-
-    engine.module_of = torch_model
-    engine.model_of = lambda job: FlatModel.from_module(
-        torch_model(job), "cross-entropy", start="fresh"
-    )
-    data = engine.make_data(peers)
-    topology = load_topology("random-regular", n=peers, degree=4)
-    with limited_threads(1):
-        if who == PLAIN:
-            side = engine.PlainLoop(job, data, topology)
-        else:
-            side = engine.Engine(job, data, topology, workers, kernel, threads)
-        for _ in range(2):
-            side.round()
-        count = 5 if peers >= 1000 or job == "cnn" else 20
-        times = [engine.seconds(side) for _ in range(count)]
-        side.close()
-    print("RESULT", json.dumps({"s_per_round": {"median": statistics.median(times)}}))
+def in_new_process(who: str, race: Race, args: argparse.Namespace) -> Turn:
+    """Train one side in a process that has done nothing but import."""
+    context = multiprocessing.get_context("forkserver")
+    context.set_forkserver_preload(["dfl_unlearn.engine.simulator", "torch._dynamo"])
+    with ProcessPoolExecutor(1, context) as pool:
+        return pool.submit(take_turn, who, race, args).result()
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--races", default=",".join(RACES), help="numbers of the aims")
-    parser.add_argument("--turns", type=int, default=3)
-    parser.add_argument("--rounds", type=int, default=6, help="of the other programs")
-    parser.add_argument("--kernel", default="compiled", help="of this engine")
-    parser.add_argument("--inside", help=argparse.SUPPRESS)
-    parser.add_argument("--job", help=argparse.SUPPRESS)
-    parser.add_argument("--peers", type=int, help=argparse.SUPPRESS)
-    parser.add_argument("--workers", type=int, default=1, help=argparse.SUPPRESS)
-    parser.add_argument("--threads", type=int, default=1, help=argparse.SUPPRESS)
-    args = parser.parse_args()
-    if args.inside:
-        inside(
-            args.inside, args.job, args.peers, args.workers, args.kernel, args.threads
-        )
-        return
-    rows = []
-    for number in args.races.split(","):
-        race = RACES[number]
-        turns = [
-            {
-                who: seconds(who, race, args.rounds, args.kernel)
-                for who in (OURS, *race.aims)
-            }
-            for _ in range(args.turns)
+def compared(theirs: list[Turn], ours: list[Turn]) -> dict[str, Any]:
+    """Return the figures of two sides' turns."""
+    pairs, norm = list(zip(theirs, ours, strict=True)), np.linalg.norm
+    ratios = [a.seconds / b.seconds for a, b in pairs]
+    apart = float(np.max([norm(a.moved - b.moved) / norm(b.moved) for a, b in pairs]))
+    alike = all(abs(a.accuracy - b.accuracy) <= ACCURACY_APART for a, b in pairs)
+    figures = {
+        "kernel": ours[0].kernel,
+        "ratio": median(ratios),
+        "least": min(ratios),
+        "most": max(ratios),
+        "models_apart": apart,
+        "same_work": alike and apart <= MODELS_APART,
+    }
+    for whose, turns in (("their", theirs), ("our", ours)):
+        figures[f"{whose}_ms"] = 1e3 * median(turn.seconds for turn in turns)
+        figures[f"{whose}_first_s"] = median(turn.first_s for turn in turns)
+        figures[f"{whose}_accuracy"] = median(turn.accuracy for turn in turns)
+    return figures
+
+
+def run(name: str, args: argparse.Namespace) -> Iterator[dict[str, Any]]:
+    """Yield a row for each opponent of a race: its figures, or why it was skipped."""
+    race = RACES[name]
+    theirs, ours = {who: [] for who in race.aims if who in args.against}, []
+    skipped = {}
+    if cores() < race.cores:
+        skipped = dict.fromkeys(theirs, f"needs {race.cores} cores, has {cores()}")
+    for _ in range(args.turns or race.turns):
+        for who in [who for who in theirs if who not in skipped]:
+            try:
+                theirs[who].append(in_new_process(who, race, args))
+            except ImportError as error:
+                if who not in SOURCES:
+                    raise
+                skipped[who] = f"{error}; {SOURCES[who]}"
+        if len(skipped) < len(theirs):
+            ours.append(in_new_process(OURS, race, args))
+    for who, turns in theirs.items():
+        found = {"skipped": skipped[who]} if who in skipped else compared(turns, ours)
+        yield {"race": name, "against": who, **found}
+
+
+def line_of(row: dict[str, Any]) -> str:
+    """Return a row in Markdown; a ratio that misses its aim is bold."""
+    race = RACES[row["race"]]
+    aim = race.aims[row["against"]]
+    cells = [row["race"], row["against"], f"{race.peers:,}", race.cores]
+    if "skipped" in row:
+        cells += ["", "", "", f"skipped: {row['skipped']}"]
+    else:
+        ratio = f"{row['ratio']:.3g}"
+        if aim and row["ratio"] < aim:
+            ratio = f"**{ratio}**"
+        if row["least"] < row["most"]:
+            ratio += f" ({row['least']:.3g} to {row['most']:.3g})"
+        if not row["same_work"]:
+            ratio = f"not the same work: models {row['models_apart']:.0%} apart"
+        cells += [
+            row["kernel"],
+            f"{row['their_ms']:.0f}, {row['our_ms']:.1f}",
+            f"{row['their_accuracy']:.3f}, {row['our_accuracy']:.3f}",
+            ratio,
         ]
-        for who, aim in race.aims.items():
-            ratios = [turn[who] / turn[OURS] for turn in turns]
-            theirs, ours = (
-                statistics.median(turn[name] for turn in turns) for name in (who, OURS)
-            )
-            ratio = statistics.median(ratios)
-            rows.append(
-                {
-                    "aim": number,
-                    "job": race.job,
-                    "peers": race.peers,
-                    "workers": race.workers,
-                    "threads": race.threads,
-                    "kernel": args.kernel,
-                    "against": who,
-                    "theirs (ms)": 1e3 * theirs,
-                    "ours (ms)": 1e3 * ours,
-                    "ratio": ratio,
-                }
-            )
-            print(
-                f"{number:>3} {race.job:7}{race.peers:5d} peers, "
-                f"{race.workers * race.threads} core(s), {who:11}{1e3 * theirs:9.1f} "
-                f"ms, ours {1e3 * ours:.1f} ms, "
-                f"ratio {ratio:6.2f} ({min(ratios):.2f}..{max(ratios):.2f})  "
-                f"{verdict(ratio, aim)}",
-                flush=True,
-            )
-    write_table("peers", rows)
+    return f"| {' | '.join(map(str, cells))} | {aim or ''} |"
+
+
+def with_rows(page: str, rows: list[dict[str, Any]]) -> str:
+    """Return the page with these rows in its table; those of other races stay."""
+    before, rest = page.split(HEAD)
+    table, after = f"\n{rest}".split("\n\n", 1)
+    lines = [*table.splitlines(), *map(line_of, rows)]
+    known = {tuple(line[2:].split(" | ")[:2]): line for line in lines}
+    order = [(name, who) for name, race in RACES.items() for who in race.aims]
+    table = "".join(f"{known[key]}\n" for key in order if key in known)
+    return f"{before}{HEAD}{table}\n{after}"
+
+
+def arguments(given: list[str] | None) -> argparse.Namespace:
+    """Return the checked command line."""
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add, others = parser.add_argument, [LOOP, *SOURCES]
+    add("races", nargs="*", default=list(RACES), help=", ".join(RACES))
+    add("--against", type=lambda s: s.split(","), default=others, help=",".join(others))
+    add("--cores", type=int, choices=(1, 2), help="only the races on so many")
+    add("--turns", type=int, help="of every side; 3, in the longest races 1")
+    add("--planned", type=int, default=200, help="rounds that this package plans")
+    add("--kernel", default="auto", choices=get_args(KernelName))
+    add("--port", type=int, default=21000, help="first of decentralizepy's 201")
+    add("--write", action="store_true", help="put the rows into docs/benchmarks.md")
+    args = parser.parse_args(given)
+    for what, names, known in (
+        ("races", args.races, RACES),
+        ("--against", args.against, others),
+    ):
+        if unknown := [name for name in names if name not in known]:
+            parser.error(f"{what}: must be of {', '.join(known)}, got {unknown[0]!r}")
+    args.races = [
+        name
+        for name in args.races
+        if args.cores in (None, RACES[name].cores)
+        and RACES[name].aims.keys() & args.against
+    ]
+    if not args.races:
+        parser.error("races: none fits --against and --cores; leave one of them out")
+    if args.turns is not None and args.turns < 1:
+        parser.error(f"--turns: must be at least 1, got {args.turns}")
+    if args.planned < (least := max(RACES[name].rounds for name in args.races)):
+        parser.error(f"--planned: must be at least {least}, got {args.planned}")
+    if args.write and (args.kernel, args.planned) != (
+        "auto",
+        parser.get_default("planned"),
+    ):
+        parser.error("--write: is for the defaults; leave out --kernel and --planned")
+    if args.write and HEAD not in PAGE.read_text("utf-8"):
+        parser.error(f"--write: {PAGE} must have a table that begins with\n{HEAD}")
+    return args
+
+
+def main(given: list[str] | None = None) -> None:
+    args, rows = arguments(given), []
+    print(
+        f"Ours are the first of {args.planned} planned rounds. Bold misses its aim.\n"
+    )
+    print(HEAD, end="", flush=True)
+    for name in args.races:
+        for row in run(name, args):
+            print(line_of(row), flush=True)
+            if "skipped" not in row:
+                rows.append(row)
+            if args.write and row.get("same_work"):
+                PAGE.write_text(with_rows(PAGE.read_text("utf-8"), [row]), "utf-8")
+    if rows:
+        write_table("peers", rows)
+    if not all(row["same_work"] for row in rows):
+        sys.exit("two sides did not learn the same, so their times say nothing")
 
 
 if __name__ == "__main__":

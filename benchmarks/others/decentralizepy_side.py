@@ -1,7 +1,7 @@
-"""decentralizepy's side of ``against_decentralizepy.py``: one process for each peer.
+"""decentralizepy's side of ``against_decentralizepy.py`` and ``peers.py``.
 
-The peers are forked, so they find data, first model and all imports in memory.
-decentralizepy builds data and model by name, from the two classes of this module.
+Each peer is a forked process, so it finds data, first model and all imports in memory.
+decentralizepy builds data and model by name, from the classes of this module.
 """
 
 import contextlib
@@ -11,10 +11,13 @@ import multiprocessing
 import resource
 import socket
 import tempfile
+import time
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from multiprocessing.connection import wait
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import decentralizepy.training.Training  # noqa: F401
 import numpy as np
@@ -33,6 +36,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from dfl_unlearn import TrainedRun
 
+if TYPE_CHECKING:
+    from others.job import Job
+
 HOST = "127.0.0.1"
 NODES = {
     "static": DPSGDNode,
@@ -45,7 +51,7 @@ PATIENCE_S = 900  # without any process ending
 class Rows(Dataset):
     """A peer's rows of our run, and the test rows."""
 
-    run: TrainedRun
+    run: "TrainedRun | Job"
 
     def get_trainset(self, batch_size=1, shuffle=False):
         """Return the peer's batches."""
@@ -65,15 +71,36 @@ class Rows(Dataset):
         return right.double().mean().item(), loss(out, rows.labels).item()
 
 
+class TimedRows(Rows):
+    """Notes when a peer's rounds begin and what it ends with, in shared memory."""
+
+    clock: torch.Tensor  # (N, T + 1)
+    params: torch.Tensor  # (N, P)
+    done = 0
+
+    def get_trainset(self, batch_size=1, shuffle=False):
+        """Return the peer's batches; it asks once in a round."""
+        self.clock[self.rank, self.done] = time.perf_counter()
+        self.done += 1
+        return super().get_trainset(batch_size, shuffle)
+
+    @torch.no_grad()
+    def test(self, model, loss):
+        """Hand the model over in place of scoring it."""
+        self.clock[self.rank, self.done] = time.perf_counter()
+        self.params[self.rank] = torch.nn.utils.parameters_to_vector(model.parameters())
+        return float("nan"), float("nan")
+
+
 class FirstModel(Model):
     """The model that our run began with."""
 
+    module: torch.nn.Module
+
     def __init__(self) -> None:
-        """Copy it."""
+        """Take this process's copy of it."""
         super().__init__()
-        model, first = Rows.run.model, Rows.run.record.initial[0]
-        self.inner = model.standalone(first).requires_grad_()
-        self.inner.load_state_dict(model.state_dict(first))
+        self.inner = self.module
 
     def forward(self, inputs):
         """Return the logits."""
@@ -84,6 +111,26 @@ def repeat(
     run: TrainedRun, name: str, *, degree: int, port: int
 ) -> tuple[np.ndarray, float]:
     """Train what our run did; return mean accuracy by evaluation, and CPU seconds."""
+    first = run.record.initial[0]
+    FirstModel.module = run.model.standalone(first).requires_grad_()
+    FirstModel.module.load_state_dict(run.model.state_dict(first))
+    return _train(run, name, rows=Rows, degree=degree, port=port)
+
+
+def race(job: "Job", *, port: int) -> tuple[list[float], torch.Tensor]:
+    """Train a job of ``peers.py``; a round ends when it does for the mean peer."""
+    n, rounds = job.data.n, job.config.rounds
+    FirstModel.module = job.module()
+    TimedRows.clock = torch.zeros(n, rounds + 1, dtype=torch.float64).share_memory_()
+    TimedRows.params = torch.zeros(n, len(job.first)).share_memory_()
+    job = replace(job, config=replace(job.config, evaluate_every=rounds))
+    _train(job, "static", rows=TimedRows, degree=4, port=port)
+    return TimedRows.clock.mean(0)[1:].tolist(), TimedRows.params
+
+
+def _train(
+    run: "TrainedRun | Job", name: str, *, rows: type[Rows], degree: int, port: int
+) -> tuple[np.ndarray, float]:
     Rows.run, n, config = run, run.data.n, run.config
     check_ports(port, n)
     torch.optim.SGD(FirstModel().parameters()).step()  # what this imports is not timed
@@ -91,7 +138,7 @@ def repeat(
     # Lists: EL_Local samples from them, which Python 3.11 does not allow for its sets.
     graph.adj_list = [list(run.topology.graph[peer]) for peer in range(n)]
     with tempfile.TemporaryDirectory() as folder:
-        settings = settings_of(run, Path(folder), degree=degree, port=port)
+        settings = settings_of(run, Path(folder), rows=rows, degree=degree, port=port)
         shared = (0, Linear(1, n), graph, settings, config.rounds, folder)
         options = {
             "weights_store_dir": folder,
@@ -111,14 +158,16 @@ def repeat(
     return np.mean(curves, axis=0), seconds
 
 
-def settings_of(run: TrainedRun, folder: Path, *, degree: int, port: int) -> dict:
+def settings_of(
+    run: "TrainedRun | Job", folder: Path, *, rows: type[Rows], degree: int, port: int
+) -> dict:
     """Return decentralizepy's configuration, and write the file of its addresses."""
     addresses, local = folder / "addresses.json", run.config.local
     addresses.write_text(json.dumps({"0": HOST}))
     return {
         "DATASET": {
             "dataset_package": __name__,
-            "dataset_class": "Rows",
+            "dataset_class": rows.__name__,
             "model_class": "FirstModel",
             "random_seed": 1000 * run.config.seed,  # it adds the peer's number
             "train_dir": folder,
@@ -132,7 +181,8 @@ def settings_of(run: TrainedRun, folder: Path, *, degree: int, port: int) -> dic
         "TRAIN_PARAMS": {
             "training_package": "decentralizepy.training.Training",
             "training_class": "Training",
-            "rounds": local.steps,
+            # An epoch too is given in steps: its full_epochs formats every batch.
+            "rounds": int(local.per_round(run.data.sizes)[0]),
             "batch_size": local.batch_size,
             "shuffle": True,
             "loss_package": "torch.nn",

@@ -1,10 +1,11 @@
-"""gossipy's side of ``against_gossipy.py``: the settings of its example, by seed."""
+"""gossipy's side of ``against_gossipy.py`` (``train``) and ``peers.py`` (``race``)."""
 
 import contextlib
 import io
 import itertools
 import logging
 import time
+from typing import TYPE_CHECKING
 
 import gossipy
 import networkx as nx
@@ -13,8 +14,14 @@ import torch
 from gossipy import core, flow_control, simul
 from gossipy.data import DataDispatcher
 from gossipy.data.handler import ClassificationDataHandler
-from gossipy.model import handler, nn, sampling
+from gossipy.model import TorchModel, handler, nn, sampling
 from gossipy.node import PartitioningBasedNode
+from torch.nn.utils import parameters_to_vector
+
+from dfl_unlearn.engine.rounds.gossip import as_csr, mix
+
+if TYPE_CHECKING:
+    from others.job import Job
 
 TICKS = 100  # of a round
 
@@ -122,3 +129,65 @@ def train(
     simulator.remove_receiver(curve)
     handler.roc_auc_score = area
     return curve, seconds
+
+
+class Given(TorchModel):
+    """A module that keeps the parameters it came with."""
+
+    def __init__(self, module: torch.nn.Module) -> None:
+        super().__init__()
+        self.inner = module
+
+    def init_weights(self) -> None:
+        pass
+
+    def forward(self, inputs):
+        return self.inner(inputs)
+
+
+class Ticks(Curve):
+    """The clock's reading after every tick."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.ends: list[float] = []
+
+    def update_timestep(self, t) -> None:
+        self.ends.append(time.perf_counter())
+
+
+def race(job: "Job") -> tuple[list[float], torch.Tensor]:
+    """Train a job of ``peers.py`` with the nodes that average all their neighbours."""
+    from gossipy.node import All2AllGossipNode
+
+    gossipy.LOG.setLevel(logging.WARNING)
+    gossipy.CACHE.clear()
+    gossipy.set_seed(0)
+    n, store, local = job.data.n, job.data.store, job.config.local
+    rows = ClassificationDataHandler(store.inputs, store.labels, test_size=0)
+    parts = DataDispatcher(rows, n=n, eval_on_user=False, auto_assign=False)
+    parts.set_assignments(np.arange(len(store.labels)).reshape(n, -1).tolist(), None)
+    links = nx.to_numpy_array(job.topology.graph, range(n))
+    learner = handler.WeightedTMH(
+        Given(job.module()),
+        torch.optim.SGD,
+        {"lr": local.learning_rate},
+        torch.nn.functional.cross_entropy,
+        batch_size=local.batch_size,
+    )
+    network = core.StaticP2PNetwork(n, links)
+    # A round is one tick, which costs gossipy least and makes its peers synchronous.
+    nodes = All2AllGossipNode.generate(parts, network, learner, 1, sync=True)
+    push, ticks = core.AntiEntropyProtocol.PUSH, Ticks()
+    simulator = simul.All2AllGossipSimulator(nodes, parts, 1, push)
+    simulator.add_receiver(ticks)
+    simulator.init_nodes()  # takes the steps of the first round
+    # Not its UniformMixing, which takes all peers for neighbours of peer 0.
+    shares = [np.full(int(k), 1 / k) for k in links.sum(axis=1) + 1]
+    with contextlib.redirect_stdout(io.StringIO()):
+        simulator.start(shares, n_rounds=job.config.rounds)
+    simulator.remove_receiver(ticks)
+    models = (nodes[peer].model_handler.model for peer in range(n))
+    sent = torch.stack([parameters_to_vector(m.parameters()) for m in models]).detach()
+    # It averages when a round begins, so the last average is still to be taken.
+    return ticks.ends, mix(sent, as_csr(job.topology.weights, sent.dtype))
