@@ -6,7 +6,7 @@ copies that can be deleted and written again.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -31,7 +31,7 @@ from dfl_unlearn.results.sweep_cases import (
 )
 from dfl_unlearn.results.sweep_join import joined_cases, unique_names
 from dfl_unlearn.results.sweep_protocols import Attempt, read_attempts
-from dfl_unlearn.results.sweep_rows import NAME, read_rows
+from dfl_unlearn.results.sweep_rows import NAME, CaseRows, read_rows
 from dfl_unlearn.results.sweep_tables import write_tables
 from dfl_unlearn.store.table import COLUMNS, TEXT_COLUMNS, ResultsTable
 
@@ -67,6 +67,7 @@ class SweepView:
         seeds: Seeds of the replicates.
         cases: All cases that were asked for.
         plans: ``sweep.json`` of each folder.
+        ahead: Rows of complete cases that were read while the sweep ran, by case.
 
     Example:
         >>> view = SweepView.open("runs/topology")  # doctest: +SKIP
@@ -79,6 +80,7 @@ class SweepView:
     seeds: tuple[int, ...]
     cases: tuple[Case, ...]
     plans: tuple[Mapping[str, Any], ...]
+    ahead: Mapping[str, CaseRows] = field(default_factory=dict, repr=False)
 
     @classmethod
     def open(cls, folder: str | Path) -> "SweepView":
@@ -172,7 +174,9 @@ class SweepView:
     @cached_property
     def attempts(self) -> Mapping[str, tuple[Attempt, ...]]:
         """Complete case -> the requests that were carried out there, with claims."""
-        return {c.name: read_attempts(c) for c in self.cases if c.status == "done"}
+        known = {name: rows.attempts for name, rows in self.ahead.items()}
+        done = [case for case in self.cases if case.status == "done"]
+        return {c.name: known.get(c.name) or read_attempts(c) for c in done}
 
     @cached_property
     def table(self) -> ResultsTable:
@@ -292,7 +296,7 @@ class SweepView:
     def _rows(self) -> "pd.DataFrame":
         """All metric rows, texts as categories."""
         done = [case for case in self.cases if case.status == "done"]
-        return read_rows((case, self.attempts[case.name]) for case in done)
+        return read_rows(((c, self.attempts[c.name]) for c in done), self.ahead)
 
     @cached_property
     def _points(self) -> "pd.DataFrame":

@@ -8,6 +8,8 @@ import json
 import math
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -32,11 +34,43 @@ KEY = ("case", "protocol", "request", "world", "set", "metric", "peer")
 """Columns that name a row: no two rows have the same values in all of them."""
 
 
-def read_rows(cases: Iterable[tuple[Case, Sequence[Attempt]]]) -> "pd.DataFrame":
+@dataclass(frozen=True, eq=False)
+class CaseRows:
+    """The metric rows of one case.
+
+    Attributes:
+        attempts: The attempts that they are of.
+        columns: Numbers, or for a column of texts places in its ``texts``.
+        texts: The different values of each such column.
+    """
+
+    attempts: tuple[Attempt, ...]
+    columns: Mapping[str, NDArray[Any]]
+    texts: Mapping[str, Sequence[str]]
+
+    @classmethod
+    def read(cls, case: Case, attempts: Sequence[Attempt]) -> "CaseRows":
+        """Read and check the rows of a complete case."""
+        columns, texts = {}, {}
+        for column, values in _columns(case, attempts).items():
+            if column in TEXT_COLUMNS or column == NAME:
+                places = {text: k for k, text in enumerate(dict.fromkeys(values))}
+                texts[column] = list(places)
+                values = list(map(places.__getitem__, values))
+            kind = np.float64 if column == "value" else np.int64
+            columns[column] = np.array(values, dtype=kind)
+        return cls(tuple(attempts), columns, texts)
+
+
+def read_rows(
+    cases: Iterable[tuple[Case, Sequence[Attempt]]],
+    ahead: Mapping[str, CaseRows] | None = None,
+) -> "pd.DataFrame":
     """Read the metric rows of complete cases.
 
     Args:
         cases: Complete cases, with the attempts in each.
+        ahead: Those that were read already, by name.
 
     Returns:
         The columns ``COLUMNS``, texts as categories, and ``name`` where a network has
@@ -51,14 +85,12 @@ def read_rows(cases: Iterable[tuple[Case, Sequence[Attempt]]]) -> "pd.DataFrame"
     codes: dict[str, dict[str, int]] = {column: {} for column in (*TEXT_COLUMNS, NAME)}
     parts: dict[str, list[NDArray[Any]]] = {column: [] for column in (*COLUMNS, NAME)}
     for case, attempts in cases:
-        for column, values in _columns(case, attempts).items():
-            known = codes.get(column)
-            if known is not None:
-                for value in dict.fromkeys(values):
-                    known.setdefault(value, len(known))
-                values = list(map(known.__getitem__, values))
-            kind = np.float64 if column == "value" else np.int64
-            parts[column].append(np.array(values, dtype=kind))
+        rows = (ahead or {}).get(case.name) or CaseRows.read(case, attempts)
+        for column, values in rows.columns.items():
+            if (known := codes.get(column)) is not None:
+                places = [known.setdefault(t, len(known)) for t in rows.texts[column]]
+                values = np.array(places, dtype=np.int64)[values]
+            parts[column].append(values)
     if set(codes[NAME]) <= {""}:
         del parts[NAME]
     joined = {
@@ -84,7 +116,7 @@ def _columns(case: Case, attempts: Sequence[Attempt]) -> dict[str, list[Any]]:
     root = RunFolder(case.folder).root  # refuses links
     with understood(root / RESULTS):
         rows = [row for row in _lines(root / RESULTS) if row["type"] == "metric"]
-        columns = {c: [row[c] for row in rows] for c in COLUMNS}
+        columns = {c: list(map(itemgetter(c), rows)) for c in COLUMNS}
         columns[NAME] = [row.get(NAME, "") for row in rows]
         columns["value"] = [_value(row) for row in rows]
         for names, kind in (((*TEXT_COLUMNS, NAME), str), (INTEGER_COLUMNS, int)):
@@ -133,6 +165,8 @@ def _lines(place: Path) -> list[dict[str, Any]]:
 def _value(row: Mapping[str, Any]) -> float:
     """Return a row's value; what JSON has no number for stands in its note."""
     value = row["value"]
+    if type(value) is float:
+        return value
     if value is None:
         note = row.get("note")
         return float(note) if note in ("inf", "-inf") else math.nan

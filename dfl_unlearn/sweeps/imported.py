@@ -6,8 +6,9 @@ It starts no thread, and does nothing that a fork could copy half done.
 import gc
 
 import pandas  # noqa: F401  (which Arrow loads)
+import psutil  # noqa: F401
 import pyarrow.parquet  # noqa: F401
-from pydantic import TypeAdapter  # noqa: F401
+from pydantic import TypeAdapter
 
 from dfl_unlearn.data.partition import partitions
 from dfl_unlearn.data.sources import datasets
@@ -26,4 +27,5 @@ _DATA = (datasets, partitions, models, metrics)
 _NETWORKS = (topologies, mixing_rules, schedules, fault_models)
 for registry in (*_DATA, *_NETWORKS, trainers, protocols, baselines, methods):
     registry.names()
+TypeAdapter(int)  # the first one looks through all installed packages for plugins
 gc.freeze()  # collections would copy the pages that workers share

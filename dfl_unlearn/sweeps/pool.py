@@ -88,7 +88,7 @@ def get_ready() -> None:
     """Let what workers import be imported in the meantime, where they are forked."""
     if _method() == "forkserver":
         forkserver.set_forkserver_preload(["dfl_unlearn.sweeps.imported"])
-        with _one_thread(), _without_interrupts(), _readable_program():
+        with _as_worker(), _without_interrupts(), _readable_program():
             forkserver.ensure_running()
 
 
@@ -139,9 +139,6 @@ def side_by_side(
             busy = sum(worker.case is not None for worker in workers)
             while len(workers) < min(jobs, busy + len(left)):
                 workers.append(_start())
-            for worker in workers:
-                if left and worker.ready and worker.case is None:
-                    _give(worker, left.popleft(), task_of)
             heard = wait([worker.pipe for worker in workers], timeout=LOOK_S)
             for worker in [worker for worker in workers if worker.pipe in heard]:
                 ended = _hear(worker)
@@ -149,6 +146,8 @@ def side_by_side(
                 if worker.dead:
                     workers.remove(worker)
                     worker.pipe.close()
+                elif left:  # before the caller takes its time with what has ended
+                    _give(worker, left.popleft(), task_of)
                 if stillborn == _STILLBORN:
                     raise ResourceError(
                         "jobs: must start worker processes, got "
@@ -168,20 +167,30 @@ def _start() -> _Worker:
     get_ready()
     context: Any = multiprocessing.get_context(_method())
     here, there = context.Pipe()
-    with _one_thread(), _without_interrupts(), _readable_program():
-        process = context.Process(
-            target=_work, args=(there, dict(os.environ)), daemon=True
-        )
+    environment = {**os.environ, **dict.fromkeys(_THREADS, "1")}
+    with _as_worker(), _without_interrupts(), _readable_program():
+        process = context.Process(target=_work, args=(there, environment), daemon=True)
         process.start()
     there.close()
     return _Worker(process, here)
 
 
 @contextmanager
-def _one_thread() -> Iterator[None]:
-    """Let processes that are started meanwhile load their BLAS with one thread."""
-    before = {name: os.environ.get(name) for name in _THREADS}
-    os.environ.update(dict.fromkeys(_THREADS, "1"))
+def _as_worker() -> Iterator[None]:
+    """Give processes that start meanwhile one thread and this program's modules.
+
+    Left alone, Python's fork server looks into the working folder first and knows
+    nothing of ``sys.path``: cases could run on another copy of this package.
+
+    Yields:
+        Nothing.
+    """
+    variables = dict.fromkeys(_THREADS, "1") | {
+        "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path)),
+        "PYTHONSAFEPATH": "1",
+    }
+    before = {name: os.environ.get(name) for name in variables}
+    os.environ.update(variables)
     try:
         yield
     finally:

@@ -3,7 +3,8 @@
 import os
 import time
 from collections.abc import Generator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -13,7 +14,10 @@ from dfl_unlearn._files.files import make_folder, writing
 from dfl_unlearn._files.lines import LineFile
 from dfl_unlearn.engine.sharing.index import cases_nearby
 from dfl_unlearn.engine.sharing.key import new_occasion
-from dfl_unlearn.results.sweep import CASES, FAILURES, SweepView
+from dfl_unlearn.errors import DflUnlearnError
+from dfl_unlearn.results.sweep import CASES, FAILURES, Case, SweepView
+from dfl_unlearn.results.sweep_protocols import read_attempts
+from dfl_unlearn.results.sweep_rows import CaseRows
 from dfl_unlearn.store.folder import RunFolder
 from dfl_unlearn.store.table import ResultsTable
 from dfl_unlearn.sweeps.cases import check_case, run_case
@@ -115,6 +119,7 @@ def run_sweep(
             jobs=jobs,
             show=progress,
         )
+        ahead: dict[str, CaseRows] = {}
         try:
             with closing(_all(left, jobs, engine, task_of)) as all_ended:
                 for ended in all_ended:
@@ -123,12 +128,20 @@ def run_sweep(
                         continue
                     if ended.failure is not None:
                         write_failure(failures, ended.failure)
+                    else:  # while workers are at the next ones
+                        _read_ahead(before[ended.case.name], ahead)
                     bar.ended(ended.seconds, failed=ended.failure is not None)
         finally:
             bar.close()
-            view = SweepView.open(root)
+            view = replace(SweepView.open(root), ahead=ahead)
             view.write_tables()
     return view.table
+
+
+def _read_ahead(case: Case, ahead: dict[str, CaseRows]) -> None:
+    """Read a case for the tables; damage stops no other case, and is met at the end."""
+    with suppress(DflUnlearnError):
+        ahead[case.name] = CaseRows.read(case, read_attempts(case))
 
 
 def _trainings_first(cases: Sequence[PlannedCase]) -> list[PlannedCase]:

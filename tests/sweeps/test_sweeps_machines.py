@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -42,6 +43,24 @@ def test_a_program_from_a_pipe_has_workers_also_beside_a_long_folder(
     assert answer.stdout.split() == ["forkserver"], answer.stderr[-2000:]
     assert statuses(tmp_path / "s") == ["done", "done"]
     assert list(long.iterdir()) == []
+
+
+@pytest.mark.long
+def test_workers_import_what_the_program_does_and_not_the_working_folder(tmp_path):
+    other = tmp_path / "checkout" / "dfl_unlearn"
+    other.mkdir(parents=True)
+    (other / "__init__.py").write_text("raise RuntimeError('another copy')")
+    program = tmp_path / "program.py"
+    program.write_text("if __name__ == '__main__':" + textwrap.indent(PROGRAM, " "))
+    tests = Path(__file__).parents[1]
+    answer = subprocess.run(
+        [sys.executable, program, str(tmp_path / "s"), str(tests)],
+        capture_output=True,
+        text=True,
+        cwd=other.parent,
+    )
+    assert answer.returncode == 0, answer.stderr[-2000:]
+    assert statuses(tmp_path / "s") == ["done", "done"]
 
 
 @pytest.fixture
