@@ -86,6 +86,7 @@ def matched_rows(view: EvaluationView) -> MatchedRows:
     places = view.cache.get(
         ("matched", len(forgotten), len(tests)),
         lambda: _matched(view, forgotten, tests),
+        common=True,
     )
     inside, outside = places[0], places[1:].flatten()
     return MatchedRows(

@@ -7,9 +7,10 @@ all the same.
 
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import islice
 from typing import Any
 
 import numpy as np
@@ -36,7 +37,7 @@ from dfl_unlearn.evaluation.metrics import SETS, Metric, MetricInfo, SetName, in
 from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.evaluation.origin import describe_origin
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.store.table import NETWORK, WORLDS, ResultsTable, World
+from dfl_unlearn.store.table import COLUMNS, NETWORK, WORLDS, ResultsTable, World
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.outcome_text import shown_settings
@@ -64,7 +65,7 @@ _log = logging.getLogger(__name__)
 
 
 class Cache:
-    """Tensors computed so far, up to a number of bytes; nothing is ever dropped."""
+    """Tensors computed so far, up to a number of bytes; none gives way to another."""
 
     def __init__(self, limit: int = CACHE_BYTES) -> None:
         """Start empty.
@@ -74,13 +75,21 @@ class Cache:
         """
         self.free = limit
         self._kept: dict[tuple[object, ...], Tensor] = {}
+        self._common: set[tuple[object, ...]] = set()
 
-    def get(self, key: tuple[object, ...], compute: Callable[[], Tensor]) -> Tensor:
+    def get(
+        self,
+        key: tuple[object, ...],
+        compute: Callable[[], Tensor],
+        *,
+        common: bool = False,
+    ) -> Tensor:
         """Return the tensor of a key, computed where it is not kept; never write to it.
 
         Args:
             key: Names the tensor.
             compute: Gives it.
+            common: Whether it is the same for every protocol on this run and request.
 
         Returns:
             The tensor.
@@ -91,7 +100,14 @@ class Cache:
         if value.nbytes <= self.free:
             self.free -= value.nbytes
             self._kept[key] = value
+            if common:
+                self._common.add(key)
         return value
+
+    def keep_common(self) -> None:
+        """Drop what depends on the protocol, before the next one is measured."""
+        for key in self._kept.keys() - self._common:
+            self.free += self._kept.pop(key).nbytes
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -162,7 +178,7 @@ class EvaluationView:
         """Number of peers N that are looked at."""
         return self.data.n if self.peer is None else 1
 
-    @property
+    @cached_property
     def members(self) -> list[int]:
         """Rows of the peers that stay; one that leaves counts in no world."""
         return self.outcome.topology.members.tolist() if self.peer is None else [0]
@@ -189,7 +205,7 @@ class EvaluationView:
         Returns:
             A view that shares this one's cache.
         """
-        return replace(self, world=world)
+        return self if world == self.world else replace(self, world=world)
 
     def only(self, peer: int) -> "EvaluationView":
         """Return the view of one peer: its model alone, measured on the same rows.
@@ -234,7 +250,9 @@ class EvaluationView:
         if name == "test":
             batch = self.holdout
         else:
-            index = torch.from_numpy(self._index(name))
+            index = self.cache.get(
+                ("rows", name), lambda: torch.from_numpy(self._index(name)), common=True
+            )
             store = self.data.store
             batch = TensorBatch(
                 store.inputs.index_select(0, index), store.labels[index]
@@ -282,9 +300,14 @@ class EvaluationView:
         batch = self.rows(name)
         views = [self.at(world) for world in worlds or (self.world,)]
         outputs = self.n * max(1, self.data.num_classes)
-        for rows in _slices(len(batch), min(_BLOCK_ROWS, -(-_BLOCK_FLOATS // outputs))):
+        width = min(_BLOCK_ROWS, -(-_BLOCK_FLOATS // outputs))
+        whole = len(batch) <= width
+        for rows in _slices(len(batch), width):
             given = [view._predictions(name, batch, rows) for view in views]
-            yield TensorBatch(batch.inputs[rows], batch.labels[rows]), given
+            if whole:
+                yield batch, given
+            else:
+                yield TensorBatch(batch.inputs[rows], batch.labels[rows]), given
 
     def logits(self, batch: TensorBatch, peer: int) -> NDArray[np.float64]:
         """Return one peer's outputs on rows of your own.
@@ -338,17 +361,25 @@ class EvaluationView:
         peers = zip(
             layers[0].weight.view(params), layers[0].bias.view(params), strict=True
         )
-        return torch.stack([model.losses_of(linear(x, *own), labels) for own in peers])
+        out = []
+        together = max(1, _BLOCK_FLOATS // (len(x) * layers[0].weight.shape[0]))
+        while outputs := [linear(x, *own) for own in islice(peers, together)]:
+            out.append(model.losses_of(torch.cat(outputs), labels.repeat(len(outputs))))
+        return torch.cat(out).view(self.n, -1)
 
     @cached_property
     def classes_gone(self) -> tuple[int, ...]:
         """Classes of which the request leaves no row in the network; () otherwise."""
         if not self.data.num_classes:
             return ()
-        labels = self.data.store.labels.numpy()
-        gone = self.request.mask(self.data)
-        left = np.unique(labels[self.data.keep & ~gone])
-        return tuple(int(c) for c in np.setdiff1d(labels[gone], left))
+
+        def compute() -> Tensor:
+            labels = self.data.store.labels.numpy()
+            gone = self.request.mask(self.data)
+            left = labels[self.data.keep & ~gone]
+            return torch.from_numpy(np.setdiff1d(labels[gone], left))
+
+        return tuple(self.cache.get(("classes gone",), compute, common=True).tolist())
 
     def test_rows(self, *, forgotten: bool) -> TensorBatch:
         """Return the test rows of the classes that are forgotten, or of all others.
@@ -424,7 +455,8 @@ class EvaluationView:
         def compute() -> Tensor:
             return self.model.predict_all(self.state.params, batch.inputs[rows])
 
-        return self.cache.get((self.world, name, rows.start), compute)
+        key = (self.world, name, rows.start)
+        return self.cache.get(key, compute, common=self.world == "reference")
 
 
 def evaluate(
@@ -460,7 +492,49 @@ def evaluate(
         InvalidArgumentError: If a name or a world is unknown, or a metric returns
             anything but ``(N,)`` or ``()``.
     """
-    view = EvaluationView.of(outcome)
+    return _table(EvaluationView.of(outcome), metrics, worlds, tell, optional)
+
+
+def evaluate_each(
+    outcomes: Iterable[Outcome],
+    metrics: str | Sequence[str] = "default",
+    *,
+    tell: Callable[[str], None] | None = None,
+    optional: Sequence[str] = (),
+) -> list[ResultsTable]:
+    """Return what ``evaluate`` does for every outcome.
+
+    Where one follows another of the same run, request and reference, the networks from
+    before and from retraining are measured once.
+    """
+    tables, cache, last = [], Cache(), None
+    for outcome in outcomes:
+        if last is not None and _same_task(last, outcome):
+            cache.keep_common()
+        else:
+            cache = Cache()
+        view, last = replace(EvaluationView.of(outcome), cache=cache), outcome
+        tables.append(_table(view, metrics, WORLDS, tell, optional))
+    return tables
+
+
+def _same_task(one: Outcome, other: Outcome) -> bool:
+    """Tell whether two outcomes differ in nothing but what their protocols did."""
+    return (
+        one.run is other.run
+        and one.reference is other.reference
+        and one.request == other.request
+    )
+
+
+def _table(
+    view: EvaluationView,
+    metrics: str | Iterable[str],
+    worlds: World | Iterable[World],
+    tell: Callable[[str], None] | None,
+    optional: Iterable[str],
+) -> ResultsTable:
+    outcome = view.outcome
     asked: tuple[World, ...] = (
         (worlds,) if isinstance(worlds, str) else tuple(dict.fromkeys(worlds))
     )
@@ -480,6 +554,7 @@ def evaluate(
     rows: dict[str, list[dict[str, Any]]] = {name: [] for name in names}
     # Set after set, so that what the cache keeps is what the next metric needs.
     ordered = sorted(names, key=lambda name: _ORDER.index(_info(name).set))
+    views = [view.at(world) for world in seen]
     told = time.monotonic()
     with limited_threads(outcome.run.config.threads):
         for k, name in enumerate(ordered, 1):
@@ -487,8 +562,8 @@ def evaluate(
                 tell(f"measuring {outcome.label}: {name}, {k} of {len(ordered)}")
                 told = time.monotonic()
             try:
-                for world in seen:
-                    rows[name] += _measured(view.at(world), name, common, peers)
+                for each in views:
+                    rows[name] += _measured(each, name, common, peers)
             except (MissingInputError, UnsupportedRequestError) as reason:
                 if name in needed:
                     raise
@@ -504,7 +579,8 @@ def _used(state: PeerState, personal: Personal) -> PeerState:
 def _about(view: EvaluationView) -> tuple[Row, list[Row]]:
     """Return what all rows of an outcome say, and what each peer's say instead."""
     outcome, run = view.outcome, view.outcome.run
-    common = {
+    common: Row = {
+        **dict.fromkeys(COLUMNS),  # rows in a table's order are checked faster
         "case": run.folder.name if run.folder else "",
         "protocol": outcome.label,
         "request": view.request.request_id,
@@ -518,26 +594,27 @@ def _about(view: EvaluationView) -> tuple[Row, list[Row]]:
     if not view.request.is_nothing:
         hops = view.topology.hops(view.request.requester).tolist()
     names = peer_labels(view.topology.labels)
-    return common, [{"peer": i, "hop": hops[i], "name": names[i]} for i in view.members]
+    if not common["settings"]:
+        del common["settings"]
+    return common, [
+        {"peer": i, "hop": hops[i]} | ({"name": names[i]} if names[i] else {})
+        for i in view.members
+    ]
 
 
 def _measured(
     view: EvaluationView, name: str, common: Row, peers: list[Row]
 ) -> list[Row]:
     """Return the rows of one metric in one world: the network's, then every peer's."""
-    metric: Metric = registry.get(name)
     info = _info(name)
     if view.world not in info.worlds:
         return []
-    values = metric(view)
-    if not isinstance(values, Tensor) or values.shape not in ((), (view.n,)):
-        got = getattr(values, "shape", type(values).__name__)
-        raise InvalidArgumentError(
-            f"{name}: must return a tensor of shape () or ({view.n},), got {got}; one "
-            "value for the network, or one per peer"
-        )
-    values = values.detach().double()
-    counted = values[view.members] if values.ndim else values
+    if info.common and view.world != "after":
+        key = ("values", name, view.world)
+        values = view.cache.get(key, lambda: _values(view, name), common=True)
+    else:
+        values = _values(view, name)
+    counted = values[view.members] if values.ndim and len(peers) < view.n else values
     row = {
         **common,
         "world": view.world,
@@ -549,6 +626,18 @@ def _measured(
     }
     each = zip(peers, counted.tolist(), strict=True) if values.ndim else ()
     return [row, *({**row, **peer, "value": value} for peer, value in each)]
+
+
+def _values(view: EvaluationView, name: str) -> Tensor:
+    metric: Metric = registry.get(name)
+    values = metric(view)
+    if not isinstance(values, Tensor) or values.shape not in ((), (view.n,)):
+        got = getattr(values, "shape", type(values).__name__)
+        raise InvalidArgumentError(
+            f"{name}: must return a tensor of shape () or ({view.n},), got {got}; one "
+            "value for the network, or one per peer"
+        )
+    return values.detach().double().contiguous()
 
 
 def _default_names() -> list[str]:

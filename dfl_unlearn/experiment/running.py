@@ -23,7 +23,7 @@ from dfl_unlearn.errors import (
     InputFileError,
     RefusedError,
 )
-from dfl_unlearn.evaluation.view import evaluate
+from dfl_unlearn.evaluation.view import evaluate_each
 from dfl_unlearn.experiment.definition import Experiment
 from dfl_unlearn.experiment.files import read_stored, to_config
 from dfl_unlearn.experiment.parts import build_parts, check_requests, resolved_requests
@@ -203,10 +203,7 @@ def _carried_out(
             tell=tell,
             index=index,
         )
-    tables = [
-        evaluate(outcome, experiment.evaluation.metrics, tell=tell)
-        for outcome in outcomes
-    ]
+    tables = evaluate_each(outcomes, experiment.evaluation.metrics, tell=tell)
     if experiment.report.figures or experiment.report.html:
         tell("drawing figures and the page")
     write_results(

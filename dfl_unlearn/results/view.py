@@ -15,7 +15,7 @@ from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.tracing.influence import best_influence
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.evaluation.view import evaluate
+from dfl_unlearn.evaluation.view import evaluate_each
 from dfl_unlearn.record.influence import InfluenceTrace
 from dfl_unlearn.results.settings import differing, flat, shown_settings
 from dfl_unlearn.store.table import ResultsTable
@@ -183,7 +183,7 @@ class ResultsView:
         """The metric rows of each outcome."""
         if self.given is not None:
             return self.given
-        return tuple(evaluate(outcome) for outcome in self.outcomes)
+        return tuple(evaluate_each(self.outcomes))
 
     def measured(self, metrics: tuple[str, ...]) -> tuple[ResultsTable, ...]:
         """Return each outcome's rows of a few metrics, without measuring all others.
@@ -198,7 +198,7 @@ class ResultsView:
             return self.given
         if metrics not in self._measured:
             self._measured[metrics] = tuple(
-                evaluate(outcome, (), optional=metrics) for outcome in self.outcomes
+                evaluate_each(self.outcomes, (), optional=metrics)
             )
         return self._measured[metrics]
 

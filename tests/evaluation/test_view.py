@@ -1,4 +1,5 @@
 import math
+from dataclasses import replace
 
 import networkx as nx
 import numpy as np
@@ -22,7 +23,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.evaluation import view as view_module
 from dfl_unlearn.evaluation.metrics import info_of, measures, metrics
-from dfl_unlearn.evaluation.view import Cache, EvaluationView, evaluate
+from dfl_unlearn.evaluation.view import Cache, EvaluationView, evaluate, evaluate_each
 from dfl_unlearn.topology.graph import Topology
 
 SETS = ("test", "retain", "forget")
@@ -134,6 +135,39 @@ def test_values_do_not_depend_on_what_the_cache_may_keep():
     assert kl(full).equal(kl(full))
     assert bare.cache.free == 0
     assert full.cache.free < view_module.CACHE_BYTES
+
+
+def test_outcomes_measured_together_have_the_values_of_each_alone():
+    def moved(state):
+        return replace(state, params=state.params.roll(1, dims=1))
+
+    outcomes = [first := random_outcome()]
+    for change in (
+        {"state": moved(first.state)},
+        {"reference": replace(first.reference, state=moved(first.reference.state))},
+        {"run": replace(first.run, state=moved(first.run.state))},
+        {"request": ForgetRequest.samples(peer=1, indices=[0]).resolve(first.run.data)},
+    ):
+        outcomes.append(replace(outcomes[-1], **change))
+    alone = [repr(evaluate(outcome).rows) for outcome in outcomes]
+    assert len(set(alone)) == len(outcomes)
+    assert [repr(table.rows) for table in evaluate_each(outcomes)] == alone
+
+
+@pytest.mark.parametrize(("common", "calls"), [(True, 4), (False, 6)])
+def test_protocols_share_the_other_worlds_of_a_metric_that_allows_it(
+    registered, common, calls
+):
+    seen = []
+
+    @registered("counted")
+    @measures(common=common)
+    def counted(view):
+        seen.append(view.world)
+        return torch.zeros(())
+
+    evaluate_each([random_outcome()] * 2, "counted")
+    assert (len(seen), seen.count("after")) == (calls, 2)
 
 
 def test_the_cache_stops_at_its_limit():

@@ -54,6 +54,8 @@ class MetricInfo:
             the distance of the reference to itself is no news.
         default: Whether it is measured unless others are named.
         network: The network's value of one that has a value per peer.
+        common: Whether it reads nothing of what the protocol did, except in the world
+            ``after``: the other worlds are then measured once for all protocols.
     """
 
     unit: str = "fraction"
@@ -61,11 +63,12 @@ class MetricInfo:
     worlds: tuple[World, ...] = WORLDS
     default: bool = True
     network: Literal["mean", "max"] = "mean"
+    common: bool = False
 
     def __post_init__(self) -> None:
         """Check the fields."""
         validate.of_type(str, unit=self.unit)
-        validate.of_type(bool, default=self.default)
+        validate.of_type(bool, default=self.default, common=self.common)
         validate.one_of((*SETS, ""), set=self.set)
         validate.one_of(("mean", "max"), network=self.network)
         for world in self.worlds:
@@ -79,6 +82,7 @@ def measures(
     worlds: tuple[World, ...] = WORLDS,
     default: bool = True,
     network: Literal["mean", "max"] = "mean",
+    common: bool = False,
 ) -> Callable[[M], M]:
     """Return a decorator that says what a metric's values are.
 
@@ -88,12 +92,18 @@ def measures(
         worlds: Worlds in which it says something.
         default: Whether it is measured unless others are named.
         network: What of the peers' values is the network's.
+        common: Whether only its values ``after`` depend on the protocol.
 
     Returns:
         The decorator; it returns the metric itself.
     """
     info = MetricInfo(
-        unit=unit, set=set, worlds=worlds, default=default, network=network
+        unit=unit,
+        set=set,
+        worlds=worlds,
+        default=default,
+        network=network,
+        common=common,
     )
 
     def note(metric: M) -> M:

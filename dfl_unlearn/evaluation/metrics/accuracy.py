@@ -14,28 +14,28 @@ from dfl_unlearn.evaluation.view import EvaluationView
 
 
 @metrics.register("test-accuracy")
-@measures(set="test")
+@measures(set="test", common=True)
 def test_accuracy(view: EvaluationView) -> Tensor:
     """Share of test rows that a peer classifies correctly."""
     return _accuracy(view, "test", "test-accuracy")
 
 
 @metrics.register("retain-accuracy")
-@measures(set="retain")
+@measures(set="retain", common=True)
 def retain_accuracy(view: EvaluationView) -> Tensor:
     """Share of the network's retained rows that a peer classifies correctly."""
     return _accuracy(view, "retain", "retain-accuracy")
 
 
 @metrics.register("forget-accuracy")
-@measures(set="forget")
+@measures(set="forget", common=True)
 def forget_accuracy(view: EvaluationView) -> Tensor:
     """Share of the forgotten rows that a peer classifies correctly."""
     return _accuracy(view, "forget", "forget-accuracy")
 
 
 @metrics.register("test-accuracy-kept")
-@measures(set="test", default=False)
+@measures(set="test", default=False, common=True)
 def test_accuracy_kept(view: EvaluationView) -> Tensor:
     """Share of test rows of the classes that stay that a peer classifies correctly.
 
@@ -52,14 +52,14 @@ def test_accuracy_kept(view: EvaluationView) -> Tensor:
 
 
 @metrics.register("test-accuracy-gone")
-@measures(set="test")
+@measures(set="test", common=True)
 def test_accuracy_gone(view: EvaluationView) -> Tensor:
     """Share of test rows of classes forgotten whole that are classified correctly."""
     return _share(view, "test-accuracy-gone", forgotten=True)
 
 
 @metrics.register("relative-gap")
-@measures(set="test", worlds=("before", "after"))
+@measures(set="test", worlds=("before", "after"), common=True)
 def relative_gap(view: EvaluationView) -> Tensor:
     """Test accuracy minus the same peer's in the retrained network, signed."""
     return _accuracy(view, "test", "relative-gap") - _accuracy(
@@ -68,42 +68,42 @@ def relative_gap(view: EvaluationView) -> Tensor:
 
 
 @metrics.register("test-mse")
-@measures(unit="", set="test")
+@measures(unit="", set="test", common=True)
 def test_mse(view: EvaluationView) -> Tensor:
     """Mean squared error of a peer on the test rows, for regression."""
     return _mse(view, "test", "test-mse")
 
 
 @metrics.register("retain-mse")
-@measures(unit="", set="retain")
+@measures(unit="", set="retain", common=True)
 def retain_mse(view: EvaluationView) -> Tensor:
     """Mean squared error of a peer on the network's retained rows, for regression."""
     return _mse(view, "retain", "retain-mse")
 
 
 @metrics.register("forget-mse")
-@measures(unit="", set="forget")
+@measures(unit="", set="forget", common=True)
 def forget_mse(view: EvaluationView) -> Tensor:
     """Mean squared error of a peer on the forgotten rows, for regression."""
     return _mse(view, "forget", "forget-mse")
 
 
 @metrics.register("test-loss")
-@measures(unit="nats", set="test")
+@measures(unit="nats", set="test", common=True)
 def test_loss(view: EvaluationView) -> Tensor:
     """Mean loss per token of a language model on the texts for tests."""
     return _loss(view, "test", "test-loss")
 
 
 @metrics.register("retain-loss")
-@measures(unit="nats", set="retain")
+@measures(unit="nats", set="retain", common=True)
 def retain_loss(view: EvaluationView) -> Tensor:
     """Mean loss per token of a language model on the texts that stay."""
     return _loss(view, "retain", "retain-loss")
 
 
 @metrics.register("forget-loss")
-@measures(unit="nats", set="forget")
+@measures(unit="nats", set="forget", common=True)
 def forget_loss(view: EvaluationView) -> Tensor:
     """Mean loss per token of a language model on the texts that went."""
     return _loss(view, "forget", "forget-loss")

@@ -11,7 +11,7 @@ from dfl_unlearn.evaluation.view import EvaluationView
 
 
 @metrics.register("attack-success")
-@measures(set="test")
+@measures(set="test", common=True)
 def attack_success(view: EvaluationView) -> Tensor:
     """Share of test images with the trigger that are taken for the planted class.
 

@@ -36,7 +36,7 @@ def consensus_distance(view: EvaluationView) -> Tensor:
 
 
 @metrics.register("parameter-distance")
-@measures(unit="", worlds=("before", "after"))
+@measures(unit="", worlds=("before", "after"), common=True)
 def parameter_distance(view: EvaluationView) -> Tensor:
     r"""Distance of a peer's parameters to its retrained ones, relative to their norm.
 
@@ -57,7 +57,7 @@ def parameter_distance(view: EvaluationView) -> Tensor:
 
 
 @metrics.register("prediction-kl")
-@measures(unit="nats", set="test", worlds=("before", "after"))
+@measures(unit="nats", set="test", worlds=("before", "after"), common=True)
 def prediction_kl(view: EvaluationView) -> Tensor:
     r"""Mean divergence of a peer's predictions from its retrained ones.
 
@@ -75,7 +75,7 @@ def prediction_kl(view: EvaluationView) -> Tensor:
 
 
 @metrics.register("agreement")
-@measures(set="test", worlds=("before", "after"))
+@measures(set="test", worlds=("before", "after"), common=True)
 def agreement(view: EvaluationView) -> Tensor:
     """Share of test rows to which a peer gives the class its retrained self gives."""
     view.check_task("agreement", classes=True)
@@ -88,7 +88,7 @@ def agreement(view: EvaluationView) -> Tensor:
 
 
 @metrics.register("prediction-js")
-@measures(unit="nats", set="forget", worlds=("before", "after"))
+@measures(unit="nats", set="forget", worlds=("before", "after"), common=True)
 def prediction_js(view: EvaluationView) -> Tensor:
     r"""Mean Jensen-Shannon divergence from the retrained peer, on forgotten rows.
 
@@ -106,7 +106,7 @@ def prediction_js(view: EvaluationView) -> Tensor:
 
 
 @metrics.register("activation-distance")
-@measures(unit="", set="forget", worlds=("before", "after"))
+@measures(unit="", set="forget", worlds=("before", "after"), common=True)
 def activation_distance(view: EvaluationView) -> Tensor:
     """Mean Euclidean distance of probabilities to the retrained peer's, forgotten rows.
 
@@ -121,7 +121,7 @@ def activation_distance(view: EvaluationView) -> Tensor:
 
 
 @metrics.register("zrf")
-@measures(unit="", set="forget")
+@measures(unit="", set="forget", common=True)
 def zrf(view: EvaluationView) -> Tensor:
     """One minus the mean divergence from a random network, on forgotten rows.
 
@@ -140,7 +140,7 @@ def zrf(view: EvaluationView) -> Tensor:
     rng = view.outcome.run.rng.child(f"zrf/{view.request.request_id}")
     # A trained start is no chance.
     drawn = view.cache.get(
-        ("chance",), lambda: view.model.starting_from(None).init(rng)
+        ("chance",), lambda: view.model.starting_from(None).init(rng), common=True
     )
     fresh = drawn.to(view.state.params)[None]
     total = torch.zeros(view.n, dtype=torch.float64)
