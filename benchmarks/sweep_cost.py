@@ -1,9 +1,11 @@
 """What sweeps cost in this checkout, against another one: CPU seconds and wall time.
 
 Each side is a fresh process in an empty folder, timed after two cases that load the
-libraries. It is checked that digests, the models of all attempts and all rows but
-measured times are the same. ``epsilons`` is four values of epsilon with three protocols
-and training that converges; ``small`` is that of ``sweep.py``, which shares nothing.
+libraries. With several jobs, this checkout with one job is a further side. Sides take
+turns, and ratios are medians over the turns. It is checked that digests, the models of
+all attempts and all rows but measured times are the same wherever the recorded kernels
+are. ``epsilons`` is four values of epsilon with three protocols and training that
+converges; ``small`` is that of ``sweep.py``, two cases a seed, which share nothing.
 
     python benchmarks/sweep_cost.py epsilons --seeds 3 --against ../other
     python benchmarks/sweep_cost.py small --seeds 100 --jobs 2 --against ../other
@@ -12,6 +14,7 @@ and training that converges; ``small`` is that of ``sweep.py``, which shares not
 import argparse
 import json
 import os
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -65,8 +68,11 @@ def measure(args) -> dict:
         done = sorted(folder.glob("cases/*/done.json"))
         states = sorted(folder.glob("cases/*/outcomes/*/state.safetensors"))
         models = b"".join(file.read_bytes() for file in (*done, *states))
+        manifests = map(Path.read_bytes, folder.glob("cases/*/manifest.json"))
+        kernels = {json.loads(m)["info"]["arithmetic"]["kernel"] for m in manifests}
     return {
         "cases": len(done),
+        "kernels": ", ".join(sorted(kernels)),
         "start": start,
         "cpu": cpu,
         "wall": wall,
@@ -75,17 +81,35 @@ def measure(args) -> dict:
     }
 
 
-def measured_in(checkout: Path) -> dict:
-    command = [sys.executable, __file__, *sys.argv[1:], "--inside"]
+def measured_in(checkout: Path, jobs: int) -> dict:
+    command = [sys.executable, __file__, *sys.argv[1:], f"--jobs={jobs}", "--inside"]
     environment = {**os.environ, "PYTHONPATH": str(checkout), "OMP_NUM_THREADS": "1"}
-    found = json.loads(subprocess.check_output(command, env=environment))
+    # Workers of another version may import the package of the working folder.
+    found = json.loads(subprocess.check_output(command, env=environment, cwd=checkout))
     print(
-        f"{checkout}: {found['cases']} cases, {found['cpu']:.1f} s of CPU "
+        f"{checkout}, jobs={jobs}: {found['cases']} cases, {found['cpu']:.1f} s of CPU "
         f"({found['cpu'] / found['cases']:.3f} each), {found['wall']:.1f} s of wall "
         f"time; imports and the first two cases {found['start']:.1f} s of CPU",
         flush=True,
     )
     return found
+
+
+def compared(title: str, above: list[dict], below: list[dict]) -> bool:
+    """Print the ratios of two sides; return whether results differ that must not."""
+    pairs = list(zip(above, below, strict=True))
+    cpu, wall = ([a[part] / b[part] for a, b in pairs] for part in ("cpu", "wall"))
+    differing = [p for p in ("models", "rows") if any(a[p] != b[p] for a, b in pairs)]
+    results = f"{' and '.join(differing)} DIFFER" if differing else "same results"
+    kernels = above[0]["kernels"], below[0]["kernels"]
+    if kernels[0] != kernels[1]:
+        differing, results = [], f"results of {' and '.join(kernels)} are not compared"
+    spread = f" ({min(wall):.2f} to {max(wall):.2f})" if len(pairs) > 1 else ""
+    print(
+        f"{title}: {statistics.median(wall):.2f} of wall time{spread}, "
+        f"{statistics.median(cpu):.2f} of CPU; {results}"
+    )
+    return bool(differing)
 
 
 def main() -> int:
@@ -94,6 +118,7 @@ def main() -> int:
     parser.add_argument("--against", type=Path, help="the root of another checkout")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--jobs", type=int, default=1)
+    parser.add_argument("--turns", type=int, default=1, help="sweeps of each side")
     parser.add_argument("--peers", type=int, default=8, help="for epsilons")
     parser.add_argument("--data", default="digits", help="for epsilons")
     parser.add_argument("--third", default="retrain", help="protocol, for epsilons")
@@ -104,17 +129,20 @@ def main() -> int:
         return 0
     if args.against and not (args.against / "dfl_unlearn").is_dir():
         parser.error(f"--against: must hold dfl_unlearn/, got {args.against}")
-    ours = measured_in(Path(__file__).resolve().parents[1])
-    if args.against is None:
-        return 0
-    theirs = measured_in(args.against.resolve())
-    differing = [part for part in ("models", "rows") if ours[part] != theirs[part]]
-    print(
-        f"ratio {ours['cpu'] / theirs['cpu']:.2f} of CPU, "
-        f"{ours['wall'] / theirs['wall']:.2f} of wall time; "
-        + (f"{' and '.join(differing)} DIFFER" if differing else "results are the same")
-    )
-    return bool(differing)
+    here = Path(__file__).resolve().parents[1]
+    alone, ours, theirs = [], [], []
+    for _ in range(args.turns):
+        if args.jobs > 1:
+            alone.append(measured_in(here, 1))
+        ours.append(measured_in(here, args.jobs))
+        if args.against:
+            theirs.append(measured_in(args.against.resolve(), args.jobs))
+    differing = False
+    if alone:
+        differing |= compared(f"one job against {args.jobs}", alone, ours)
+    if theirs:
+        differing |= compared("this checkout against the other", ours, theirs)
+    return differing
 
 
 if __name__ == "__main__":
