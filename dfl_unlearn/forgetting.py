@@ -256,8 +256,7 @@ def _write_rows(
             if known and known[_key(row)]:
                 known[_key(row)] -= 1
             else:
-                kept = {k: v for k, v in row.items() if k not in _KNOWN}
-                new.append({"type": "metric", **_finite(kept)})
+                new.append(_record(row))
     new += [
         {
             "type": "event",
@@ -277,9 +276,11 @@ def _key(row: Mapping[str, Any]) -> tuple[Any, ...]:
     return tuple(row.get(column) for column in COLUMNS if column != "value")
 
 
-def _finite(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a metric row as JSON values; a number that is not finite is a note."""
-    value = row["value"]
-    if math.isfinite(value):
-        return dict(row)
-    return {**row, "value": None, "note": repr(float(value))}
+def _record(row: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a metric row as it is stored; a number that is not finite is a note."""
+    record = {**row, "type": "metric"}
+    for column in _KNOWN:
+        record.pop(column, None)
+    if not math.isfinite(row["value"]):
+        record |= {"value": None, "note": repr(float(row["value"]))}
+    return record

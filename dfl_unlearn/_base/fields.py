@@ -56,6 +56,8 @@ def to_tables(
     """
 
     def plain(value: Any) -> Any:
+        if value is None or type(value) in (str, int, float, bool):
+            return scalar(value)
         if is_dataclass(value) and not isinstance(value, type):
             names = (registry.find(value) for registry in known)
             name = next(filter(None, names), None)

@@ -112,10 +112,10 @@ def one_of(allowed: tuple[Any, ...], **named: Any) -> None:
 
 def of_type(kind: type | tuple[type, ...], why: str = "", **named: Any) -> None:
     """Check that each named value is an instance of ``kind``."""
-    kinds = kind if isinstance(kind, tuple) else (kind,)
-    words = " or ".join(k.__name__ for k in kinds)
     for name, value in named.items():
-        if not isinstance(value, kinds):
+        if not isinstance(value, kind):
+            kinds = kind if isinstance(kind, tuple) else (kind,)
+            words = " or ".join(k.__name__ for k in kinds)
             raise InvalidTypeError(
                 f"{name}: must be a {words}, got {type(value).__name__} "
                 f"{show(value)}{_remedy(why)}"

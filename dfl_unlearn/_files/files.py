@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import cache
 from pathlib import Path
 
 from dfl_unlearn._base import validate
@@ -304,16 +305,20 @@ def to_json(where: str, value: object, *, indent: int | None = None) -> str:
         InvalidArgumentError: If the value holds anything else.
     """
     try:
-        return json.dumps(
-            value,
-            sort_keys=True,
-            allow_nan=False,
-            ensure_ascii=False,
-            indent=indent,
-            separators=(",", ": " if indent else ":"),
-        )
+        return _encoder(indent).encode(value)
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidArgumentError(
             f"{where}: must hold finite numbers, strings, lists and dictionaries, got "
             f"{validate.show(value)} ({error}); write null for what is not finite"
         ) from error
+
+
+@cache
+def _encoder(indent: int | None) -> json.JSONEncoder:
+    return json.JSONEncoder(
+        sort_keys=True,
+        allow_nan=False,
+        ensure_ascii=False,
+        indent=indent,
+        separators=(",", ": " if indent else ":"),
+    )

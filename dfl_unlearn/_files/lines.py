@@ -104,7 +104,8 @@ class LineFile:
             with self._held():
                 for _ in self.records():
                     pass
-        lines = b"".join(encode_line(self.place.name, record) for record in records)
+        name = self.place.name
+        lines = b"".join(encode_line(name, record) for record in records)
         append_line(self.place, lines, durable=durable, private=self._private)
         self._checked = True
 

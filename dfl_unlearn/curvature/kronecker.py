@@ -50,6 +50,12 @@ class KroneckerHessian:
         products += EIGH_PRODUCTS * (inputs**3 + outputs**3)
         self.update_cost = ceil(products / (2 * size))
         self.solve_cost = inputs + outputs
+        # Where the entries of the matrix [weight, bias] lie in a flat vector, and back.
+        flat, slots = torch.arange(size), (self._layer.weight, self._layer.bias)
+        self._places = torch.column_stack(
+            [s.view(flat) for s in slots if s is not None]
+        )
+        self._back = self._places.flatten().argsort()
 
     def update(self, theta: Tensor) -> None:
         """Form and decompose the factors at a point, shape ``(P,)`` float64."""
@@ -74,17 +80,10 @@ class KroneckerHessian:
 
     def solve(self, vector: Tensor) -> Tensor:
         """Return the inverse times a vector, shape ``(P,)``."""
-        weight, bias = self._layer.weight, self._layer.bias
-        matrix = weight.view(vector)
-        if bias is not None:
-            matrix = torch.column_stack([matrix, bias.view(vector)])
+        matrix = vector.take(self._places)
         matrix = self._outputs.T @ matrix @ self._inputs / self._values
         matrix = self._outputs @ matrix @ self._inputs.T
-        result = torch.empty_like(vector)
-        weight.view(result).copy_(matrix[:, : weight.shape[1]])
-        if bias is not None:
-            bias.view(result).copy_(matrix[:, -1])
-        return result
+        return matrix.take(self._back)
 
 
 def _thinned(objective: Objective, rows: int) -> Objective:

@@ -137,13 +137,13 @@ class _Inverse:
     def __matmul__(self, vector: Tensor) -> Tensor:
         rest, shares = vector.clone(), []
         for pair in reversed(self._pairs):
-            shares.append(float(pair.step @ rest) / pair.curvature)
+            shares.append(float(pair.step.dot(rest)) / pair.curvature)
             rest.sub_(pair.change, alpha=shares[-1])
         result = self.first_guess(rest)
         if self._pairs:
             last = self._pairs[-1]
             result *= last.curvature / (last.change @ self.first_guess(last.change))
         for pair, share in zip(self._pairs, reversed(shares), strict=True):
-            known = float(pair.change @ result) / pair.curvature
+            known = float(pair.change.dot(result)) / pair.curvature
             result.add_(pair.step, alpha=share - known)
         return result

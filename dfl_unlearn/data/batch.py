@@ -1,5 +1,6 @@
 """Rows of inputs with their labels."""
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -64,7 +65,7 @@ class TensorBatch:
 
     def __len__(self) -> int:
         """Return the number of records R."""
-        return len(self.labels)
+        return self.labels.shape[0]
 
     @property
     def is_regression(self) -> bool:
@@ -94,7 +95,7 @@ def check_values(
             f"{labels.dtype}; num_classes=0 means regression"
         )
     # One NaN or infinity makes the sum non-finite; only then look closer.
-    if inputs.is_floating_point() and not inputs.sum(dtype=torch.float64).isfinite():
+    if inputs.is_floating_point() and not math.isfinite(inputs.sum().item()):
         bad = torch.nonzero(~inputs.isfinite())
         if len(bad):
             row, *at = bad[0].tolist()

@@ -12,6 +12,7 @@ from pathlib import Path
 _GROUPS = Path("/sys/fs/cgroup")
 _MEMBERSHIP = Path("/proc/self/cgroup")
 
+_NO_LIMIT = 2**62  # version 1 of control groups writes a number above this
 _WORKER_BYTES = 400 * 10**6  # one with torch, before it has any data, as measured
 
 # Where batch systems say how many cores a task has; of one line the first that is set.
@@ -74,8 +75,12 @@ def available_memory() -> int:
                 "total_inactive_file",
             ),
         ):
-            most, now = _words(group / limit, 1)[0], _words(group / used, 1)[0]
-            if most is not None and now is not None:
+            most = _words(group / limit, 1)[0]
+            if most is None or most >= _NO_LIMIT:
+                continue
+            now = _words(group / used, 1)[0]
+            # The statistics are slow to read, and can only add room.
+            if now is not None and most - now < min(rooms):
                 idle = _count(group / "memory.stat", cached) or 0
                 rooms.append(most - max(now - idle, 0))
     job, space = _slurm_memory(), _address_space()
@@ -150,7 +155,7 @@ def _variable(name: str) -> int | None:
 
 def _text(path: Path) -> str:
     try:
-        return path.read_text(errors="replace")
+        return path.read_bytes().decode(errors="replace")
     except OSError:
         return ""
 

@@ -4,6 +4,7 @@ import math
 import numbers
 import operator
 from collections.abc import Mapping
+from itertools import combinations
 from typing import Any, Literal
 
 from dfl_unlearn._base import validate
@@ -51,6 +52,12 @@ EXACT = tuple(
 )
 """The plain type of each of ``COLUMNS``."""
 _cells = operator.itemgetter(*COLUMNS)
+_IN_ORDER = {
+    (*COLUMNS, *more): (more, EXACT + (str,) * count)
+    for count in range(len(MORE_COLUMNS) + 1)
+    for more in combinations(MORE_COLUMNS, count)
+}
+"""By the keys of a row as ``checked`` returns it: further columns, all types."""
 
 
 def checked(row: Mapping[str, Any]) -> dict[str, Any]:
@@ -66,6 +73,13 @@ def checked(row: Mapping[str, Any]) -> dict[str, Any]:
         InvalidArgumentError: If it has other columns, or an unknown world.
         InvalidTypeError: If a value is of another kind.
     """
+    further, kinds = _IN_ORDER.get(tuple(row), ((), None))
+    if (
+        tuple(map(type, row.values())) == kinds
+        and row["world"] in WORLDS
+        and all(map(row.get, further))
+    ):
+        return dict(row)
     if not _NAMES <= row.keys() <= _ALL:
         wrong = sorted({*_NAMES - row.keys(), *row.keys() - _ALL})
         raise InvalidArgumentError(

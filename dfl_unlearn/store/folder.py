@@ -164,15 +164,15 @@ class RunFolder:
                 f"path: must lead to a place inside the run folder, got "
                 f"{validate.show(rel)}; use plain names with / between them"
             )
-        place = self.root
+        place = str(self.root)
         for part in parts:
-            place = place / part
-            if place.is_symlink():
+            place = f"{place}/{part}"
+            if os.path.islink(place):
                 raise UnsafeFormatError(
                     f"{place}: must be a plain file or folder, got a symbolic link; "
                     "links inside a run folder are refused, copy the file instead"
                 )
-        return place
+        return self.root / rel
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -477,8 +477,9 @@ class RunFolder:
         note = f"{os.getpid()} {now}\n".encode()
         try:
             with writing(place, len(note)):
-                os.ftruncate(handle, 0)
+                # In this order: ext4 flushes a file that was cut to nothing.
                 os.pwrite(handle, note, 0)
+                os.ftruncate(handle, len(note))
         except BaseException:
             os.close(handle)
             raise
