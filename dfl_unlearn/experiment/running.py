@@ -14,6 +14,7 @@ from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.folder.stored import read_manifest, read_parts
 from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.scoring.estimate import ESTIMATED, describe_scoring
 from dfl_unlearn.engine.sharing.index import TrainingIndex
 from dfl_unlearn.engine.sharing.runs import train_once
 from dfl_unlearn.engine.simulator import check_start, kept_open, resume, simulate
@@ -237,6 +238,8 @@ def _trained(
     rows = experiment.training.evaluate_rows
     if rows and (part := part_measured(len(data.test), data.n, rows)):
         tell(f"while they train, peers are {part}")
+    elif few := describe_scoring(data, experiment.training).get(ESTIMATED):
+        tell(f"while they train, their scores are estimated from {few} test rows")
     return simulate(
         topology,
         data,

@@ -88,7 +88,7 @@ def accuracy(view: ResultsView, figure: Figure) -> None:
     left.set_ylabel(scores.name)
     if scores.fraction:
         percent_axis(left)
-    left.set_title("Training")
+    left.set_title(f"Training\n{scores.sampled}".rstrip())
     claims = [c for c in CLAIM_WORDS if c in {one.claim for one in scores.final}]
     keys = [Line2D([], [], label=CLAIM_WORDS[c], **_mark(c, 0)) for c in claims]
     legend_below(figure, [left.lines[0], band, *keys])

@@ -62,6 +62,7 @@ def _accuracy(scores: Scores, own: list[Series]) -> Chart:
             "hovermode": "closest",
         },
         height=380,
+        caption=scores.sampled and f"Scores are {scores.sampled}.",
     )
 
 
@@ -85,7 +86,8 @@ def _in_the_end(scores: Scores) -> Chart:
         },
         height=80 + 32 * len(data),
         caption="Dots are means over peers, lines reach from the worst to the best "
-        "peer. An open mark is no certificate, or a conditional one.",
+        "peer. An open mark is no certificate, or a conditional one."
+        + (scores.sampled and f" Scores of training are {scores.sampled}."),
     )
 
 

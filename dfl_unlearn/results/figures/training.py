@@ -7,6 +7,7 @@ import numpy as np
 
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.run import History, TrainedRun
+from dfl_unlearn.engine.run_text import how_scored
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.results.figures.series import (
     PeerRange,
@@ -29,6 +30,7 @@ class Scores:
     worst: Series
     best: Series
     final: tuple[PeerRange, ...]
+    sampled: str = ""  # which test rows those of training rest on, unless all
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,6 +61,7 @@ def score_curves(view: ResultsView) -> Scores:
         worst=Series("worst peer", rounds, values.min(axis=1)),
         best=Series("best peer", rounds, values.max(axis=1)),
         final=_final(view, history) if view.outcomes else (),
+        sampled=how_scored(view.run),
     )
 
 
