@@ -1,5 +1,6 @@
 import math
 from dataclasses import replace
+from types import SimpleNamespace
 
 import networkx as nx
 import numpy as np
@@ -104,7 +105,7 @@ def test_retained_rows_are_thinned_evenly_above_the_limit(monkeypatch):
     view = EvaluationView.of(outcome_of(data, model, states, states, None, request))
     assert len(view.rows("retain")) == 100
     monkeypatch.setattr(view_module, "RETAIN_ROWS", 10)
-    thinned = view.rows("retain").inputs
+    thinned = EvaluationView.of(view.outcome).rows("retain").inputs
     torch.testing.assert_close(thinned, data.store.inputs[0:100:10])
     assert len(view.rows("forget")) == 1
 
@@ -138,17 +139,20 @@ def test_values_do_not_depend_on_what_the_cache_may_keep():
 
 
 def test_outcomes_measured_together_have_the_values_of_each_alone():
+    def other(stand_in, **changes):
+        return SimpleNamespace(**vars(stand_in) | changes)
+
     def moved(state):
         return replace(state, params=state.params.roll(1, dims=1))
 
     outcomes = [first := random_outcome()]
     for change in (
         {"state": moved(first.state)},
-        {"reference": replace(first.reference, state=moved(first.reference.state))},
-        {"run": replace(first.run, state=moved(first.run.state))},
+        {"reference": other(first.reference, state=moved(first.reference.state))},
+        {"run": other(first.run, state=moved(first.run.state))},
         {"request": ForgetRequest.samples(peer=1, indices=[0]).resolve(first.run.data)},
     ):
-        outcomes.append(replace(outcomes[-1], **change))
+        outcomes.append(other(outcomes[-1], **change))
     alone = [repr(evaluate(outcome).rows) for outcome in outcomes]
     assert len(set(alone)) == len(outcomes)
     assert [repr(table.rows) for table in evaluate_each(outcomes)] == alone
