@@ -1,8 +1,8 @@
 """Where the stacked state lies: the CPU, or a GPU that torch reaches through CUDA.
 
-On a device all peers are one unit of work, local steps are batched over peers by
-``vmap``, and nothing comes back to the CPU within a round. Draws stay the CPU's, so a
-peer sees the same batches on both; results agree as far as float32 does.
+On a device all peers are one unit of work, local steps are batched over peers, and
+nothing comes back to the CPU within a round. Draws stay the CPU's, so a peer sees
+the same batches on both; results agree as far as float32 does.
 
 No other module asks torch for a GPU.
 """

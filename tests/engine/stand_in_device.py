@@ -75,6 +75,7 @@ class StandIn(TorchDispatchMode):
 
     Attributes:
         waits: What the host waited for, by the name of the operation, in order.
+        launches: Operations and copies that the device was given; views are none.
         rounded: Products and convolutions whose numbers were cut to TF32, or that need
             not give the same bits again.
         held: Bytes that tensors take on the device now.
@@ -85,7 +86,7 @@ class StandIn(TorchDispatchMode):
         super().__init__()
         self.memory = memory
         self.waits, self.rounded = [], []
-        self.held = self.peak = 0
+        self.launches = self.held = self.peak = 0
         self._tensors, self._pinned = Counter(), set()
 
     @contextmanager
@@ -121,6 +122,8 @@ class StandIn(TorchDispatchMode):
             self._copied(name, args, kwargs, there)
         elif ours:
             self._check(func, name, args, tensors)
+        if not (func.is_view or "empty" in name or name == "_unsafe_view"):
+            self.launches += ours or there
         inner_args, inner_kwargs = tree_map(_inner, (args, kwargs))
         found = func(*inner_args, **inner_kwargs)
         if name == "copy_":

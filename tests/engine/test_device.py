@@ -1,6 +1,7 @@
 """Training on a GPU, on machines without one: see ``stand_in_device``."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -14,7 +15,7 @@ from dfl_unlearn.engine import device
 from dfl_unlearn.engine.backend import EngineSetup
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps
 from dfl_unlearn.engine.failures.plan import FaultPlan, MessageLoss
-from dfl_unlearn.engine.rounds import inline, local
+from dfl_unlearn.engine.rounds import inline, local, on_device
 from dfl_unlearn.engine.simulator import initial_state
 from dfl_unlearn.engine.tracing.replicas import train_replicas
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
@@ -28,8 +29,10 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.topology.schedules import schedules
 
 TRAININGS = {
     "epochs": {"local": LocalSteps(epochs=1)},
@@ -65,8 +68,11 @@ def assert_trains_alike(monkeypatch, network, data, model, config):
 
 @pytest.mark.long
 @pytest.mark.parametrize("training", TRAININGS)
-def test_a_gpu_trains_as_the_cpu_does(monkeypatch, data, training):
-    config = SimulationConfig(rounds=4, evaluate_every=2, **TRAININGS[training])
+@pytest.mark.parametrize("kernel", ["stacked", "vmap"])
+def test_a_gpu_trains_as_the_cpu_does(monkeypatch, data, training, kernel):
+    config = SimulationConfig(
+        rounds=4, evaluate_every=2, kernel=kernel, **TRAININGS[training]
+    )
     assert_trains_alike(monkeypatch, "ring", data, "mlp", config)
 
 
@@ -113,9 +119,69 @@ def test_a_gpu_mixes_as_the_cpu_does(monkeypatch, network):
     assert_trains_alike(monkeypatch, network, many, "logistic", config)
 
 
-@pytest.mark.parametrize("training", TRAININGS)
-def test_the_host_waits_once_a_round_for_the_figures(monkeypatch, data, training):
-    config = SimulationConfig(device="cuda", **TRAININGS[training])
+UNWAITED = TRAININGS | {
+    "adam": {"local": LocalSteps(optimizer="adam", epochs=1, batch_size=128)},
+    "changing": {"schedule": schedules.build("epidemic-oracle", degree=3)},
+    "vmap": {"kernel": "vmap"},
+}
+
+
+def watched(monkeypatch, data, rounds, **settings):
+    """Return the GPU after a run whose state is read at its end only."""
+    monkeypatch.setattr(on_device, "STRETCH_SECONDS", np.inf)
+    record = RecordPlan(parts=frozenset({"gradient_norms"}))
+    config = SimulationConfig(
+        rounds=rounds, device="cuda", evaluate_every=0, record=record, **settings
+    )
+    with StandIn().as_gpu(monkeypatch) as gpu:
+        simulate("ring", data, "mlp", config)
+    return gpu
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("training", UNWAITED)
+def test_more_rounds_make_the_host_wait_no_more(monkeypatch, data, training):
+    few, more = (watched(monkeypatch, data, t, **UNWAITED[training]) for t in (2, 4))
+    assert more.launches > few.launches
+    assert more.waits == few.waits
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("training", "a_block"), [("clipped", 0), ("private", 2)])
+def test_more_peers_add_no_launches_but_those_of_noise(monkeypatch, training, a_block):
+    def of_a_round(peers):
+        data = PeerData.load("digits", peers=peers, seed=0)
+        a, b = (watched(monkeypatch, data, t, **TRAININGS[training]) for t in (2, 3))
+        return b.launches - a.launches
+
+    assert of_a_round(64) - 3 * a_block == of_a_round(16) < 100
+
+
+def test_private_chunks_across_blocks_have_the_cpus_coins_and_noise(monkeypatch, data):
+    sizes = {"block_peers": 5, "chunk_peers": 7}
+    config = SimulationConfig(rounds=2, **sizes, **TRAININGS["private"])
+    assert_trains_alike(monkeypatch, "ring", data, "mlp", config)
+
+
+@pytest.mark.long
+def test_training_ahead_changes_nothing_that_is_told_or_kept(monkeypatch, data):
+    record = RecordPlan(every=4)
+    config = SimulationConfig(rounds=9, evaluate_every=6, device="cuda", record=record)
+    found = []
+    for seconds in (0, np.inf):
+        monkeypatch.setattr(on_device, "STRETCH_SECONDS", seconds)
+        told = []
+        hooks = [SimpleNamespace(on_round=told.append)]
+        with StandIn().as_gpu(monkeypatch):
+            run = simulate("ring", data, "mlp", config, callbacks=hooks)
+        kept = {t: rows.numpy() for t, rows in run.record.checkpoints.items()}
+        losses = [(info.round, info.loss) for info in told]
+        found.append([run.digest, kept, run.record.gradient_norms, losses])
+    np.testing.assert_equal(*found)
+
+
+def test_a_state_from_the_gpu_keeps_its_count_of_steps(monkeypatch, data):
+    config = SimulationConfig(device="cuda", local=LocalSteps(optimizer="adam"))
     model = models.build("mlp", input_shape=(1, 8, 8), num_classes=10)
     setup = EngineSetup(
         schedule=load_topology("ring", n=data.n),
@@ -124,14 +190,13 @@ def test_the_host_waits_once_a_round_for_the_figures(monkeypatch, data, training
         config=config,
         rng=RngTree(0),
     )
-    with StandIn().as_gpu(monkeypatch) as gpu:
+    with StandIn().as_gpu(monkeypatch):
         backend = inline.Inline()
         backend.start(setup, initial_state(model, data.n, config, setup.rng))
-        for t in range(2):
-            gpu.waits.clear()
-            backend.recorder.after = lambda *told: None  # keeps no checkpoint
-            backend.advance(t)
-            assert gpu.waits == ["copy to host"]
+        backend.advance(0)
+        state = backend.gather()
+        backend.advance(1)
+    assert (state.slots["optimizer.step"] == 1).all()
 
 
 class Permuted(nn.Module):
@@ -211,9 +276,12 @@ def test_less_precision_elsewhere_does_not_reach_training(
     assert [one.fp32_precision for one in less_precision] == ["tf32", "tf32"]
 
 
-def test_replicas_train_on_the_gpu(monkeypatch, data):
+@pytest.mark.parametrize(
+    "steps", [{"local": LocalSteps(epochs=0.5)}, TRAININGS["private"]]
+)
+def test_replicas_train_on_the_gpu(monkeypatch, data, steps):
     trees = [RngTree(seed) for seed in range(3)]
-    config = SimulationConfig(rounds=3, local=LocalSteps(epochs=0.5))
+    config = SimulationConfig(rounds=3, block_peers=5, **steps)
     run = simulate("ring", data, "mlp", config)
     expected = train_replicas(run, trees).params
     with StandIn().as_gpu(monkeypatch) as gpu:
@@ -239,8 +307,14 @@ class After:
 
 
 @pytest.mark.long
-def test_a_run_on_a_gpu_goes_on_where_it_was_stopped(monkeypatch, tmp_path, data):
-    config = SimulationConfig(rounds=6, device="cuda", **TRAININGS["momentum"])
+@pytest.mark.parametrize("training", ["momentum", "adam"])
+def test_a_run_on_a_gpu_goes_on_where_it_was_stopped(
+    monkeypatch, tmp_path, data, training
+):
+    record = RecordPlan(parts=frozenset({"gradient_norms"}))  # so it trains ahead
+    config = SimulationConfig(
+        rounds=6, device="cuda", record=record, **UNWAITED[training]
+    )
     often = ExecutionConfig(checkpoint_every=2)
     with StandIn().as_gpu(monkeypatch):
         whole = simulate("ring", data, "mlp", config, folder=tmp_path / "whole")
@@ -273,8 +347,13 @@ def test_a_run_that_does_not_fit_the_gpu_is_refused_at_once(monkeypatch, data):
 
 
 @pytest.mark.parametrize("training", ["epochs", "clipped", "tracking"])
-def test_the_estimate_covers_what_the_gpu_holds(monkeypatch, data, training):
-    config = SimulationConfig(rounds=2, device="cuda", **TRAININGS[training])
+@pytest.mark.parametrize(
+    "kernel", ["stacked", pytest.param("vmap", marks=pytest.mark.long)]
+)
+def test_the_estimate_covers_what_the_gpu_holds(monkeypatch, data, training, kernel):
+    config = SimulationConfig(
+        kernel=kernel, rounds=2, device="cuda", **TRAININGS[training]
+    )
     model = models.build("mlp", input_shape=(1, 8, 8), num_classes=10, hidden=(512,))
     with StandIn().as_gpu(monkeypatch) as gpu:
         simulate("ring", data, model, config)
@@ -299,10 +378,10 @@ def test_settings_that_a_gpu_cannot_use_are_refused(data):
     failing = replace(config, faults=FaultPlan(models=(MessageLoss(p=0.1),)))
     with pytest.raises(InvalidArgumentError, match=r"device: must be 'cpu' with faul"):
         device.check_device(failing, ExecutionConfig())
-    with pytest.raises(InvalidArgumentError, match=r"kernel: .* got 'stacked'"):
+    with pytest.raises(InvalidArgumentError, match=r"kernel: .* got 'compiled'"):
         local.resolve_kernel(
             models.build("mlp", input_shape=(64,), num_classes=10),
-            replace(config, kernel="stacked"),
+            replace(config, kernel="compiled"),
         )
 
 

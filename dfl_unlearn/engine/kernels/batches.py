@@ -185,7 +185,7 @@ class BatchPlan:
     def poisson(self, peers: NDArray[np.int64], t: int, rate: float) -> Batch:
         """Return batches that every row joins by a coin of its own.
 
-        - peers: Consecutive peers of one block, shape ``(k,)``.
+        - peers: Consecutive peers of one unit, shape ``(k,)``.
         - t: Round; one draw per round.
         - returns: The batch; it may be empty at any peer. A row weighs one over the
           *expected* size, ``rate`` times the peer's stored rows, whatever was taken or
@@ -193,7 +193,10 @@ class BatchPlan:
         """
         assert peers[-1] - peers[0] + 1 == len(peers)  # rows lie together
         begin, end = self._offsets[peers[0]], self._offsets[peers[-1] + 1]
-        uniforms = self._uniforms(int(peers[0]), t, int(end - begin))
+        if self._unit_peers == self._block_peers:
+            uniforms = self._uniforms(int(peers[0]), t, int(end - begin))
+        else:
+            uniforms = self._unit_uniforms(peers, t, int(begin), int(end))
         taken = begin + np.flatnonzero((uniforms < rate) & self._keep[begin:end])
         owner = np.searchsorted(self._offsets, taken, side="right") - 1
         place = np.searchsorted(peers, owner)

@@ -7,6 +7,7 @@ import scipy.sparse as sp
 import torch
 from torch import Tensor
 
+from dfl_unlearn.engine.device import to_device
 from dfl_unlearn.models.flat import FlatModel
 
 _LONGEST = 32  # neighbours in a list; a matrix with more of them is multiplied densely
@@ -78,15 +79,15 @@ class DeviceWeights:
         self._near: list[tuple[Tensor, Tensor]] = []
         self._dense: Tensor | None = None
         if counts.max() > _LONGEST:
-            self._dense = torch.from_numpy(weights.toarray()).to(device, dtype)
+            self._dense = to_device(weights.toarray(), device).to(dtype)
             return
         for place in range(int(counts.max())):
             at = weights.indptr[:-1] + np.minimum(place, np.maximum(counts - 1, 0))
             share = np.where(place < counts, weights.data[at], 0.0)
             self._near.append(
                 (
-                    torch.from_numpy(weights.indices[at].astype(np.int64)).to(device),
-                    torch.from_numpy(share)[:, None].to(device, dtype),
+                    to_device(weights.indices[at].astype(np.int64), device),
+                    to_device(share, device)[:, None].to(dtype),
                 )
             )
 

@@ -77,8 +77,10 @@ class Inline:
     def glance(self) -> PeerState:
         """Return the whole state, which the next round may write to."""
         if self._gathered is None:
+            copy = self._device.type != "cpu"  # also of what a GPU leaves on the host
             with device_arithmetic(self._device):
-                slots = {name: rows.cpu() for name, rows in self._shard.lend().items()}
+                lent = self._shard.lend().items()
+                slots = {name: rows.to("cpu", copy=copy) for name, rows in lent}
             params = slots.pop("params")
             self._gathered = check_finite(
                 PeerState(params=params, slots=slots, round=self._round)

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property, wraps
-from itertools import chain
+from itertools import chain, pairwise
 from typing import Any, SupportsInt, TypeVar, cast
 
 import numpy as np
@@ -34,8 +34,9 @@ from dfl_unlearn.engine.kernels.convolutional import ConvolutionGradient
 from dfl_unlearn.engine.kernels.ghost import GhostGradient, gains_by_ghost
 from dfl_unlearn.engine.kernels.looped import LoopedKernel, PeerGradient
 from dfl_unlearn.engine.kernels.stacked import StackedKernel
+from dfl_unlearn.engine.kernels.stacked_on_device import StackedOnDevice
 from dfl_unlearn.engine.rounds.layer_optimizer import LayerOptimizer
-from dfl_unlearn.engine.rounds.optimizer import BY_LAYER, RowOptimizer
+from dfl_unlearn.engine.rounds.optimizer import BY_LAYER, RowOptimizer, some_rows
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.dropout import dropping_by_turns
@@ -73,8 +74,8 @@ def resolve_kernel(model: FlatModel, config: SimulationConfig) -> str:
     - returns: ``stacked`` for linear models and multilayer perceptrons,
       ``convolutional`` for convolutions with max-pooling before them, ``ghost`` for
       larger models with any convolutions under clipping, else ``loop``; on a GPU
-      ``vmap``; unless another one is named. ``probe`` is ``auto`` until
-      ``engine.training.probe`` has measured.
+      ``stacked`` or ``vmap``; unless another one is named. ``probe`` is ``auto``
+      until ``engine.training.probe`` has measured.
     """
     name = "auto" if config.kernel == "probe" else config.kernel
     unfit = _against_ghost(model, config)
@@ -92,10 +93,12 @@ def resolve_kernel(model: FlatModel, config: SimulationConfig) -> str:
             )
         return "loop"
     if config.device != "cpu":
+        if name in ("auto", "stacked") and model.structure is not None:
+            return "stacked"
         if name in ("stacked", "convolutional", "compiled"):
             raise InvalidArgumentError(
                 f"kernel: must be auto, vmap or loop with device={config.device!r}, "
-                f"got {name!r}; use auto"
+                f"or stacked for linear layers with ReLU, got {name!r}; use auto"
             )
         return "vmap" if name == "auto" else name
     fits = {
@@ -158,11 +161,9 @@ def blocks_per_unit(sizes: NDArray[np.int64], config: SimulationConfig) -> int:
     """
     blocks = -(-len(sizes) // config.block_peers)
     steps = config.local.per_round(sizes)
-    if config.private is not None:
-        return 1
     if config.device != "cpu":
         return blocks
-    if (steps == steps[0]).all():
+    if config.private is not None or (steps == steps[0]).all():
         return 1
     return max(1, min(_MOST_BLOCKS, blocks // _LEAST_UNITS))
 
@@ -353,6 +354,10 @@ class LocalWork:
         device = self.device
         inputs, labels = data.inputs.to(device), data.labels.to(device)
         dtype = self.config.torch_dtype
+        if self.kernel_name == "stacked" and device.type != "cpu":
+            return StackedOnDevice(
+                model, rule, inputs=inputs, labels=labels, dtype=dtype
+            )
         if self.kernel_name == "stacked":
             assert model.perceptron is not None
             return StackedKernel(
@@ -519,11 +524,8 @@ class LocalWork:
                 rows = {name: each[:k] for name, each in rows.items()}
                 self._optimizer.step(rows, rate)
                 continue
-            index = torch.from_numpy(some).to(params.device)
-            taken = {name: each[index] for name, each in rows.items()}
-            self._optimizer.step(taken, rate)
-            for name, each in taken.items():
-                rows[name][index] = each
+            with some_rows(rows, some) as taken:
+                self._optimizer.step(taken, rate)
         loss, norms = told[0]
         for _, norm in told[1:]:
             norms[: len(norm)] += norm
@@ -555,10 +557,17 @@ class LocalWork:
         loss, norms = self._kernel.step(params, batch, rates, scale, None)
         spread = private.noise_multiplier * private.clip_norm
         factor = rates * scale * spread / (private.rate * self._sizes[peers])
-        noise = self._noise(peers, t, params.shape[1])
-        noise = (torch.from_numpy(factor)[:, None] * noise).to(params.dtype)
-        params.sub_(to_device(noise.numpy(), self.device))
+        cuts = np.flatnonzero(np.diff(self._block_of(peers))) + 1  # on a GPU only
+        for begin, end in pairwise([0, *cuts.tolist(), len(peers)]):
+            noise = self._noise(peers[begin:end], t, params.shape[1])
+            noise = torch.from_numpy(factor[begin:end])[:, None] * noise
+            params[begin:end].sub_(
+                to_device(noise.to(params.dtype).numpy(), self.device)
+            )
         return of_batch(loss, batch), norms
+
+    def _block_of(self, peers: NDArray[np.int64]) -> NDArray[np.int64]:
+        return peers // self.config.block_peers
 
     def masks(self, t: int, peers: NDArray[np.int64]) -> list[torch.Generator]:
         """Return the draws of dropout of a chunk's peers in a round."""

@@ -8,14 +8,18 @@ The others are taken peer by peer: see ``layer_optimizer``.
 """
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from functools import cache, partial
 from typing import Any
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._base import validate
+from dfl_unlearn.engine.device import to_device
 from dfl_unlearn.errors import InvalidArgumentError
 
 SLOT = "optimizer."
@@ -116,6 +120,19 @@ def optimizer_slots(
     return {STEPS: True} | _probe_slots(name, _key(options), weight_decay)
 
 
+@contextmanager
+def some_rows(
+    rows: Mapping[str, Tensor], which: NDArray[np.int64]
+) -> Iterator[dict[str, Tensor]]:
+    """Give copies of some peers' rows for a block, and put them back after it."""
+    devices = {each.device for each in rows.values()}
+    index = {device: to_device(which, device) for device in devices}
+    some = {name: each[index[each.device]] for name, each in rows.items()}
+    yield some
+    for name, each in some.items():
+        rows[name][index[each.device]] = each
+
+
 class RowOptimizer:
     """Takes one step of some peers with an optimizer of ``torch.optim``."""
 
@@ -139,10 +156,8 @@ class RowOptimizer:
             if bool(same.all()):
                 self._together(rows, steps > 0, rate)
                 return
-            some = {name: each[same] for name, each in rows.items()}
-            self._together(some, steps > 0, rate)
-            for name, each in some.items():
-                rows[name][same] = each
+            with some_rows(rows, np.flatnonzero(same.numpy())) as some:
+                self._together(some, steps > 0, rate)
 
     def _together(self, rows: Mapping[str, Tensor], begun: bool, rate: float) -> None:
         """Take the next step of peers that have taken as many."""

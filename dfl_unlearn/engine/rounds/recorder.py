@@ -85,8 +85,12 @@ class Recorder:
         self._rates.append(config.local.rate(t, config.rounds))
         if "gradient_norms" in config.record.parts:
             self._norms.append(norms)
-        if t + 1 in self._keep_at:
+        if self.keeps(t + 1):
             self._checkpoints[t + 1] = params()
+
+    def keeps(self, done: int) -> bool:
+        """Tell whether the state after so many rounds is a checkpoint."""
+        return done in self._keep_at
 
     def so_far(self) -> Recorded:
         """Return what was written down until now."""

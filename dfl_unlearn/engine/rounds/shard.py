@@ -44,6 +44,7 @@ from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel
 
 Index = NDArray[np.int64]
+Told = list[tuple[Index, Report]]  # in one round, by the chunks' peers
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -159,6 +160,9 @@ class Shard:
                 size = len(links.held), width
                 self._state[name] = self._zeros(size, dtype)
                 self._next[name] = self._zeros(size, dtype)
+            elif configured_slots(self._config.local).get(name):
+                # Counts of steps stay on the host, where torch's optimizers read them.
+                self._kept[name] = torch.zeros(len(params), width, dtype=dtype)
             else:
                 self._kept[name] = self._zeros((len(params), width), dtype)
             if given is not None:
@@ -189,7 +193,7 @@ class Shard:
         self._faults = faults
         if faults is not None and faults.crashed.any():
             self._lose(faults.crashed)
-        self._told: list[tuple[Index, Report]] = []
+        self._told: Told = []
         # Values that are not finite are found by the backend.
         with np.errstate(over="ignore", invalid="ignore"):
             for chunk, work in self._everyone():
@@ -215,6 +219,11 @@ class Shard:
         Returns:
             Loss and gradient norms of the shard's peers, shape ``(n,)`` each.
         """
+        self.complete(t, incoming)
+        return self._figures()
+
+    def complete(self, t: int, incoming: Mapping[int, NDArray[np.floating]]) -> Told:
+        """Do what ``finish`` does, but leave the figures where they were computed."""
         for shard, places in self._links.receive.items():
             rest = incoming[shard]
             for name in self._trainer.mixed:
@@ -235,7 +244,7 @@ class Shard:
                     new.write_back()
         self._turn()
         self._keep_own(t)
-        return self._figures()
+        return self._told
 
     def lend(self) -> dict[str, Tensor]:
         """Return what ``rows`` does of a shard that holds no others, without copies.
@@ -451,16 +460,24 @@ class Shard:
         if self._device.type == "cpu":
             for chunk, report in self._told:
                 loss[chunk], norms[chunk] = report.loss, report.norms
-        elif self._told:  # the one time in a round that the host waits
-            peers = np.concatenate([chunk for chunk, _ in self._told])
-            figures = [
-                torch.stack([cast(Tensor, one.loss), cast(Tensor, one.norms)])
-                for _, one in self._told
-            ]
-            loss[peers], norms[peers] = to_host(torch.cat(figures, dim=1))
+        else:
+            loss, norms = fetched([self._told], len(loss))[0]
         if self._faults is not None:
             norms[~self._faults.works] = 0.0
         return loss, norms
+
+
+def fetched(rounds: Sequence[Told], n: int) -> NDArray[np.float64]:
+    """Return losses and norms from a device, ``(T, 2, n)``; the host waits once."""
+    found = np.zeros((len(rounds), 2, n))
+    parts = [(t, *part) for t, told in enumerate(rounds) for part in told]
+    if parts:
+        there = [each for *_, one in parts for each in (one.loss, one.norms)]
+        rest = to_host(torch.cat(cast(list[Tensor], there)))
+        for t, chunk, _ in parts:
+            own, rest = np.split(rest, [2 * len(chunk)])
+            found[t][:, chunk] = own.reshape(2, -1)
+    return found
 
 
 def local_parts(model: FlatModel, config: SimulationConfig) -> list[slice]:

@@ -203,7 +203,7 @@ def _block(
             shard.load(linked[1], start.reshape(n * k, -1), {}, t)
         shard.relink(linked[1])
         shard.begin(t, cut_replicas(faults, t) if faults else None)
-        shard.finish(t, {})
+        shard.complete(t, {})
     rows: Tensor = shard.rows()["params"].cpu().reshape(n, k, -1).transpose(0, 1)
     bad = ~rows.isfinite().all(dim=2)
     if bool(bad.any()):
@@ -305,6 +305,9 @@ class ReplicaWork(LocalWork):
             self._trees[replica].torch("dropout", who=int(peer), round=t)
             for peer, replica in pairs
         ]
+
+    def _block_of(self, peers: NDArray[np.int64]) -> NDArray[np.int64]:
+        return super()._block_of(peers // len(self._trees))
 
     def _noise(self, peers: NDArray[np.int64], t: int, size: int) -> Tensor:
         """Return every replica's noise for the rows of one block, ``(k, size)``."""

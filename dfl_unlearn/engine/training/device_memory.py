@@ -11,7 +11,7 @@ from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.activations import row_bytes
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.kernels.autograd import SAMPLE_BYTES
-from dfl_unlearn.engine.rounds.local import resolve_chunk
+from dfl_unlearn.engine.rounds.local import resolve_chunk, resolve_kernel
 from dfl_unlearn.engine.rounds.shard import slot_names
 from dfl_unlearn.engine.scoring.rows import DEVICE_BYTES
 from dfl_unlearn.models.flat import FlatModel
@@ -54,6 +54,11 @@ def _step(data: PeerData, model: FlatModel, config: SimulationConfig, one: int) 
     peers = min(resolve_chunk(config), data.n)
     rows = rows_in_a_step(data, config)
     inputs = math.prod(data.store.inputs.shape[1:]) * config.item_size
+    if resolve_kernel(model, config) == "stacked":
+        doubles = 0 if config.clip_norm is None else 2 * inputs  # for their norms
+        return peers * (
+            rows * (2 * one + inputs + doubles) + model.size * config.item_size
+        )
     gradients = 3 * peers * model.size * config.item_size
     if config.clip_norm is None:
         return peers * rows * (2 * one + inputs) + gradients

@@ -36,6 +36,7 @@ from dfl_unlearn.engine.rounds.history import (
 )
 from dfl_unlearn.engine.rounds.inline import Inline
 from dfl_unlearn.engine.rounds.objective import network_objective
+from dfl_unlearn.engine.rounds.on_device import OnDevice
 from dfl_unlearn.engine.rounds.recorder import Recorder
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.scoring.estimate import describe_scoring
@@ -142,7 +143,8 @@ def train(
                         keeper.evaluated(rows[-1])
                         notify(hooks, "on_evaluate", rows_to_history(rows))
                     notify(hooks, "on_round", info)
-                    keeper.after(t + 1, config.rounds, info.seconds, so_far)
+                    if not (isinstance(backend, OnDevice) and backend.ahead):
+                        keeper.after(t + 1, config.rounds, info.seconds, so_far)
             state = backend.gather().without(topology.left)
             done_by = backend.report()
             record = backend.stop() if keeps_record else None
@@ -185,7 +187,7 @@ def _backend(config: SimulationConfig, execution: ExecutionConfig) -> Backend:
     """Return the engine that was asked for, unless the trainer needs its own."""
     own = in_process(config)
     if isinstance(own, Inline):
-        return backend_for(execution)
+        return backend_for(execution) if config.device == "cpu" else OnDevice(execution)
     if execution.engine == "ray":
         name = type(config.trainer).__name__
         _log.warning("%s trains in this process; no worker of Ray is used", name)
