@@ -1,115 +1,138 @@
 """A GPU against two CPU cores: seconds per round, memory, and whether they agree.
 
-1,000 peers with an MLP and 100 with a CNN on a random 4-regular graph, the job of
-``engine.py``: one reshuffled epoch of 200 samples per peer and round. The GPU's rounds
-and those of two Ray workers are taken in turn. The losses of all peers are compared in
-the second round, since rounding grows from round to round in the CNN (to 1e-3 in
-twelve), and the accuracy on 500 rows at the end.
+1,000 peers with an MLP and 100 with a CNN, the job of ``peers.py``. Both sides are
+calls of ``simulate`` that neither evaluate nor keep states on the way; the cores are
+two Ray workers. The first round is not timed. The losses of all peers are compared in
+the second round, since rounding grows from round to round in the CNN, and the accuracy
+at the end.
 
     python benchmarks/device.py                      # says so where torch sees no GPU
-    python benchmarks/device.py --device cpu --peers 16   # tries the script without one
+    python benchmarks/device.py --chunks 128,1024 --kernels auto,vmap   # to tune one
+    python benchmarks/device.py --device cpu --peers 32   # tries the script without one
 """
 
 import argparse
 import os
-import statistics
-import time
+from collections.abc import Iterator
 from dataclasses import replace
+from itertools import product
+from statistics import median
+from types import SimpleNamespace
+from typing import Any
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
-PRESET = os.environ.pop("OPENBLAS_CORETYPE", None)  # see benchmarks/engine.py
+os.environ.pop("OPENBLAS_CORETYPE", None)  # see benchmarks/engine.py
 
 import numpy as np
 import torch
-from engine import BATCH, make_data, model_of
-from ray_workers import on_ray, started
+from others.job import Job
+from tables import write_table
 
-from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.rounds.inline import Inline
-from dfl_unlearn.engine.threads import blas_report, limited_threads
+from dfl_unlearn import ExecutionConfig, SimulationConfig, simulate
+from dfl_unlearn.engine.device import device_name
 from dfl_unlearn.engine.training.device_memory import device_sizes
+from dfl_unlearn.errors import DflUnlearnError
+from dfl_unlearn.record.plan import RecordPlan
 
-JOBS = {"mlp": 1000, "cnn": 100}
-ROWS = 500  # on which accuracy is taken
-WARM = 2  # rounds that are not timed
+JOBS = {"mlp": 1000, "small-cnn": 100}
 LOSS, ACCURACY = 1e-3, 0.005  # how far the two may be apart
 
 
-def compare(job: str, peers: int, device: str, rounds: int) -> bool:
-    """Print a line for one job; return whether both sides agree."""
-    data = make_data(peers)
-    losses: dict[str, np.ndarray] = {}
-    if device != "cpu":
-        torch.cuda.reset_peak_memory_stats(device)
-    sides = {
-        "device": started(
-            Inline(), job, data, 10_000, 1.0, "random-regular", device=device
-        ),
-        "two cores": started(on_ray(2), job, data, 10_000, 1.0, "random-regular"),
-    }
-    try:
-        times: dict[str, list[float]] = {name: [] for name in sides}
-        for t in range(WARM + rounds):
-            for name, side in sides.items():
-                began = time.perf_counter()
-                loss = side.advance(t).loss
-                times[name].append(time.perf_counter() - began)
-                if t == 1:
-                    losses[name] = loss
-        states = {name: side.gather().params for name, side in sides.items()}
-    finally:
-        for side in sides.values():
-            side.close()
-    here, there = (statistics.median(seconds[WARM:]) for seconds in times.values())
-    memory = torch.cuda.max_memory_allocated(device) / 2**30 if device != "cpu" else 0
-    config = SimulationConfig(local=LocalSteps(epochs=1, batch_size=BATCH))
-    sizes = device_sizes(data, model_of(job), replace(config, device=device)).values()
-    expected = sum(nbytes for nbytes, _ in sizes) / 2**30
-    one, other = losses.values()
-    apart = float(np.abs(one - other).max())
-    inputs, labels = data.store.inputs[:ROWS], data.store.labels[:ROWS]
-    right = [
-        float(
-            (model_of(job).predict_all(params, inputs).argmax(2) == labels)
-            .double()
-            .mean()
-        )
-        for params in states.values()
-    ]
-    agree = apart <= LOSS and abs(right[0] - right[1]) <= ACCURACY
-    print(
-        f"{job:4} {peers:5d} peers: {device} {here * 1e3:8.1f} ms a round, two cores "
-        f"{there * 1e3:8.1f} ms, ratio {there / here:6.1f}; {memory:.2f} GiB on the "
-        f"GPU ({expected:.2f} estimated); losses {apart:.1e} apart, accuracy "
-        f"{right[0]:.4f} and {right[1]:.4f}: {'agree' if agree else 'DIFFER'}",
-        flush=True,
+def trained(job: Job, config: SimulationConfig, **execution: Any) -> SimpleNamespace:
+    """Return what is compared of one run."""
+    rounds = []
+    run = simulate(
+        job.topology,
+        job.data,
+        job.model,
+        config,
+        execution=ExecutionConfig(**execution),
+        callbacks=[SimpleNamespace(on_round=rounds.append)],
     )
-    return agree
+    return SimpleNamespace(
+        ms=1e3 * median(info.seconds for info in rounds[1:]),
+        loss=rounds[1].loss,
+        accuracy=job.accuracy(run.state.params.mean(0)),
+        kernel=run.info["arithmetic"]["kernel"],
+        chunk=run.info["arithmetic"]["chunk_peers"],
+    )
+
+
+def compare(job: Job, args: argparse.Namespace) -> Iterator[dict[str, Any]]:
+    """Yield a row for every kernel and size of chunks on the device."""
+    record = RecordPlan(parts=frozenset({"gradient_norms"}))
+    plain = replace(job.config, evaluate_every=0, evaluate_rows=100, record=record)
+    configs = [
+        replace(plain, device=args.device, kernel=kernel, chunk_peers=chunk)
+        for kernel, chunk in product(args.kernels.split(","), args.chunks)
+    ]
+    cores, gpu = trained(job, plain, engine="ray", workers=2), args.device != "cpu"
+    for config in configs:
+        name = device_name(config)  # starts CUDA, which has no statistics before
+        if gpu:
+            torch.cuda.reset_peak_memory_stats(args.device)
+        there = trained(job, config)
+        apart = float(np.abs(there.loss - cores.loss).max())
+        sizes = device_sizes(job.data, job.model, config).values()
+        yield {
+            "job": job.name,
+            "peers": job.data.n,
+            "device": name,
+            "kernel": there.kernel,
+            "chunk": there.chunk,
+            "ms": there.ms,
+            "cores_kernel": cores.kernel,
+            "cores_ms": cores.ms,
+            "ratio": cores.ms / there.ms,
+            "gib": torch.cuda.max_memory_allocated(args.device) / 2**30 if gpu else 0,
+            "estimated_gib": sum(nbytes for nbytes, _ in sizes) / 2**30,
+            "losses_apart": apart,
+            "accuracy": there.accuracy,
+            "cores_accuracy": cores.accuracy,
+            "agree": apart <= LOSS and abs(there.accuracy - cores.accuracy) <= ACCURACY,
+        }
+
+
+LINE = (
+    "{job}, {peers} peers: {device} ({kernel}, chunks of {chunk}) {ms:.1f} ms a round, "
+    "two cores ({cores_kernel}) {cores_ms:.1f} ms, ratio {ratio:.1f}\n"
+    "  {gib:.2f} GiB on the GPU ({estimated_gib:.2f} estimated); losses "
+    "{losses_apart:.1e} apart, accuracy {accuracy:.3f} and {cores_accuracy:.3f}:"
+)
+
+
+def numbers(text: str) -> list[int]:
+    return [int(part) for part in text.split(",")]
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--device", default="cuda")
-    parser.add_argument("--jobs", default="mlp,cnn")
+    parser.add_argument("--job", choices=JOBS, help="one of the two alone")
     parser.add_argument("--peers", type=int, help="in place of 1000 and 100")
-    parser.add_argument("--rounds", type=int, default=10)
-    args = parser.parse_args()
+    parser.add_argument("--rounds", type=int, default=12)
+    parser.add_argument("--kernels", default="auto", help="of the device")
+    parser.add_argument("--chunks", type=numbers, default=["auto"], help="its peers")
+    args, rows = parser.parse_args(), []
+    if args.rounds < 2:
+        parser.error(f"--rounds: must be at least 2, got {args.rounds}")
     if args.device != "cpu" and not torch.cuda.is_available():
         print("torch sees no GPU here: nothing to compare")
         return
-    if args.device != "cpu":
-        print(torch.cuda.get_device_name(args.device))
-    if PRESET:
-        print(f"OPENBLAS_CORETYPE={PRESET} was set and is ignored here")
-    with limited_threads(1):
-        results = [
-            compare(job, args.peers or JOBS[job], args.device, args.rounds)
-            for job in args.jobs.split(",")
-        ]
-        print("BLAS:", blas_report())
-    if not all(results):
+    for name in [args.job] if args.job else JOBS:
+        job = Job.of(name, args.peers or JOBS[name], rounds=args.rounds)
+        for row in compare(job, args):
+            print(LINE.format(**row), "agree" if row["agree"] else "DIFFER", flush=True)
+            rows.append(row)
+    write_table("device", rows)
+    if not all(row["agree"] for row in rows):
         raise SystemExit("GPU and CPU do not agree")
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except DflUnlearnError as error:
+        raise SystemExit(str(error)) from error

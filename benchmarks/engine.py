@@ -25,6 +25,7 @@ PRESET = os.environ.pop("OPENBLAS_CORETYPE", None)
 
 import numpy as np
 import torch
+from others.loop_side import PlainLoop
 from torch import nn
 
 from dfl_unlearn.data.peers import PeerData, TensorBatch
@@ -36,7 +37,6 @@ from dfl_unlearn.engine.config import (
     SimulationConfig,
 )
 from dfl_unlearn.engine.ray.backend import RaySharded
-from dfl_unlearn.engine.rounds.gossip import as_csr, mix
 from dfl_unlearn.engine.rounds.inline import Inline
 from dfl_unlearn.engine.simulator import initial_state
 from dfl_unlearn.engine.threads import blas_report, limited_threads
@@ -48,6 +48,7 @@ from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.graph import Topology
 
 SAMPLES, BATCH, RATE = 200, 32, 0.05
+LOCAL = LocalSteps(epochs=1.0, batch_size=BATCH, learning_rate=RATE)
 JOBS = {
     "softmax": (16, 100, 1000),
     "mlp": (16, 100, 1000),
@@ -146,42 +147,6 @@ def model_of(job: str) -> FlatModel:
     return FlatModel.from_module(module_of(job), "cross-entropy", start="fresh")
 
 
-class PlainLoop:
-    """A list of modules and a list of optimizers."""
-
-    def __init__(self, job: str, data: PeerData, topology: Topology) -> None:
-        self.draws = torch.Generator().manual_seed(0)
-        self.modules = [module_of(job) for _ in range(data.n)]
-        self.optimizers = [
-            torch.optim.SGD(m.parameters(), lr=RATE) for m in self.modules
-        ]
-        self.inputs = data.store.inputs.view(data.n, SAMPLES, 784)
-        self.labels = data.store.labels.view(data.n, SAMPLES)
-        size = sum(p.numel() for p in self.modules[0].parameters())
-        self.theta = torch.zeros(data.n, size)
-        self.buffer = torch.zeros(data.n, size)
-        self.weights = as_csr(topology.weights, torch.float32)
-
-    def round(self) -> None:
-        for i, module in enumerate(self.modules):
-            order = torch.randperm(SAMPLES, generator=self.draws)
-            for begin in range(0, SAMPLES, BATCH):
-                rows = order[begin : begin + BATCH]
-                self.optimizers[i].zero_grad()
-                logits = module(self.inputs[i, rows])
-                nn.functional.cross_entropy(logits, self.labels[i, rows]).backward()
-                self.optimizers[i].step()
-            with torch.no_grad():
-                parts = [p.reshape(-1) for p in module.parameters()]
-                torch.cat(parts, out=self.theta[i])
-        mix(self.theta, self.weights, out=self.buffer)
-        for i, module in enumerate(self.modules):
-            nn.utils.vector_to_parameters(self.buffer[i], module.parameters())
-
-    def close(self) -> None:
-        """Do nothing: there is only this process."""
-
-
 class Engine:
     """The same job here: inline, or on some Ray workers."""
 
@@ -198,7 +163,7 @@ class Engine:
             rounds=10_000,
             kernel=kernel,
             threads=threads,
-            local=LocalSteps(epochs=1.0, batch_size=BATCH, learning_rate=RATE),
+            local=LOCAL,
             record=RecordPlan(parts=frozenset({"gradient_norms"})),
         )
         model, rng = model_of(job), RngTree(0)
@@ -257,7 +222,9 @@ def main() -> None:
                 data = make_data(n)
                 topology = load_topology("random-regular", n=n, degree=min(4, n - 1))
                 sides = (
-                    PlainLoop(job, data, topology),
+                    PlainLoop(
+                        [module_of(job) for _ in range(n)], data, topology, LOCAL
+                    ),
                     Engine(job, data, topology, kernel=args.kernel),
                 )
                 for side in sides:
