@@ -61,7 +61,7 @@ def peers(monkeypatch, tmp_path):
     import peers
 
     assert peers.HEAD in peers.PAGE.read_text("utf-8")
-    peers.PAGE = tmp_path / "page.md"
+    peers.PAGE = tmp_path / "page"
     peers.PAGE.write_text(
         f"{peers.HEAD}| mlp | gossipy | old |\n| mlp | loop | old |\n\nend"
     )
