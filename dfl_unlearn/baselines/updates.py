@@ -17,7 +17,7 @@ from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.rounds.gossip import as_csr, mix
 from dfl_unlearn.engine.rounds.local import LocalData, LocalWork, peer_scale
 from dfl_unlearn.engine.rounds.shard import Shard, link
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.run import TrainedRun, config_of_more_steps
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.tracing.replay import Replay
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
@@ -32,7 +32,7 @@ class LocalRounds:
 
     def __init__(self, run: TrainedRun) -> None:
         """Prepare batches and kernel."""
-        config, n = replace(run.config, trainer=DSgd()), run.data.n
+        config, n = replace(config_of_more_steps(run), trainer=DSgd()), run.data.n
         data = LocalData.of(run.data, config, run.schedule)
         self._shard = Shard(LocalWork(data, run.model, config, run.rng), config)
         (self._alone,) = link(sp.eye_array(n, format="csr"), [np.arange(n)])

@@ -245,13 +245,10 @@ class SimulationConfig:
         chunk_peers: Peers trained together in cache; ``auto`` is 16, on a GPU 1024.
         threads: Threads of the linear algebra; changes the last bits of results. Those
             of the kernel ``compiled`` share the peers and change none.
-        kernel: How local steps are batched over peers; ``auto`` chooses by the model's
-            structure, never by timing. ``compiled`` is the fastest for linear models,
-            perceptrons and small convolutional networks, and needs a C compiler.
-            ``stacked``, where it is named, also takes perceptrons with sigmoid or tanh.
-            ``vmap`` is three times as fast for 16 peers with ``nn.GRU`` or ``nn.RNN``.
-            ``ghost`` clips the gradients of single samples, and is what ``auto`` takes
-            for that where a model has convolutions and 32,768 parameters or more.
+        kernel: What computes local steps; ``auto`` chooses by the model and the size of
+            a round, never by timing. ``compiled`` is the fastest for most perceptrons
+            and convolutional networks, and needs a C compiler. ``stacked``,
+            ``convolutional``, ``vmap``, ``ghost`` and ``loop``: see docs/kernels.md.
             ``probe`` times all that suit the model before the first round and puts the
             fastest one's name here, so that two such runs may differ in the last bits.
         evaluate_every: Rounds between evaluations; 0 evaluates only at the end.

@@ -26,6 +26,7 @@ from dfl_unlearn.engine.failures.draws import FaultDraws
 from dfl_unlearn.engine.folder.personal import Personal
 from dfl_unlearn.engine.folder.refusals import Refusals
 from dfl_unlearn.engine.given import labelled_for, matched, network_after
+from dfl_unlearn.engine.kernels.choice import with_kernel
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.messages.transport import Guard, Transport
 from dfl_unlearn.engine.run_text import history_line, run_facts
@@ -39,6 +40,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.given import as_model
+from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.record.training import TrainingRecord
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.store.inputs import read_arrays
@@ -444,3 +446,10 @@ def load_run(
     from dfl_unlearn.engine.folder.stored import read_run
 
     return read_run(path, data=data, model=model)
+
+
+def config_of_more_steps(run: TrainedRun) -> SimulationConfig:
+    """Return a run's settings with the kernel that trained it, and without a record."""
+    recorded = run.info.get("arithmetic", {}).get("kernel")
+    config = with_kernel(run.data, run.model, run.config, recorded)
+    return replace(config, record=RecordPlan(parts=frozenset()))

@@ -20,6 +20,7 @@ from dfl_unlearn.engine.failures.lies import Forgery
 from dfl_unlearn.engine.failures.masses import warn_of_light_peers
 from dfl_unlearn.engine.failures.rounds import check_network
 from dfl_unlearn.engine.given import check_schedule, labelled_for, matched, on_network
+from dfl_unlearn.engine.kernels.choice import with_kernel
 from dfl_unlearn.engine.rounds.history import peer_scores, versions
 from dfl_unlearn.engine.rounds.shard import local_parts
 from dfl_unlearn.engine.run import TrainedRun
@@ -328,6 +329,8 @@ def check_start(
     _check_averaging(model, config)
     local_parts(model, config)
     model.check_data(data.store.inputs, data.num_classes)
+    if config.kernel != "auto":
+        with_kernel(data, model, config)
     training_memory(
         data, model, config, execution, stored=stored, topology=topology
     ).check(allow_large=execution.allow_large)

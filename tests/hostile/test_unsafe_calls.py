@@ -81,6 +81,8 @@ ALLOWED = {
         "torch.default_generator.manual_seed",
         "torch.set_rng_state",
     },
+    # Their states are only read, to notice a module that draws from them.
+    "dfl_unlearn/models/watching.py": {"random", "numpy.random.get_state"},
     # Sockets are checked there after every start of Ray.
     "dfl_unlearn/engine/ray/runtime.py": {"ray.init"},
     # Planetoid's files, pinned by hash, through an allow-list of six globals.

@@ -1,78 +1,103 @@
-"""Whole local steps in machine code, compiled where they run: ``compiled.c``.
+"""Whole local steps in machine code: the sources in ``c/``, called with a ``Program``.
 
-Only on request: it takes a C compiler and two seconds before the first round, and the
-bits of a result then belong to this compiler and processor. Rows are read where they
-lie, and a peer's step stays in cache from its first product to its last.
+Rows are read where they lie, and a peer's step stays in cache from its first product to
+its last. The bits of a result belong to the compiler and the processor.
 """
 
 import ctypes
-import errno
-import functools
-import os
-import platform
-import shlex
-import shutil
-import subprocess
-import tempfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
+from dataclasses import astuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._base.arrays import as_features
-from dfl_unlearn._files.temporary import program_folders
+from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.kernels.batches import Batch
-from dfl_unlearn.engine.kernels.contract import Kernel, StepRule
-from dfl_unlearn.errors import DependencyError
-from dfl_unlearn.models.stacks.convolutions import ConvLayer, ConvStack
-from dfl_unlearn.models.stacks.linear import LinearLayer, LinearStack, LossName
+from dfl_unlearn.engine.kernels.compiler import library
+from dfl_unlearn.engine.kernels.contract import Figures, Kernel, StepRule
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.models.modules.dropout import peer_draws
+from dfl_unlearn.models.stacks.linear import LossName
+from dfl_unlearn.models.stacks.program import Kind, Program
 
-_SOURCE = Path(__file__).with_name("compiled.c")
 _LOSSES: tuple[LossName, ...] = ("cross-entropy", "binary-logistic", "squared-error")
-
+_MASK_BYTES = 2**22  # of dropout that are drawn at once, unless one step has more
 
 _Number, _Real, _Place = ctypes.c_int64, ctypes.c_double, ctypes.c_void_p
 
+# The structures of the same names in the sources.
 
-class _Model(ctypes.Structure):
-    """``Model`` in the source."""
 
+class _Operation(ctypes.Structure):
     _fields_ = [
-        *((name, _Number) for name in ("size", "loss", "convs", "linears")),
-        *((name, _Place) for name in ("conv", "linear")),
-        *((name, _Real) for name in ("l2", "weight_decay", "momentum", "clip")),
+        *((name, _Number) for name in ("kind", "source", "other", "weight", "bias")),
+        ("shape", _Number * 3),
+        *((name, _Number * 2) for name in ("window", "stride", "padding")),
+        ("groups", _Number),
+        ("constants", _Real * 2),
     ]
 
 
-class _Store(ctypes.Structure):
-    """``Store`` in the source."""
-
+class _Model(ctypes.Structure):
     _fields_ = [
+        *((name, _Number) for name in ("size", "loss", "count", "bytes")),
+        ("operations", ctypes.POINTER(_Operation)),
         *((name, _Place) for name in ("inputs", "labels")),
-        *((name, _Number) for name in ("features", "bytes")),
+    ]
+
+
+class _Rule(ctypes.Structure):
+    _fields_ = [
+        *((name, _Real) for name in ("l2", "weight_decay", "momentum", "clip")),
+        *((name, _Real) for name in ("beta1", "beta2", "eps", "shrink")),
     ]
 
 
 class _Batch(ctypes.Structure):
-    """``Batch`` in the source."""
-
     _fields_ = [
-        *((name, _Place) for name in ("index", "weights")),
-        *((name, _Number) for name in ("peers", "slots")),
+        *((name, _Place) for name in ("index", "weights", "masks")),
+        *((name, _Number) for name in ("peers", "slots", "masked")),
     ]
 
 
+class _Slot(ctypes.Structure):
+    _fields_ = [("at", _Place), ("stride", _Number)]
+
+
+class _Peers(ctypes.Structure):
+    _fields_ = [
+        ("slots", _Slot * 4),
+        *((name, _Place) for name in ("rates", "scale", "losses", "norms")),
+    ]
+
+
+class Adam(NamedTuple):
+    """The arguments of torch's ``Adam``, or with ``decoupled`` of its ``AdamW``."""
+
+    weight_decay: float
+    decoupled: bool
+    betas: Sequence[float] = (0.9, 0.999)
+    eps: float = 1e-8
+
+    @classmethod
+    def of(cls, local: LocalSteps) -> "Adam | None":
+        """Return those of local steps; None for other optimizers and other options."""
+        options = local.optimizer_options
+        if local.optimizer not in ("adam", "adamw") or set(options) - {"betas", "eps"}:
+            return None
+        return cls(local.weight_decay, local.optimizer == "adamw", **options)
+
+
 class CompiledKernel(Kernel):
-    """Local steps of linear models, perceptrons and small convolutional networks."""
+    """Local steps of a model that is a ``Program``."""
 
     def __init__(
         self,
-        network: LinearStack | ConvStack,
-        size: int,
+        program: Program,
         rule: StepRule,
         *,
         inputs: Tensor,
@@ -80,44 +105,39 @@ class CompiledKernel(Kernel):
         dtype: torch.dtype,
         threads: int = 1,
     ) -> None:
-        """Compile the source, unless this process has done so, and prepare the kernel.
+        """Load the library and lay out each thread's memory.
 
-        - rule: How a gradient moves a row; convolutions are not clipped per sample.
         - inputs: The store's inputs, shape ``(R, ...)``.
         - labels: The store's labels, shape ``(R,)``.
         """
-        self._library = _compiled("double" if dtype == torch.float64 else "float")
-        self._threads = threads
+        self._library = _declared(dtype)
+        self._dtype = dtype
         self._pool = ThreadPoolExecutor(max(threads - 1, 1))  # starts none before work
-        self._work = [np.empty(0, dtype=np.uint8)] * threads
-        rows = inputs.reshape(len(inputs), -1)
-        if inputs.dtype != torch.uint8:
-            rows = as_features(rows, dtype)
+        rows = inputs.reshape(len(inputs), program.operations[0].size)
         self._inputs = rows.contiguous().numpy()
         self._labels = labels.numpy().astype(np.float64)
-        self._store = _Store(
-            inputs=self._inputs.ctypes.data,
-            labels=self._labels.ctypes.data,
-            features=self._inputs.shape[1],
-            bytes=self._inputs.dtype == np.uint8,
+        outputs = program.operations[-1].size
+        known = (self._labels >= 0) & (self._labels < outputs)
+        if program.loss == "cross-entropy" and not known.all():  # C would not notice
+            raise InvalidArgumentError(
+                f"labels: must be from 0 to {outputs - 1} for this model, got "
+                f"{self._labels[~known][0]:g}; give it one output per class"
+            )
+        self._model = _model(program, rows.itemsize)
+        self._model.inputs = self._inputs.ctypes.data
+        self._model.labels = self._labels.ctypes.data
+        self._rule = _Rule(
+            rule.l2, rule.weight_decay, rule.momentum, rule.clip_norm or 0
         )
-        linear = network.head if isinstance(network, ConvStack) else network
-        self._linears = _table([_linear(layer) for layer in linear.layers])
-        self._convs = _table(
-            _convolutions(network) if isinstance(network, ConvStack) else []
-        )
-        self._model = _Model(
-            size=size,
-            loss=_LOSSES.index(linear.loss),
-            convs=len(self._convs),
-            linears=len(self._linears),
-            conv=self._convs.ctypes.data,
-            linear=self._linears.ctypes.data,
-            l2=rule.l2,
-            weight_decay=rule.weight_decay,
-            momentum=rule.momentum,
-            clip=rule.clip_norm or 0,
-        )
+        self._dropouts = [op for op in program.operations if op.kind == Kind.DROPOUT]
+        self._masked = sum(op.size for op in self._dropouts)
+        self._work, self._zeros = [], []
+        for _ in range(threads):
+            work = ctypes.create_string_buffer(self._library.room(self._model))
+            zeros = np.zeros(self._library.arrange(self._model, work, None), np.uint8)
+            self._library.arrange(self._model, work, zeros.ctypes.data)
+            self._work.append(work)
+            self._zeros.append(zeros)
 
     def step(
         self,
@@ -126,7 +146,7 @@ class CompiledKernel(Kernel):
         rates: NDArray[np.float64],
         scale: NDArray[np.float64],
         velocity: Tensor | None,
-    ) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    ) -> tuple[Figures, Figures]:
         """Take one step of k peers in place; see ``Kernel.step``."""
         return self.steps(params, [batch], rates, scale, velocity)
 
@@ -137,162 +157,110 @@ class CompiledKernel(Kernel):
         rates: NDArray[np.float64],
         scale: NDArray[np.float64],
         velocity: Tensor | None,
-    ) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    ) -> tuple[Figures, Figures]:
         """Take all steps of a peer before the next one's; see ``Kernel.steps``."""
+        slots = [params] if velocity is None else [params, velocity]
+        return self._steps(self._rule, slots, batches, rates, scale)
+
+    def adam_steps(
+        self,
+        adam: Adam,
+        slots: Sequence[Tensor],
+        batches: Iterable[Batch],
+        rates: NDArray[np.float64],
+        scale: NDArray[np.float64],
+    ) -> tuple[Figures, Figures]:
+        """Take the steps by Adam, as ``steps`` does; a peer with scale 0 takes none.
+
+        - slots: Parameters, means of gradients and of their squares, ``(k, P)`` each,
+          and the counts of steps, ``(k, 1)``; written to.
+        """
+        rule = _Rule(l2=self._rule.l2, clip=self._rule.clip, eps=adam.eps)
+        rule.beta1, rule.beta2 = adam.betas
+        setattr(rule, "shrink" if adam.decoupled else "weight_decay", adam.weight_decay)
+        return self._steps(rule, slots, batches, rates, scale)
+
+    def _steps(
+        self,
+        rule: _Rule,
+        slots: Sequence[Tensor],
+        batches: Iterable[Batch],
+        rates: NDArray[np.float64],
+        scale: NDArray[np.float64],
+    ) -> tuple[Figures, Figures]:
+        assert all(slot.dtype == self._dtype for slot in slots)
+        whole = [slot if slot.stride(1) == 1 else slot.contiguous() for slot in slots]
+        figures = np.zeros((5, len(slots[0])))  # the last takes losses of later parts
+        figures[0], figures[1] = rates, scale
+        *places, later = (row.ctypes.data for row in figures)
+        peers = _Peers(tuple((s.data_ptr(), s.stride(0)) for s in whole), *places)
+        taken = list(batches)
+        one = taken[0].index.size * self._masked * self._dtype.itemsize
+        count = max(1, _MASK_BYTES // max(one, 1))
+        for first in range(0, len(taken), count):
+            self._train(rule, peers, taken[first : first + count])
+            peers.losses = later
+        for slot, moved in zip(slots, whole, strict=True):
+            if moved is not slot:
+                slot.copy_(moved)
+        return figures[2], figures[3]
+
+    def _train(self, rule: _Rule, peers: _Peers, batches: Sequence[Batch]) -> None:
         held = [
-            (np.ascontiguousarray(batch.index), np.ascontiguousarray(batch.weights))
+            (
+                np.ascontiguousarray(batch.index, np.int64),
+                np.ascontiguousarray(batch.weights, np.float64),
+                self._masks(*batch.index.shape) if self._masked else None,
+            )
             for batch in batches
         ]
-        taken = (_Batch * len(held))(
-            *(_Batch(i.ctypes.data, w.ctypes.data, *i.shape) for i, w in held)
-        )
-        most = max(index.shape[1] for index, _ in held)
-        room = self._library.room(self._model, self._store, most)
-        if room > len(self._work[0]):
-            self._work = [np.empty(room, dtype=np.uint8) for _ in self._work]
-        losses, norms = np.empty(len(params)), np.empty(len(params))
+        taken = (_Batch * len(held))()
+        for s, (index, weights, masks) in enumerate(held):
+            place = None if masks is None else masks.data_ptr()
+            places = index.ctypes.data, weights.ctypes.data, place
+            taken[s] = _Batch(*places, *index.shape, self._masked)
+        threads = len(self._work)
 
         def train(thread: int) -> None:
-            self._library.train(
-                *(self._model, self._store, taken, len(held), most),
-                *(thread, self._threads),
-                params.data_ptr(),
-                None if velocity is None else velocity.data_ptr(),
-                params.stride(0),
-                *(a.ctypes.data for a in (rates, scale, self._work[thread])),
-                *(losses.ctypes.data, norms.ctypes.data),
-            )
+            given = self._model, self._work[thread], rule, peers, taken, len(held)
+            self._library.train(*given, thread, threads)
 
-        others = [self._pool.submit(train, i) for i in range(1, self._threads)]
-        train(0)
-        for other in others:
-            other.result()
-        return losses, norms
-
-
-def _table(rows: list[tuple[int, ...]]) -> NDArray[np.int64]:
-    return np.array(rows, dtype=np.int64)
-
-
-def _places(layer: LinearLayer | ConvLayer) -> tuple[int, int]:
-    return layer.weight.offset, -1 if layer.bias is None else layer.bias.offset
-
-
-def _linear(layer: LinearLayer) -> tuple[int, ...]:
-    """Return a row of ``Linear`` in the source."""
-    return *_places(layer), *layer.weight.shape, layer.activation == "relu"
-
-
-def _convolutions(network: ConvStack) -> list[tuple[int, ...]]:
-    """Return rows of ``Conv`` in the source."""
-    rows: list[tuple[int, ...]] = []
-    height, width = network.image[1:]
-    for layer in network.layers:
-        *sizes, _ = layer.weight.shape
-        rows.append((*_places(layer), *sizes, layer.padding, height, width))
-        height, width = layer.pooled(height, width)
-    return rows
-
-
-def _command() -> list[str]:
-    """Return the C compiler's command."""
-    named = os.environ.get("CC", "")
-    try:
-        command = shlex.split(named) or ["cc"]
-    except ValueError:  # a quote that is not closed
-        command = [named]
-    if shutil.which(command[0]) is None:
-        raise DependencyError(
-            f"kernel: needs a C compiler for 'compiled', got none at {command[0]!r}; "
-            "install one, name it in the environment variable CC, or use auto"
-        )
-    return command
-
-
-def _told(command: list[str], **surroundings: str) -> subprocess.CompletedProcess[str]:
-    """Run the compiler and return what it says, in English."""
-    try:
-        return subprocess.run(
-            command,
-            env={**os.environ, "LC_ALL": "C", **surroundings},
-            capture_output=True,
-            text=True,
-            errors="replace",
-        )
-    except OSError as error:
-        raise DependencyError(
-            f"kernel: needs a C compiler for 'compiled', got {error.strerror} from "
-            f"{command[0]!r}; name another one in the environment variable CC, or use "
-            "auto"
-        ) from error
-
-
-@functools.cache
-def compiler() -> str:
-    """Return what the C compiler calls itself; the last bits of results are its own."""
-    told = _told([*_command(), "--version"])
-    return next(iter(told.stdout.splitlines()), "unknown")
-
-
-@functools.cache
-def _compiled(real: str) -> ctypes.CDLL:
-    """Compile the source for a type of numbers and load it; nothing stays on disk."""
-    command, content, tried = _command(), b"", []
-    for place in program_folders():
+        others = [self._pool.submit(train, i) for i in range(1, threads)]
         try:
-            with tempfile.TemporaryDirectory(
-                prefix="dfl-", dir=place, ignore_cleanup_errors=True
-            ) as folder:
-                library = Path(folder, "compiled.so")
-                if content:  # the folder before held it, and forbids programs
-                    library.write_bytes(content)
-                else:
-                    _build(command, real, library)
-                    content = library.read_bytes()
-                return _declared(ctypes.CDLL(str(library)))
-        except OSError as error:
-            cause = error.strerror or str(error).rpartition(": ")[2]
-            tried.append(f"{place}: {cause.lower()}")
-    raise DependencyError(
-        "kernel: 'compiled' needs a folder with free space from which programs may "
-        f"run, got {'; '.join(tried) or 'none'}; name one in the environment variable "
-        "TMPDIR, or use auto"
-    )
+            train(0)
+        finally:  # also after Ctrl-C: they write to memory that is the caller's
+            for other in others:
+                other.result()
+
+    def _masks(self, peers: int, slots: int) -> Tensor:
+        """Return the factors of dropout that torch's layers would draw in a step."""
+        masks = torch.ones((peers, slots, self._masked), dtype=self._dtype)
+        parts = masks.split([op.size for op in self._dropouts], dim=2)
+        for op, part in zip(self._dropouts, parts, strict=True):
+            if not (generators := peer_draws()):
+                break
+            channels, kept = op.shape[0], 1 - op.constants[0]
+            pixels = 1 if op.groups else op.size // channels
+            drawn = masks.new_empty((peers, slots, channels, pixels))
+            for own, generator in zip(drawn, generators, strict=False):
+                own.bernoulli_(kept, generator=generator)
+            part.unflatten(2, (-1, channels)).copy_(drawn.div_(kept).mT)
+        return masks
 
 
-def _build(command: list[str], real: str, out: Path) -> None:
-    """Compile the library.
-
-    - out: Where it goes; other files lie beside it meanwhile.
-    """
-    # The last two change no number: nobody reads errno or asks for a processor's traps.
-    flags = ["-O3", "-shared", "-fPIC", "-fno-math-errno", "-fno-trapping-math"]
-    if platform.machine() in ("x86_64", "AMD64"):
-        flags.append("-march=native")
-    done = _told(
-        [*command, *flags, f"-DREAL={real}", str(_SOURCE), "-o", str(out), "-lm"],
-        TMPDIR=str(out.parent),
-    )
-    if done.returncode:
-        for cause in map(os.strerror, (errno.ENOSPC, errno.EDQUOT, errno.EROFS)):
-            if cause.lower() in done.stderr.lower():
-                raise OSError(cause)
-        raise DependencyError(
-            f"kernel: 'compiled' must compile, got from {command[0]!r}: "
-            f"{done.stderr.strip()[-300:]}; name another compiler in the "
-            "environment variable CC, or use auto"
-        )
+def _model(program: Program, item_size: int) -> _Model:
+    operations = [_Operation(*astuple(op)) for op in program.operations]
+    table = (_Operation * len(operations))(*operations)
+    loss = _LOSSES.index(program.loss)
+    return _Model(program.size, loss, len(table), item_size, table)
 
 
-def _declared(library: ctypes.CDLL) -> ctypes.CDLL:
-    """Say what the library's functions take."""
-    model, store, batches = map(ctypes.POINTER, (_Model, _Store, _Batch))
-    library.room.argtypes, library.room.restype = (model, store, _Number), _Number
-    library.train.argtypes = (
-        *(model, store, batches),
-        *[_Number] * 4,
-        *(_Place, _Place, _Number),
-        *[_Place] * 5,
-    )
-    library.train.restype = None
-    return library
+def _declared(dtype: torch.dtype) -> ctypes.CDLL:
+    """Return the library, told what its functions take."""
+    found = library(str(dtype).removeprefix("torch."))
+    model, *others = map(ctypes.POINTER, (_Model, _Rule, _Peers, _Batch))
+    found.room.argtypes, found.room.restype = (model,), _Number
+    found.arrange.argtypes, found.arrange.restype = (model, _Place, _Place), _Number
+    found.train.argtypes = (model, _Place, *others, *[_Number] * 3)
+    found.train.restype = None
+    return found

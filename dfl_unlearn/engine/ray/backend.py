@@ -31,6 +31,7 @@ from dfl_unlearn.engine.failures.rounds import (
     network_weights,
     past_names,
 )
+from dfl_unlearn.engine.kernels.compiler import built
 from dfl_unlearn.engine.machine import memory_kills
 from dfl_unlearn.engine.ray.crew import (
     Crew,
@@ -390,6 +391,7 @@ class RaySharded:
             counts,
             part.unit,
             columns_digest(inputs, labels),
+            built(),
         )
         self._crew.ask({s: prepared})
 

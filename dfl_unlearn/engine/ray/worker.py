@@ -6,6 +6,7 @@ by ``StaleStateError`` instead of computing from other rows.
 """
 
 import os
+import platform
 from collections.abc import Mapping
 from dataclasses import dataclass
 from hashlib import sha256
@@ -17,11 +18,12 @@ from numpy.typing import NDArray
 
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.failures.rounds import ShardFaults
+from dfl_unlearn.engine.kernels.compiler import Built, adopt, is_at_hand
 from dfl_unlearn.engine.ray.fault_hook import DiesWhenSent, Faults, die
 from dfl_unlearn.engine.rounds.local import LocalData, LocalWork
 from dfl_unlearn.engine.rounds.shard import Links, Shard
 from dfl_unlearn.engine.threads import blas_report, limited_threads
-from dfl_unlearn.errors import StaleStateError, StoreCorruptError
+from dfl_unlearn.errors import DependencyError, StaleStateError, StoreCorruptError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 
@@ -87,8 +89,16 @@ class Worker:
         counts: Mapping[str, Array],
         unit: int,
         digest: str,
+        libraries: Mapping[str, Built],
     ) -> None:
         """Build the local work on the data that was received."""
+        adopt(libraries)
+        if config.kernel == "compiled" and not is_at_hand(config.dtype):
+            raise DependencyError(
+                "kernel: 'compiled' needs a C compiler on machines that differ from "
+                f"the driver's, got none that works on {platform.node()!r}; install "
+                "one there, or begin the run with the environment variable CC=false"
+            )
         inputs, labels = self._columns.pop("inputs"), self._columns.pop("labels")
         if columns_digest(inputs, labels) != digest:
             raise StoreCorruptError(

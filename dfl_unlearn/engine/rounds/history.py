@@ -20,8 +20,9 @@ from dfl_unlearn.data.sample import Rows, measured
 from dfl_unlearn.engine.backend import EngineSetup
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.device import device_arithmetic, device_name, device_of
-from dfl_unlearn.engine.kernels.compiled import compiler
-from dfl_unlearn.engine.rounds.local import resolve_chunk, resolve_kernel
+from dfl_unlearn.engine.kernels.choice import resolve_kernel
+from dfl_unlearn.engine.kernels.compiler import compiler
+from dfl_unlearn.engine.rounds.local import resolve_chunk
 from dfl_unlearn.engine.run import History
 from dfl_unlearn.engine.scoring.estimate import (
     ESTIMATED,
@@ -152,7 +153,7 @@ def history_to_rows(history: History) -> list[Evaluated]:
 def describe_arithmetic(model: FlatModel, config: SimulationConfig) -> dict[str, Any]:
     """Return what computes: kernel, chunks, blocks, threads, BLAS and compiler.
 
-    Call it with the threads limited, as training does.
+    Call it after ``with_kernel`` and with the threads limited, as training does.
     """
     kernel = resolve_kernel(model, config)
     return {

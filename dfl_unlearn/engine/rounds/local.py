@@ -21,7 +21,8 @@ from dfl_unlearn.engine.kernels.autograd import (
     ModuleGradient,
 )
 from dfl_unlearn.engine.kernels.batches import Batches, BatchPlan
-from dfl_unlearn.engine.kernels.compiled import CompiledKernel
+from dfl_unlearn.engine.kernels.choice import program_for, resolve_kernel
+from dfl_unlearn.engine.kernels.compiled import Adam, CompiledKernel
 from dfl_unlearn.engine.kernels.contract import (
     Figures,
     ForeignSteps,
@@ -31,13 +32,13 @@ from dfl_unlearn.engine.kernels.contract import (
     of_batch,
 )
 from dfl_unlearn.engine.kernels.convolutional import ConvolutionGradient
-from dfl_unlearn.engine.kernels.ghost import GhostGradient, gains_by_ghost
+from dfl_unlearn.engine.kernels.ghost import GhostGradient
 from dfl_unlearn.engine.kernels.looped import LoopedKernel, PeerGradient
 from dfl_unlearn.engine.kernels.stacked import StackedKernel
 from dfl_unlearn.engine.kernels.stacked_on_device import StackedOnDevice
 from dfl_unlearn.engine.rounds.layer_optimizer import LayerOptimizer
-from dfl_unlearn.engine.rounds.optimizer import BY_LAYER, RowOptimizer, some_rows
-from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
+from dfl_unlearn.engine.rounds.optimizer import BY_LAYER, SLOT, RowOptimizer, some_rows
+from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.dropout import dropping_by_turns
 from dfl_unlearn.rng import RngTree
@@ -66,73 +67,6 @@ def peer_scale(
     left = len(network.left) if isinstance(network, Topology) else 0
     scale: NDArray[np.float64] = share / share.sum() * (data.n - left) * active
     return scale
-
-
-def resolve_kernel(model: FlatModel, config: SimulationConfig) -> str:
-    """Return which kernel runs a model: by its structure, never by timing.
-
-    - returns: ``stacked`` for linear models and multilayer perceptrons,
-      ``convolutional`` for convolutions with max-pooling before them, ``ghost`` for
-      larger models with any convolutions under clipping, else ``loop``; on a GPU
-      ``stacked`` or ``vmap``; unless another one is named. ``probe`` is ``auto``
-      until ``engine.training.probe`` has measured.
-    """
-    name = "auto" if config.kernel == "probe" else config.kernel
-    unfit = _against_ghost(model, config)
-    if name == "ghost" and unfit:
-        raise InvalidArgumentError(
-            f"kernel: must be another one {unfit}, got 'ghost'; use auto"
-        )
-    if name == "ghost" or (name == "auto" and not unfit and gains_by_ghost(model)):
-        return "ghost"
-    if model.random:
-        if name not in ("auto", "loop"):
-            raise UnsupportedModelError(
-                f"kernel: must be auto or loop for a model with dropout, got {name!r}; "
-                "use auto"
-            )
-        return "loop"
-    if config.device != "cpu":
-        if name in ("auto", "stacked") and model.structure is not None:
-            return "stacked"
-        if name in ("stacked", "convolutional", "compiled"):
-            raise InvalidArgumentError(
-                f"kernel: must be auto, vmap or loop with device={config.device!r}, "
-                f"or stacked for linear layers with ReLU, got {name!r}; use auto"
-            )
-        return "vmap" if name == "auto" else name
-    fits = {
-        "stacked": model.structure is not None,
-        "convolutional": model.convolutions is not None,
-    }
-    if name == "auto":
-        return next((kernel for kernel, fit in fits.items() if fit), "loop")
-    fits["compiled"] = fits["stacked"] or (
-        fits["convolutional"] and config.clip_norm is None
-    )
-    fits["stacked"] = model.perceptron is not None
-    if not fits.get(name, True):
-        needed = {
-            "stacked": "a stack of linear layers with ReLU, sigmoid or tanh",
-            "convolutional": "convolutions with 2 x 2 max-pooling, ReLU and linear "
-            "layers",
-            "compiled": "a stack of linear layers, or of convolutions that are not "
-            "clipped per sample",
-        }
-        raise UnsupportedModelError(
-            f"kernel: must be auto, vmap or loop for a model that is not "
-            f"{needed[name]}, got {name!r}; use auto"
-        )
-    return name
-
-
-def _against_ghost(model: FlatModel, config: SimulationConfig) -> str:
-    """Say why the kernel ``ghost`` is not for a run; "" where it is."""
-    if config.clip_norm is None:
-        return "where no gradient is clipped"
-    if config.device != "cpu":
-        return f"with device={config.device!r}"
-    return "" if type(model) is FlatModel else f"for a {type(model).__name__}"
 
 
 def resolve_chunk(config: SimulationConfig) -> int:
@@ -364,11 +298,8 @@ class LocalWork:
                 model.perceptron, rule, inputs=inputs, labels=labels, dtype=dtype
             )
         if self.kernel_name == "compiled":
-            network = model.structure or model.convolutions
-            assert network is not None
             return CompiledKernel(
-                network,
-                model.size,
+                program_for(model, inputs),
                 rule,
                 inputs=inputs,
                 labels=labels,
@@ -495,6 +426,15 @@ class LocalWork:
         steps, scale = self.steps[peers], self._step_scale(peers)
         moving = np.where(scale > 0, 1.0, 0.0)
         rate = self.config.local.rate(t, self.config.rounds)
+        if isinstance(self._kernel, CompiledKernel) and (
+            adam := Adam.of(self.config.local)
+        ):
+            batches = list(self._plan.several(peers, t * steps, steps))
+            slots = [state[SLOT + key] for key in ("exp_avg", "exp_avg_sq", "step")]
+            loss, norms = self._kernel.adam_steps(
+                adam, [params, *slots], batches, rate * moving, scale
+            )
+            return of_batch(loss, batches[0]), norms
         works = np.flatnonzero(scale > 0)
         alone = {
             i: LayerOptimizer(

@@ -25,6 +25,7 @@ from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.folder.personal import tensors_digest
 from dfl_unlearn.engine.folder.stored import begun_manifest
 from dfl_unlearn.engine.folder.stored_model import start_tensors
+from dfl_unlearn.engine.kernels.choice import with_kernel
 from dfl_unlearn.engine.rounds.history import describe_arithmetic
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
@@ -72,8 +73,9 @@ def training_key(
         manifest = begun_manifest("", topology, data, model, config)
     except (InvalidArgumentError, UnknownNameError):
         return None
-    with limited_threads(config.blas_threads):
-        arithmetic = describe_arithmetic(model, config)
+    named = with_kernel(data, model, config, kernel)
+    with limited_threads(named.blas_threads):
+        arithmetic = describe_arithmetic(model, named)
     facts = [
         [manifest[name] for name in _IDENTITY],
         [manifest["data"]["fingerprint"], _stated(data)],

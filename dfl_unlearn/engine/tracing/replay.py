@@ -6,7 +6,7 @@ checked.
 """
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 import torch
@@ -19,7 +19,7 @@ from dfl_unlearn.engine.events.backend import in_process
 from dfl_unlearn.engine.failures.rounds import RoundsOfFaults
 from dfl_unlearn.engine.kernels.batches import Batch, BatchPlan
 from dfl_unlearn.engine.rounds.local import peer_scale
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.run import TrainedRun, config_of_more_steps
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trainers.theory import gaps
 from dfl_unlearn.errors import (
@@ -27,7 +27,6 @@ from dfl_unlearn.errors import (
     ReplayDivergedError,
 )
 from dfl_unlearn.record.influence import InfluenceMode, InfluenceTrace
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.topology.graph import TopologySchedule
 
 _CHUNK_PEERS = 16  # as in the local work
@@ -65,11 +64,7 @@ class Replay:
                 "record=RecordPlan()"
             )
         self.run = run
-        self.config = replace(
-            run.config,
-            record=RecordPlan(parts=frozenset()),
-            kernel=run.info.get("arithmetic", {}).get("kernel", run.config.kernel),
-        )
+        self.config = config_of_more_steps(run)
         self.rounds = record.rounds
         self.rates = record.step_sizes
         self.scale = peer_scale(run.data, run.config.peer_weighting, run.schedule)
@@ -162,8 +157,8 @@ class Replay:
             raise ReplayDivergedError(
                 f"run: a replay must end in the run's state after round {state.round}, "
                 f"got another one at {int(wrong.sum())} peers (first {peer}, by up to "
-                f"{off:.3g}); use the versions, threads and machine type that trained "
-                "it, or train it again"
+                f"{off:.3g}); use the versions, threads, machine type and, for the "
+                "kernel compiled, the C compiler that trained it, or train it again"
             )
 
     def local_steps(

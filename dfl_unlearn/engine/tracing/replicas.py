@@ -31,7 +31,7 @@ from dfl_unlearn.engine.failures.rounds import (
 from dfl_unlearn.engine.kernels.batches import Batch, BatchPlan, one_by_one
 from dfl_unlearn.engine.rounds.local import LocalData, LocalWork, batch_plan
 from dfl_unlearn.engine.rounds.shard import Links, Shard, link, slot_names
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.run import TrainedRun, config_of_more_steps
 from dfl_unlearn.engine.simulator import continue_training, initial_state
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.threads import limited_threads
@@ -39,7 +39,6 @@ from dfl_unlearn.engine.trainers.theory import Gap, uncovered
 from dfl_unlearn.engine.training.memory import available_memory
 from dfl_unlearn.errors import NumericalError, ResourceError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import TopologySchedule
 
@@ -151,13 +150,13 @@ def _carried_on(
 ) -> Replicas:
     """Train block after block of replicas; ``starts`` gives ``(N, k, P)`` for k."""
     validate.integer(block=block, at_least=1)
-    config = replace(run.config, record=RecordPlan(parts=frozenset()))
+    config = config_of_more_steps(run)
     block = min(block, len(trees), _fitting(run, config))
     # Other trainers know their peers by number, which stacking would change.
     alone = uncovered(run, despite=_STACKABLE)
     block = 1 if alone else block
     found = []
-    with limited_threads(config.threads), device_arithmetic(device_of(config)):
+    with limited_threads(config.blas_threads), device_arithmetic(device_of(config)):
         for first in range(0, len(trees), block):
             some = trees[first : first + block]
             start = starts(some)

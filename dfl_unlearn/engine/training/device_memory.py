@@ -11,7 +11,8 @@ from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.activations import row_bytes
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.kernels.autograd import SAMPLE_BYTES
-from dfl_unlearn.engine.rounds.local import resolve_chunk, resolve_kernel
+from dfl_unlearn.engine.kernels.choice import resolve_kernel
+from dfl_unlearn.engine.rounds.local import resolve_chunk
 from dfl_unlearn.engine.rounds.shard import slot_names
 from dfl_unlearn.engine.scoring.rows import DEVICE_BYTES
 from dfl_unlearn.models.flat import FlatModel

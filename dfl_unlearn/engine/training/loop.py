@@ -25,6 +25,7 @@ from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.engine.events.backend import Events, in_process
 from dfl_unlearn.engine.failures.rounds import FaultsSeen
 from dfl_unlearn.engine.folder.progress import Progress
+from dfl_unlearn.engine.kernels.choice import with_kernel
 from dfl_unlearn.engine.messages.clock import TrainingClock
 from dfl_unlearn.engine.rounds.history import (
     describe_arithmetic,
@@ -38,7 +39,7 @@ from dfl_unlearn.engine.rounds.inline import Inline
 from dfl_unlearn.engine.rounds.objective import network_objective
 from dfl_unlearn.engine.rounds.on_device import OnDevice
 from dfl_unlearn.engine.rounds.recorder import Recorder
-from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.run import TrainedRun, config_of_more_steps
 from dfl_unlearn.engine.scoring.estimate import describe_scoring
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.threads import limited_threads
@@ -81,6 +82,7 @@ def train(
     """
     began = time.perf_counter() - (0.0 if start is None else start.seconds)
     config = replace(config, record=record_plan(config))
+    named = with_kernel(data, model, config, (arithmetic or {}).get("kernel"))
     if ledger is None:
         ledger = PrivacyLedger(config.privacy_budget)
         charge_rounds(ledger, config.private, config.rounds)
@@ -94,9 +96,9 @@ def train(
     progress = ProgressLog(config.rounds, label=label) if shown else None
     hooks = [*callbacks, *([progress] if progress else [])]
     try:
-        with keeper.telling_how(), limited_threads(config.blas_threads):
-            used = describe_arithmetic(model, config) | describe_scoring(data, config)
-            used |= arithmetic or {}
+        with keeper.telling_how(), limited_threads(named.blas_threads):
+            used = describe_arithmetic(model, named) | describe_scoring(data, config)
+            used |= (arithmetic or {}) | {"kernel": named.kernel}
             used = {key: value for key, value in used.items() if value is not None}
             setup = EngineSetup(
                 schedule=round_networks(topology, config),
@@ -244,8 +246,7 @@ def continue_training(
     """
     if rounds == 0:
         return state, 0
-    kernel = run.info.get("arithmetic", {}).get("kernel", run.config.kernel)
-    config = replace(run.config, record=RecordPlan(parts=frozenset()), kernel=kernel)
+    config = config_of_more_steps(run)
     charge_rounds(run.ledger, config.private, rounds, first=state.round)
     backend, rng = in_process(config), draws_after(run.rng, run.ledger, config.private)
     setup = replace(run.setup, data=data, config=config, rng=rng, ahead=run.ahead)

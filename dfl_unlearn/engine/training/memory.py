@@ -18,12 +18,12 @@ import torch
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.engine.device import device_of, free_memory
+from dfl_unlearn.engine.kernels.choice import resolve_kernel
 from dfl_unlearn.engine.machine import available_memory as available_memory
 from dfl_unlearn.engine.messages.inbox import AT_ONCE
 from dfl_unlearn.engine.rounds.local import (
     blocks_per_unit,
     resolve_chunk,
-    resolve_kernel,
 )
 from dfl_unlearn.engine.rounds.shard import slot_names
 from dfl_unlearn.engine.run import TrainedRun
@@ -175,16 +175,6 @@ def training_memory(
     if not config.common_init:
         parts.append(
             Part(name="initial states", nbytes=2 * state, remedy="common_init=True")
-        )
-    inputs = data.store.inputs
-    cast = inputs.is_floating_point() and inputs.dtype != config.torch_dtype
-    if cast and config.kernel == "compiled":  # which reads rows where they lie
-        parts.append(
-            Part(
-                name=f"the data as {config.dtype}",
-                nbytes=inputs.numel() * config.item_size,
-                remedy=f"data of that type, or dtype={str(inputs.dtype)[6:]!r}",
-            )
         )
     buffers = Part(
         name="the state in two buffers",

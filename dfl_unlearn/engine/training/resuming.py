@@ -55,6 +55,7 @@ from dfl_unlearn.engine.folder.stored_data import check_same_data
 from dfl_unlearn.engine.folder.stored_model import write_start
 from dfl_unlearn.engine.folder.stored_parts import read_topology, write_topology
 from dfl_unlearn.engine.given import on_network
+from dfl_unlearn.engine.kernels.choice import with_kernel
 from dfl_unlearn.engine.rounds.history import (
     describe_arithmetic,
     history_to_rows,
@@ -141,11 +142,12 @@ def begin(
     config = replace(config, record=record_plan(config))
     # A budget that does not suffice is found before anything is written.
     charge_rounds(PrivacyLedger(config.privacy_budget), config.private, config.rounds)
+    named = with_kernel(data, model, config)
     remove_unused_ledger(folder)
     write_topology(folder, topology)
     ledger = PrivacyLedger(config.privacy_budget, folder.path(LEDGER))
-    with limited_threads(config.threads):
-        arithmetic = describe_arithmetic(model, config)
+    with limited_threads(named.blas_threads):
+        arithmetic = describe_arithmetic(model, named)
     manifest = begun_manifest(folder.name, topology, data, model, config) | {
         "ledger": list(ledger.head),
         "planned": [_planned(0, config.rounds, ledger)],

@@ -47,6 +47,11 @@ def dropping_by_turns(generators: Sequence[torch.Generator]) -> Iterator[None]:
         _TURNS.reset(token)
 
 
+def peer_draws() -> Sequence[torch.Generator]:
+    """Return the generators that ``dropping_by_turns`` was given; none outside it."""
+    return _TURNS.get()
+
+
 @contextmanager
 def peer_turn(peer: int) -> Iterator[None]:
     """Call the model for one of the peers that ``dropping_by_turns`` was given."""

@@ -7,27 +7,19 @@ from networks import blobs, needs_a_compiler
 from torch import nn
 
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.kernels import compiled
+from dfl_unlearn.engine.kernels import compiled, compiler
 from dfl_unlearn.engine.kernels.batches import Batch
 from dfl_unlearn.engine.kernels.contract import StepRule
 from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.errors import DependencyError
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.watching import program_of
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 
 CONFIG = SimulationConfig(
     rounds=3, kernel="compiled", local=LocalSteps(epochs=1.0, batch_size=4)
 )
-
-
-@pytest.fixture
-def no_memory_of_compilers():
-    for known in (compiled.compiler, compiled._compiled):
-        known.cache_clear()
-    yield
-    for known in (compiled.compiler, compiled._compiled):
-        known.cache_clear()
 
 
 @pytest.mark.parametrize(
@@ -61,8 +53,7 @@ def test_threads_share_the_peers_and_change_no_bit(threads):
     found = []
     for count in (1, threads):
         kernel = compiled.CompiledKernel(
-            model.structure,
-            model.size,
+            program_of(model, (6,)),
             StepRule(l2=0.1, weight_decay=0.0, momentum=0.0, clip_norm=None),
             inputs=data.store.inputs,
             labels=data.store.labels,
@@ -90,8 +81,7 @@ def test_a_peer_that_diverged_leaves_the_others_alone():
     draw = torch.Generator().manual_seed(0)
     images = torch.rand((8, 196), generator=draw)
     kernel = compiled.CompiledKernel(
-        model.convolutions,
-        model.size,
+        program_of(model, (196,)),
         StepRule(l2=0.0, weight_decay=0.0, momentum=0.0, clip_norm=None),
         inputs=images,
         labels=torch.arange(8) % 3,
@@ -114,5 +104,5 @@ def test_a_peer_that_diverged_leaves_the_others_alone():
 def test_a_run_says_which_compiler_made_its_bits():
     data = blobs([9, 4, 13])
     first, again = (simulate("ring", data, "logistic", CONFIG) for _ in range(2))
-    assert first.info["arithmetic"]["compiler"] == compiled.compiler() != "unknown"
+    assert first.info["arithmetic"]["compiler"] == compiler.compiler() != "unknown"
     assert first.digest == again.digest

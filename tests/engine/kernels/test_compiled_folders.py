@@ -9,19 +9,18 @@ import pytest
 from networks import needs_a_compiler
 
 from dfl_unlearn._files import temporary
-from dfl_unlearn.engine.kernels import compiled
+from dfl_unlearn.engine.kernels import compiler
 from dfl_unlearn.errors import DependencyError
 
 
 @pytest.fixture(autouse=True)
-def small_source(tmp_path, monkeypatch):
+def small_source(tmp_path, monkeypatch, no_memory_of_compilers):
     """Something that compiles at once, and no memory of earlier libraries."""
     source = tmp_path / "small.c"
-    source.write_text("long room(void) { return 0; }\nvoid train(void) {}\n")
-    monkeypatch.setattr(compiled, "_SOURCE", source)
-    compiled._compiled.cache_clear()
-    yield
-    compiled._compiled.cache_clear()
+    source.write_text("long room(void) { return 7; }\nvoid train(void) {}\n")
+    monkeypatch.setattr(compiler, "_SOURCE", source)
+    monkeypatch.setattr(compiler, "cache_folder", lambda: tmp_path / "kept")
+    return source
 
 
 @pytest.fixture
@@ -54,7 +53,7 @@ def test_the_next_folder_is_taken_where_one_forbids_programs(
     places, monkeypatch, forbidden
 ):
     forbid_programs(monkeypatch, *places[:forbidden])
-    assert compiled._compiled("double").room.restype is ctypes.c_int64
+    assert compiler.library("float64").room() == 7
     assert [list(place.iterdir()) for place in places] == [[], [], []]
 
 
@@ -62,7 +61,7 @@ def test_the_next_folder_is_taken_where_one_forbids_programs(
 def test_where_all_forbid_programs_the_cause_is_named(places, monkeypatch):
     forbid_programs(monkeypatch, *places)
     with pytest.raises(DependencyError) as error:
-        compiled._compiled("double")
+        compiler.library("float64")
     message = str(error.value)
     assert f"{places[0]}: failed to map segment from shared object" in message
     assert "name one in the environment variable TMPDIR, or use auto" in message
@@ -76,14 +75,16 @@ def test_a_compiler_that_has_no_space_is_given_another_folder(
     asked = []
 
     def told(command, **surroundings):
+        if not surroundings:
+            return SimpleNamespace(stdout="")
         asked.append(surroundings["TMPDIR"])
         said = f"as: cannot write /x/cc1.s: {os.strerror(number)}"
         return SimpleNamespace(returncode=1, stderr=said)
 
-    monkeypatch.setattr(compiled, "_told", told)
-    monkeypatch.setattr(compiled, "_command", lambda: ["cc"])
+    monkeypatch.setattr(compiler, "_told", told)
+    monkeypatch.setattr(compiler, "_command", lambda: ["cc"])
     with pytest.raises(DependencyError, match=f"here: {os.strerror(number).lower()}"):
-        compiled._compiled("double")
+        compiler.library("float64")
     assert [os.path.dirname(folder) for folder in asked] == [str(p) for p in places]
 
 
@@ -93,7 +94,7 @@ def test_without_a_home_other_folders_are_enough(places, monkeypatch):
         monkeypatch.delenv(name)
     monkeypatch.setattr("pwd.getpwuid", lambda _: (_ for _ in ()).throw(KeyError()))
     forbid_programs(monkeypatch, places[0])
-    assert compiled._compiled("float")
+    assert compiler.library("float32")
 
 
 @pytest.mark.parametrize(
@@ -109,4 +110,56 @@ def test_a_compiler_that_cannot_run_is_named(tmp_path, monkeypatch, command, cau
     broken.chmod(0o755)
     monkeypatch.setenv("CC", command.format(tmp=tmp_path))
     with pytest.raises(DependencyError, match=cause):
-        compiled._compiled("double")
+        compiler.library("float64")
+
+
+@pytest.fixture
+def builds(monkeypatch):
+    done, build = [], compiler._build
+    monkeypatch.setattr(compiler, "_build", lambda *a: done.append(build(*a)))
+    return done
+
+
+@needs_a_compiler
+@pytest.mark.parametrize("change", [None, "source", "cut", "shared", "processor"])
+def test_the_cache_serves_only_a_whole_library_of_these_sources(
+    tmp_path, small_source, builds, no_memory_of_compilers, monkeypatch, change
+):
+    compiler.library("float32")
+    (kept,) = (tmp_path / "kept/kernels").iterdir()
+    if change == "source":
+        small_source.with_suffix(".h").write_text("")
+    elif change == "cut":
+        kept.write_bytes(kept.read_bytes()[:1000])
+    elif change == "shared":
+        kept.chmod(0o666)
+    elif change == "processor":  # the same command, and the compiler finds more
+        told = compiler._told
+        monkeypatch.setattr(compiler, "_told", lambda c, **k: told([*c, "-DMORE"], **k))
+    no_memory_of_compilers()
+    assert compiler.library("float32").room() == 7
+    assert len(builds) == (2 if change else 1)
+
+
+@needs_a_compiler
+def test_a_cache_that_cannot_be_written_is_no_harm(tmp_path):
+    (tmp_path / "kept").write_text("a file of the user's")
+    assert compiler.library("float32").room() == 7
+    assert (tmp_path / "kept").read_text() == "a file of the user's"
+
+
+@needs_a_compiler
+@pytest.mark.parametrize(
+    ("here", "there", "taken"), [("a", "a", True), ("a", "b", False), ("", "", False)]
+)
+def test_a_worker_without_a_compiler_takes_the_library_of_a_machine_like_its_own(
+    no_memory_of_compilers, monkeypatch, here, there, taken
+):
+    monkeypatch.setattr(compiler, "_machine", lambda: here)
+    compiler.library("float32")
+    sent = compiler.built()
+    no_memory_of_compilers()
+    monkeypatch.setenv("CC", "no-such-compiler")
+    monkeypatch.setattr(compiler, "_machine", lambda: there)
+    compiler.adopt(sent)
+    assert compiler.is_at_hand("float32") is taken

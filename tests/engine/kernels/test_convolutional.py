@@ -11,6 +11,7 @@ from dfl_unlearn.engine.kernels.compiled import CompiledKernel
 from dfl_unlearn.engine.kernels.contract import StepRule
 from dfl_unlearn.engine.kernels.convolutional import ConvolutionGradient
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.watching import program_of
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 
@@ -82,8 +83,7 @@ def compiled(model):
 
     def gradients(params, x, y, w):
         kernel = CompiledKernel(
-            model.convolutions,
-            model.size,
+            program_of(model, tuple(x.shape[2:])),
             rule,
             inputs=x.flatten(0, 1),
             labels=y.flatten(),

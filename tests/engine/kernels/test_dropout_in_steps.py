@@ -50,8 +50,8 @@ def test_workers_leave_out_what_one_process_does():
     assert trained(execution=two).digest == trained().digest
 
 
-def test_only_the_loop_runs_dropout():
-    with pytest.raises(UnsupportedModelError, match=r"auto or loop .* got 'vmap'"):
+def test_vmap_does_not_run_dropout():
+    with pytest.raises(UnsupportedModelError, match=r"loop or compiled .* got 'vmap'"):
         trained(kernel="vmap")
 
 

@@ -15,9 +15,9 @@ from dfl_unlearn import (
     resume,
     simulate,
 )
+from dfl_unlearn.engine.kernels import choice
 from dfl_unlearn.engine.kernels.autograd import ClippedGradient
 from dfl_unlearn.engine.kernels.ghost import GhostGradient
-from dfl_unlearn.engine.rounds import local
 from dfl_unlearn.engine.simulator import continue_training, retrain
 from dfl_unlearn.engine.tracing.replay import Replay
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
@@ -176,7 +176,7 @@ def test_a_run_that_was_stored_with_another_kernel_keeps_its_bits(tmp_path, any_
         config = SimulationConfig(rounds=rounds, local=LocalSteps(clip_norm=0.5))
         return simulate("ring", DATA, model, config, **more)
 
-    with mock.patch.object(local, "gains_by_ghost", return_value=False):
+    with mock.patch.object(choice, "gains_by_ghost", return_value=False):
         old, longer = trained(3, folder=tmp_path / "run"), trained(6).state.params
     assert not torch.equal(trained(3).state.params, old.state.params)
     replay = Replay(old)
@@ -190,7 +190,7 @@ def test_a_run_that_was_stored_with_another_kernel_keeps_its_bits(tmp_path, any_
 @pytest.mark.parametrize(("channels", "kernel"), [(8, "loop"), (64, "ghost")])
 def test_auto_takes_it_for_larger_models(channels, kernel):
     model = FlatModel(nn.Conv2d(channels, 64, 3), "cross-entropy")
-    assert local.resolve_kernel(model, private()) == kernel
+    assert choice.resolve_kernel(model, private()) == kernel
 
 
 def test_it_is_refused_where_nothing_is_clipped():

@@ -13,7 +13,8 @@ from torch import nn
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.rounds.local import peer_scale, resolve_kernel
+from dfl_unlearn.engine.kernels.choice import resolve_kernel
+from dfl_unlearn.engine.rounds.local import peer_scale
 from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.errors import UnsupportedModelError
@@ -121,10 +122,6 @@ def test_the_convolutional_kernel_is_descent_peer_by_peer(setting):
 @pytest.mark.parametrize("setting", SETTINGS)
 @pytest.mark.parametrize("kind", ["softmax", "binary", "squared", "mlp", "cnn"])
 def test_the_compiled_kernel_is_descent_peer_by_peer(kind, setting):
-    if kind == "cnn" and "clip_norm" in SETTINGS[setting]:
-        with pytest.raises(UnsupportedModelError, match="not clipped per sample"):
-            runs(kind, "compiled", SETTINGS[setting])
-        return
     run, expected = runs(kind, "compiled", SETTINGS[setting])
     agree(run.state.params, expected)
 

@@ -94,10 +94,6 @@ def test_the_parts_are_those_of_the_state():
     tracking = training_memory(DATA, model, tracking, INLINE)
     assert part(tracking, "two buffers") == 5 * state  # two of two, and a gradient
     assert plain.total == plain.held + sum(p.nbytes for p in plain.parts)
-    compiled = replace(config, kernel="compiled")
-    assert "data as" not in str(training_memory(DATA, model, compiled, INLINE))
-    compiled = training_memory(DATA, model, replace(compiled, dtype="float64"), INLINE)
-    assert part(compiled, "data as float64") == 38 * 6 * 8
 
 
 def test_checkpoints_on_disk_take_their_bytes_twice():

@@ -1,0 +1,155 @@
+/* Linear layers. A plain step moves weights while their gradient is in registers. */
+
+/* Rows that are needed next. They are fetched bit by bit, between sums. */
+typedef struct {
+    const char *rows[BLOCK];
+    int64_t count, bytes, row, at;
+} Coming;
+
+INLINE void fetch(Coming *next, int64_t lines)
+{
+    if (next->row >= next->count)
+        return;
+    const int64_t end = smaller(next->at + 64 * lines, next->bytes);
+    for (int64_t at = next->at; at < end; at += 64)
+        __builtin_prefetch(next->rows[next->row] + at, 0, 2);
+    next->at = end < next->bytes ? end : 0;
+    next->row += !next->at;
+}
+
+static void linear_memory(Memory *memory, Layer *l, REAL *theta)
+{
+    const int64_t inputs = l->source->size, wide = padded(inputs, STRIP);
+    take_gradient(memory, l, l->size, wide, inputs);
+    TAKE(l->scratch, BLOCK * (l->source->learns ? wide : STRIP));
+    l->counting = multiples(memory, l->size, 1);
+    l->of_delta = multiples(memory, BLOCK, l->size);
+    l->of_scratch = multiples(memory, BLOCK, wide);
+    TAKE(l->weights, l->size);
+    for (int64_t o = 0; theta && o < l->size; o++)
+        l->weights[o] = theta + l->op.weight + o * inputs;
+}
+
+static void linear(Layer *l, const REAL *theta, int64_t first, int64_t count)
+{
+    dots(count, l->size, l->source->out + first, theta + l->op.weight, l->used,
+         l->out + first);
+    for (int64_t b = first; l->op.bias >= 0 && b < first + count; b++)
+        add(l->out[b], theta + l->op.bias, l->size);
+}
+
+static void linear_back(Layer *l, int64_t first, int64_t count)
+{
+    const Gathered deltas = {l->delta[first], l->of_delta, l->counting, count, l->size};
+    if (l->used < STRIP) {
+        memset(l->scratch, 0, count * l->wide * sizeof(REAL));
+        mixes_narrow(count, l->size, deltas.at, l->size, 1, l->weights, l->used,
+                     l->scratch, l->wide, 0);
+    } else
+        mixes(deltas, l->weights[0], l->used, l->used, l->scratch, l->of_scratch, 0);
+    for (int64_t b = 0; b < count; b++)
+        add(l->source->delta[first + b], l->scratch + b * l->wide, l->used);
+}
+
+/* Return the square of one row's gradient, which is an outer product. */
+static double linear_square(const Layer *l, int64_t b)
+{
+    REAL inputs, outputs;
+    dots(1, 1, l->source->out + b, l->source->out[b], l->used, (REAL *[]){&inputs});
+    dots(1, 1, l->delta + b, l->delta[b], l->size, (REAL *[]){&outputs});
+    return (inputs + (l->op.bias >= 0)) * (double)outputs;
+}
+
+/* Sum a tile of the gradient over a block, whose strip of inputs is in `scratch`. Keep
+   it, or with `how` move by it and add to the squares. */
+INLINE void gradient_tile(const int rows, const Layer *l, int64_t o, int64_t at,
+                          int64_t count, int begun, const Motion *how, vec *squares)
+{
+    const int64_t wide = l->wide, used = l->used;
+    REAL *gradient = l->gradient + o * wide + at, *theta = l->weights[o] + at;
+    const REAL *delta = l->delta[0] + o, *x = l->scratch;
+    vec sum[MOST][2];
+#pragma GCC unroll 6
+    for (int i = 0; i < rows; i++) {
+        __builtin_prefetch(how ? theta + i * used : gradient + i * wide, 1);
+        for (int v = 0; v < 2; v++)
+            if (begun)
+                sum[i][v] = AT(gradient + i * wide + v * LANES);
+            else
+                sum[i][v] = (vec){0};
+    }
+    for (int64_t k = 0; k < count; k++, x += STRIP, delta += l->size)
+        for (int i = 0; i < rows; i++)
+            for (int v = 0; v < 2; v++)
+                sum[i][v] += delta[i] * AT(x + v * LANES);
+    if (!how) {
+        for (int i = 0; i < rows; i++)
+            for (int v = 0; v < 2; v++)
+                AT(gradient + i * wide + v * LANES) = sum[i][v];
+        return;
+    }
+    const REAL step = how->step, decay = how->decay;
+    vec square = {0};
+#pragma GCC unroll 6
+    for (int i = 0; i < rows; i++) {
+        for (int v = 0; v < 2; v++) {
+            REAL *to = theta + i * used + v * LANES;
+            AT(to) = AT(to) * (1 - step * decay) - step * sum[i][v];
+        }
+        square += sum[i][0] * sum[i][0] + sum[i][1] * sum[i][1];
+    }
+    *squares += square;
+}
+
+APART REAL gradient_strip(Layer *l, int64_t at, int64_t count, int begun,
+                          const Motion *how, Coming *next, int64_t lines)
+{
+    Rows inputs = l->source->out;
+    REAL *strip = l->scratch;
+    const int64_t left = l->used - at;
+    for (int64_t k = 0; k < count; k++, strip += STRIP)
+        if (left >= STRIP) {
+            const REAL *from = inputs[k] + at;
+            AT(strip) = AT(from), AT(strip + LANES) = AT(from + LANES);
+        } else /* a row may be the last of the store */
+            memcpy(strip, inputs[k] + at, left * sizeof(REAL));
+    vec squares = {0};
+    for (int64_t o = 0, n; (n = tile_of(l->size - o)); o += n) {
+        fetch(next, lines);
+#define GRADIENT(n) gradient_tile(n, l, o, at, count, begun, how, &squares)
+        BY_SIZE(n, GRADIENT)
+    }
+    return total(squares);
+}
+
+/* Add a block to the gradient. With the last one comes `how`: take the step, and
+   return the gradient's square. */
+APART double linear_gradient(Layer *l, int64_t count, int begun, const Motion *how,
+                             Coming *next)
+{
+    const int plain = how && how->step > 0 && !how->velocity;
+    const int64_t moved = plain ? l->used / STRIP * STRIP : 0;
+    const int64_t tiles = l->wide / STRIP * ((l->size + MOST - 1) / MOST);
+    const int64_t lines = next->count * next->bytes / 64 / tiles + 2;
+    REAL *bias = l->gradient + l->lines * l->wide;
+    double square = 0;
+    if (!begun)
+        memset(bias, 0, l->size * sizeof(REAL));
+    for (int64_t b = 0; b < count; b++)
+        add(bias, l->delta[b], l->size);
+    if (l->used < STRIP) {
+        if (!begun)
+            memset(l->gradient, 0, l->lines * l->wide * sizeof(REAL));
+        mixes_narrow(l->size, count, l->delta[0], 1, l->size, l->source->out, l->used,
+                     l->gradient, l->wide, 1);
+    } else
+        for (int64_t at = 0; at < l->used; at += STRIP)
+            square +=
+                gradient_strip(l, at, count, begun, at < moved ? how : 0, next, lines);
+    if (!how)
+        return 0;
+    for (int64_t o = 0; moved < l->used && o < l->size; o++)
+        square += descend(how, l->op.weight + o * l->used + moved,
+                          l->gradient + o * l->wide + moved, l->used - moved);
+    return square + descend(how, l->op.bias, bias, l->size);
+}

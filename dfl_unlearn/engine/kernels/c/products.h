@@ -1,0 +1,193 @@
+/* Products of matrices whose rows lie anywhere. Tiles of them stay in registers. */
+
+#ifdef __AVX512F__
+#define BYTES 64
+#else
+#define BYTES 32
+#endif
+#define LANES ((int64_t)(BYTES / sizeof(REAL)))
+#define QUARTER ((int64_t)(16 / sizeof(REAL)))
+#define LINE ((int64_t)(64 / sizeof(REAL))) /* numbers in a cache line */
+#define MOST 6                              /* rows of a tile */
+#define STRIP (2 * LANES)                   /* its columns */
+#define INLINE static inline __attribute__((always_inline))
+#define APART static __attribute__((noinline)) /* keeps its registers to itself */
+
+typedef REAL vec __attribute__((vector_size(BYTES), aligned(sizeof(REAL)), may_alias));
+typedef REAL quarter __attribute__((vector_size(16)));
+typedef REAL *const *Rows;
+#define AT(place) (*(vec *)(place))
+
+INLINE int64_t larger(int64_t a, int64_t b) { return a > b ? a : b; }
+INLINE int64_t smaller(int64_t a, int64_t b) { return a < b ? a : b; }
+INLINE int64_t padded(int64_t n, int64_t unit) { return (n + unit - 1) / unit * unit; }
+
+/* Return the rows of the next tile; the last two share what is left. */
+INLINE int64_t tile_of(int64_t left)
+{
+    return left <= MOST ? left : left < 2 * MOST ? left / 2 : MOST;
+}
+
+/* A tile's loops are unrolled only where its size is a constant. */
+#define BY_SIZE(n, tile)                                                               \
+    switch (n) {                                                                       \
+    case 1: tile(1); break;                                                            \
+    case 2: tile(2); break;                                                            \
+    case 3: tile(3); break;                                                            \
+    case 4: tile(4); break;                                                            \
+    case 5: tile(5); break;                                                            \
+    case 6: tile(6); break;                                                            \
+    }
+
+INLINE REAL total(vec v)
+{
+    union {
+        vec whole;
+        quarter parts[BYTES / 16];
+    } u = {v};
+    quarter s = u.parts[0];
+    for (int i = 1; i < BYTES / 16; i++)
+        s += u.parts[i];
+    REAL sum = s[0];
+    for (int i = 1; i < (int)(16 / sizeof(REAL)); i++)
+        sum += s[i];
+    return sum;
+}
+
+APART void add(REAL *restrict to, const REAL *restrict from, int64_t count)
+{
+    for (int64_t i = 0; i < count; i++)
+        to[i] += from[i];
+}
+
+APART double squared(const REAL *x, int64_t count)
+{
+    double square = 0;
+    int64_t i = 0;
+    while (i + 4 * LANES <= count) {
+        vec sums[4] = {{0}}; /* several, so that none waits for itself */
+        for (int n = 0; n < 32 && i + 4 * LANES <= count; n++)
+            for (int j = 0; j < 4; j++, i += LANES)
+                sums[j] += AT(x + i) * AT(x + i);
+        square += total((sums[0] + sums[1]) + (sums[2] + sums[3]));
+    }
+    for (; i < count; i++)
+        square += x[i] * x[i];
+    return square;
+}
+
+/* ---- inner products of rows ---- */
+
+INLINE void dots_tile(const int rows, const int columns, Rows a, const REAL *b,
+                      int64_t size, Rows out, int64_t at)
+{
+    vec sum[2][MOST];
+    for (int j = 0; j < columns; j++)
+        sum[0][j] = sum[1][j] = (vec){0};
+    for (int64_t f = 0; f + LANES <= size; f += LANES) {
+        const vec x[2] = {AT(a[0] + f), AT(a[rows - 1] + f)};
+        for (int j = 0; j < columns; j++) {
+            vec y = AT(b + j * size + f);
+#ifdef __AVX2__
+            __asm__("" : "+v"(y)); /* or it is read once for each product */
+#endif
+            for (int i = 0; i < rows; i++)
+                sum[i][j] += x[i] * y;
+        }
+    }
+#pragma GCC unroll 6
+    for (int j = 0; j < columns; j++)
+        for (int i = 0; i < rows; i++)
+            out[i][at + j] = total(sum[i][j]);
+}
+
+/* out[i][j] = <a[i], row j of b>; faster where b's rows begin with cache lines */
+APART void dots(int64_t rows, int64_t columns, Rows a, const REAL *b, int64_t size,
+                Rows out)
+{
+    for (int64_t j = 0, n; (n = tile_of(columns - j)); j += n)
+        for (int64_t i = 0; i < rows; i += 2) {
+#define PAIR(n) dots_tile(2, n, a + i, b + j * size, size, out + i, j)
+#define LAST(n) dots_tile(1, n, a + i, b + j * size, size, out + i, j)
+            if (i + 1 < rows)
+                BY_SIZE(n, PAIR)
+            else
+                BY_SIZE(n, LAST)
+        }
+    const int64_t whole = size / LANES * LANES;
+    for (int64_t i = 0; whole < size && i < rows; i++)
+        for (int64_t j = 0; j < columns; j++) {
+            REAL s = out[i][j];
+            for (int64_t f = whole; f < size; f++)
+                s += a[i][f] * b[j * size + f];
+            out[i][j] = s;
+        }
+}
+
+/* ---- weighted sums of rows ---- */
+
+/* A matrix whose entry (i, k) is at[rows[i] + columns[k]], such as patches of images */
+typedef struct {
+    const REAL *at;
+    const int64_t *rows, *columns;
+    int64_t high, wide;
+} Gathered;
+
+INLINE void mixes_tile(const int rows, const int vectors, Gathered a, const REAL *x,
+                       int64_t stride, REAL *out, const int64_t *places, int adding)
+{
+    vec sum[MOST][2];
+    const REAL *row[MOST];
+    for (int i = 0; i < rows; i++)
+        sum[i][0] = sum[i][1] = (vec){0}, row[i] = a.at + a.rows[i];
+    for (int64_t k = 0; k < a.wide; k++, x += stride)
+        for (int i = 0; i < rows; i++)
+            for (int v = 0; v < vectors; v++)
+                sum[i][v] += row[i][a.columns[k]] * AT(x + v * LANES);
+#pragma GCC unroll 6
+    for (int i = 0; i < rows; i++) {
+        REAL *to = out + places[i];
+        for (int v = 0; v < vectors; v++, to += LANES)
+            if (adding)
+                AT(to) += sum[i][v];
+            else
+                AT(to) = sum[i][v];
+    }
+}
+
+/* Write or add row i of `a x` at out + places[i]. Rows of x lie `stride` apart and
+   have `size` numbers, which are rounded up to whole vectors in x and in out. */
+APART void mixes(Gathered a, const REAL *x, int64_t stride, int64_t size, REAL *out,
+                 const int64_t *places, int adding)
+{
+    for (int64_t at = 0; at < size; at += STRIP) {
+        Gathered part = a;
+        for (int64_t i = 0, n; (n = tile_of(a.high - i)); i += n, part.rows += n) {
+#define TWO(n) mixes_tile(n, 2, part, x + at, stride, out + at, places + i, adding)
+#define ONE(n) mixes_tile(n, 1, part, x + at, stride, out + at, places + i, adding)
+            if (size - at > LANES)
+                BY_SIZE(n, TWO)
+            else
+                BY_SIZE(n, ONE)
+        }
+    }
+}
+
+/* Go on with the sums of out = a x, where x has less than a strip of columns. The
+   entry (i, k) of a is at a[i down + k right]. `scalar` forbids vectors over k, with
+   which the rounding of a sum would depend on where it was interrupted. */
+INLINE void mixes_narrow(int64_t rows, int64_t count, const REAL *a, int64_t down,
+                         int64_t right, Rows x, int64_t size, REAL *out, int64_t stride,
+                         const int scalar)
+{
+    for (int64_t i = 0; i < rows; i++)
+        for (int64_t f = 0; f < size; f++) {
+            REAL s = out[i * stride + f];
+            for (int64_t k = 0; k < count; k++) {
+                if (scalar)
+                    __asm__("");
+                s += a[k * right + i * down] * x[k][f];
+            }
+            out[i * stride + f] = s;
+        }
+}

@@ -1,0 +1,229 @@
+"""Which kernel takes a run's local steps: by the model and the size of a round.
+
+No clock is asked, nor whether the library is cached. Neither do the number of rounds
+and forgotten rows count: a run that is made longer, or trained again, gets the kernel
+and so the bits that it would have had from the start.
+"""
+
+import logging
+import warnings
+from dataclasses import replace
+from typing import cast
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from dfl_unlearn._base import validate
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.activations import row_bytes
+from dfl_unlearn.engine.config import KernelName, SimulationConfig
+from dfl_unlearn.engine.kernels.autograd import BatchedKernel
+from dfl_unlearn.engine.kernels.batches import Batch
+from dfl_unlearn.engine.kernels.compiler import is_at_hand, library
+from dfl_unlearn.engine.kernels.contract import StepRule
+from dfl_unlearn.engine.kernels.ghost import gains_by_ghost
+from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.stacks.program import Kind, Program
+from dfl_unlearn.models.watching import program_of
+
+_log = logging.getLogger(__name__)
+
+# A round is large from about a millisecond on. Measured with AVX2:
+_PRODUCTS = 3_000_000  # forward, of all peers
+_STEPS = 64  # of all peers, where each is a call of torch; in NumPy four times as many
+_LARGEST = 2**19  # parameters; beyond the cache BLAS is the faster
+_VECTOR = 8  # numbers; what is left of a row takes 16 times as long each
+_TOGETHER, _TOGETHER_BYTES = 8, 2**21  # least peers for vmap; most that one keeps
+
+
+def with_kernel(
+    data: PeerData,
+    model: FlatModel,
+    config: SimulationConfig,
+    recorded: str | None = None,
+) -> SimulationConfig:
+    """Return the configuration with a kernel's name in place of ``auto``.
+
+    - recorded: That of an earlier part of the run. It stays, unless ``auto`` chose
+      it and it cannot run here.
+    - raises DependencyError: If ``compiled`` is named and cannot be built.
+    """
+    name = resolve_kernel(model, config)
+    if name == "compiled":
+        program_for(model, data.store.inputs)
+        library(config.dtype)
+    elif config.kernel in ("auto", "probe"):
+        if recorded is None:
+            name = _faster(data, model, config, name) or name
+        elif _runs_here(recorded, config):
+            name = recorded
+    return replace(config, kernel=cast(KernelName, name))
+
+
+def _runs_here(name: str, config: SimulationConfig) -> bool:
+    if config.device != "cpu":
+        return name in ("vmap", "loop")  # or it is the usual one there
+    return name != "compiled" or is_at_hand(config.dtype)
+
+
+def resolve_kernel(model: FlatModel, config: SimulationConfig) -> str:
+    """Return the kernel that is named, or for ``auto`` that of a small run.
+
+    - returns: ``stacked`` for linear models and multilayer perceptrons,
+      ``convolutional`` for convolutions with max-pooling before them, ``ghost`` for
+      larger models with any convolutions under clipping, else ``loop``; on a GPU
+      ``stacked`` or ``vmap``; unless another one is named. ``probe`` is ``auto``
+      until ``engine.training.probe`` has measured.
+    """
+    name = "auto" if config.kernel == "probe" else config.kernel
+    unfit = _against_ghost(model, config)
+    if name == "ghost" and unfit:
+        raise InvalidArgumentError(
+            f"kernel: must be another one {unfit}, got 'ghost'; use auto"
+        )
+    if name == "ghost" or (name == "auto" and not unfit and gains_by_ghost(model)):
+        return "ghost"
+    if name == "compiled" and config.device == "cpu":
+        return name  # which models it takes depends on the rows: ``program_for``
+    if model.random:
+        if name not in ("auto", "loop"):
+            raise UnsupportedModelError(
+                f"kernel: must be auto, loop or compiled for a model with dropout, got "
+                f"{name!r}; use auto"
+            )
+        return "loop"
+    if config.device != "cpu":
+        if name in ("auto", "stacked") and model.structure is not None:
+            return "stacked"
+        if name in ("stacked", "convolutional", "compiled"):
+            raise InvalidArgumentError(
+                f"kernel: must be auto, vmap or loop with device={config.device!r}, "
+                f"or stacked for linear layers with ReLU, got {name!r}; use auto"
+            )
+        return "vmap" if name == "auto" else name
+    fits = {
+        "stacked": model.structure is not None,
+        "convolutional": model.convolutions is not None,
+    }
+    if name == "auto":
+        return next((kernel for kernel, fit in fits.items() if fit), "loop")
+    fits["stacked"] = model.perceptron is not None
+    if not fits.get(name, True):
+        needed = {
+            "stacked": "a stack of linear layers with ReLU, sigmoid or tanh",
+            "convolutional": "convolutions with 2 x 2 max-pooling, ReLU and linear "
+            "layers",
+        }
+        raise UnsupportedModelError(
+            f"kernel: must be auto, vmap or loop for a model that is not "
+            f"{needed[name]}, got {name!r}; use auto"
+        )
+    return name
+
+
+def _against_ghost(model: FlatModel, config: SimulationConfig) -> str:
+    """Say why the kernel ``ghost`` is not for a run; "" where it is."""
+    if config.clip_norm is None:
+        return "where no gradient is clipped"
+    if config.device != "cpu":
+        return f"with device={config.device!r}"
+    return "" if type(model) is FlatModel else f"for a {type(model).__name__}"
+
+
+def program_for(model: FlatModel, inputs: Tensor) -> Program:
+    """Return what the compiled kernel runs, or say what it does not know."""
+    program = program_of(model, tuple(inputs.shape[1:]))
+    if isinstance(program, str):
+        raise UnsupportedModelError(
+            f"kernel: must be another one for a model with {validate.clean(program)}, "
+            "got 'compiled'; use auto"
+        )
+    return program
+
+
+def _faster(
+    data: PeerData, model: FlatModel, config: SimulationConfig, usual: str
+) -> str | None:
+    """Return a kernel that is faster than the usual one, if rounds are large."""
+    if config.device != "cpu" or not config.local.known or model.size > _LARGEST:
+        return None
+    steps = config.local.per_round(data.sizes)
+    rows = data.sizes / config.local.batches(data.sizes)
+    if config.private is not None:
+        rows[:] = config.private.rate * data.sizes
+    total, stacked = float(steps @ rows), usual == "stacked"
+    large = (
+        steps.sum() >= _STEPS * (4 if stacked else 1) or total * model.size >= _PRODUCTS
+    )
+    if stacked and not large:
+        return None
+    program = program_of(model, tuple(data.store.inputs.shape[1:]))
+    if (
+        isinstance(program, Program)
+        and (large or total * program.products >= _PRODUCTS)
+        and (not stacked or _fills_vectors(program))
+        and data.n >= config.threads
+        and torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
+        and is_at_hand(config.dtype)
+    ):
+        return "compiled"
+    if not large or usual != "loop":
+        return None
+    if model.perceptron is not None:
+        return "stacked"
+    return "vmap" if _gains_by_vmap(data, model, config, float(rows.max())) else None
+
+
+def _fills_vectors(program: Program) -> bool:
+    """Tell whether most of the time of linear layers goes into whole vectors."""
+    single = 0
+    for op in program.operations:
+        if op.kind == Kind.LINEAR:
+            inputs = program.operations[op.source].size
+            single += op.size * (inputs if inputs < 2 * _VECTOR else inputs % _VECTOR)
+    return 16 * single <= program.products
+
+
+def _gains_by_vmap(
+    data: PeerData, model: FlatModel, config: SimulationConfig, rows: float
+) -> bool:
+    """Tell whether a step is small operations, all of which torch has for many peers.
+
+    - rows: Of the largest batch.
+    """
+    if (
+        type(model) is not FlatModel
+        or model.random
+        or config.clip_norm is not None
+        or min(data.n, config.block_peers) < _TOGETHER
+        or hasattr(config.trainer, "react")  # to events: a few peers step at a time
+        or any(_is_looped(part) for _, part in model.modules())
+    ):
+        return False
+    x, y = (torch.zeros_like(a[:1]) for a in (data.store.inputs, data.store.labels))
+    dtype, ones = config.torch_dtype, np.ones(2)
+    rule = StepRule(l2=0.0, weight_decay=0.0, momentum=0.0, clip_norm=None)
+    params = torch.zeros((2, model.size), dtype=dtype)
+    batch = Batch(np.zeros((2, 2), dtype=np.int64), np.ones((2, 2)))
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # others come once a process: no rule
+            warnings.filterwarnings("error", "There is a performance drop")
+            if rows * row_bytes(model, x, dtype) > _TOGETHER_BYTES:
+                return False
+            kernel = BatchedKernel(model, rule, inputs=x, labels=y, dtype=dtype)
+            kernel.step(params, batch, ones, ones, None)
+    except Exception as error:  # of the user's module, which the loop will call
+        _log.debug("kernel vmap: not for this model (%s)", error)
+        return False
+    return True
+
+
+def _is_looped(part: nn.Module) -> bool:
+    """Tell whether vmap makes a layer slower, or shows a hook all peers at once."""
+    hooks = [*part._forward_hooks.values(), *part._forward_pre_hooks.values()]
+    homes = [str(getattr(hook, "__module__", "")) for hook in hooks]
+    images = isinstance(part, nn.Conv2d | nn.Conv3d | nn.ConvTranspose2d)
+    return images or not all(home.startswith("dfl_unlearn.") for home in homes)

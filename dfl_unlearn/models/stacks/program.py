@@ -1,0 +1,134 @@
+"""A model as a list of layers that can be computed by hand."""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from enum import IntEnum, auto
+from math import prod
+
+from dfl_unlearn.models.stacks.linear import LossName
+
+Pair = tuple[int, int]  # down, across
+NONE = -1
+
+
+class Kind(IntEnum):
+    """What a layer does; from ``RELU`` on they are activations."""
+
+    INPUT = 0
+    LINEAR = auto()
+    CONVOLUTION = auto()
+    POOLED_CONVOLUTION = auto()  # stride 1, then max-pooling of 2 x 2
+    MAX_POOL = auto()
+    MEAN_POOL = auto()
+    NORM = auto()
+    ADD = auto()
+    TRANSPOSE = auto()  # between torch's order of an image and channels last
+    WIDEN = auto()  # by channels of zeros
+    LOG_SOFTMAX = auto()
+    DROPOUT = auto()
+    RELU = auto()
+    LEAKY_RELU = auto()
+    CLAMP = auto()
+    SMELU = auto()
+    ELU = auto()
+    TANH = auto()
+    SIGMOID = auto()
+    SILU = auto()
+    SOFTPLUS = auto()
+    GELU = auto()
+    GELU_TANH = auto()
+
+
+@dataclass(frozen=True, kw_only=True)
+class Operation:
+    """One layer, for one row.
+
+    Attributes:
+        kind: What it does.
+        source: Number of the layer that it reads.
+        other: Of the second one, in a sum.
+        weight: Offset in the flat vector.
+        bias: Likewise.
+        shape: (C, H, W) of its outputs, which lie channels last; a vector is (n, 1, 1).
+        window: Of a convolution or of pooling.
+        stride: Of the window.
+        padding: Zeros around a convolution's input.
+        groups: Of a norm; rows of what is transposed; 1 where whole channels drop out.
+        constants: An activation's, in the order of torch's arguments; a norm's epsilon;
+            the rate of dropout.
+    """
+
+    kind: Kind
+    source: int = NONE
+    other: int = NONE
+    weight: int = NONE
+    bias: int = NONE
+    shape: tuple[int, ...]
+    window: Pair = (0, 0)
+    stride: Pair = (0, 0)
+    padding: Pair = (0, 0)
+    groups: int = 0
+    constants: tuple[float, float] = (0.0, 0.0)
+
+    @property
+    def size(self) -> int:
+        """Number of outputs."""
+        return prod(self.shape)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Program:
+    """All that a module does to a row.
+
+    Attributes:
+        operations: The input first; the loss reads the last.
+        loss: A known one.
+        size: P; each parameter is read by one layer.
+    """
+
+    operations: tuple[Operation, ...]
+    loss: LossName
+    size: int
+
+    @property
+    def products(self) -> int:
+        """Multiplications by weights that take one row forward."""
+        count = 0
+        for op in self.operations:
+            read = self.operations[op.source]
+            if op.kind == Kind.LINEAR:
+                count += op.size * read.size
+            elif op.kind in (Kind.CONVOLUTION, Kind.POOLED_CONVOLUTION):
+                pooled = 4 if op.kind == Kind.POOLED_CONVOLUTION else 1
+                count += pooled * op.size * prod(op.window) * read.shape[0]
+        return count
+
+
+def fused(operations: Sequence[Operation]) -> tuple[Operation, ...]:
+    """Return the same function with pooling before ReLU, and inside convolutions."""
+    ops = dict(enumerate(operations))
+    readers = Counter(i for op in operations for i in (op.source, op.other))
+
+    def alone_reads(op: Operation, kind: Kind) -> bool:
+        return ops[op.source].kind == kind and readers[op.source] == 1
+
+    for at, pool in enumerate(operations):
+        if pool.kind != Kind.MAX_POOL:
+            continue
+        if alone_reads(pool, Kind.RELU):
+            relu = ops[pool.source]
+            ops[at] = replace(relu, source=pool.source, shape=pool.shape)
+            at = pool.source
+            ops[at] = pool = replace(pool, source=relu.source)
+        plain = pool.window == pool.stride == (2, 2) and ops[pool.source].stride == (
+            1,
+            1,
+        )
+        if plain and alone_reads(pool, Kind.CONVOLUTION):
+            conv = ops.pop(pool.source)
+            ops[at] = replace(conv, kind=Kind.POOLED_CONVOLUTION, shape=pool.shape)
+    new = {old: number for number, old in enumerate(ops)} | {NONE: NONE}
+    return tuple(
+        replace(op, source=new[op.source], other=new[op.other]) for op in ops.values()
+    )

@@ -1,0 +1,185 @@
+"""Finds a model's ``Program`` by watching which of torch's functions its module calls.
+
+So a class with a ``forward`` of its own is read as well as a sequence of layers. One
+call that ``Calls`` does not know is enough for there to be no program. That includes
+every look at a number, so the list cannot depend on the data.
+"""
+
+import inspect
+import random
+from collections.abc import Callable
+from contextlib import nullcontext
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode, handle_torch_function
+
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.modules.dropout import acting, dropping
+from dfl_unlearn.models.modules.precision import Typed
+from dfl_unlearn.models.stacks.calls import Calls, Unlisted, Value
+from dfl_unlearn.models.stacks.linear import Segment, has_hooks
+from dfl_unlearn.models.stacks.program import NONE, Kind, Program, fused
+from dfl_unlearn.models.stacks.smooth import SmeLU
+
+_QUESTIONS = {"shape", "size", "dim", "ndim", "numel", "__len__", "device"}
+_NAMES = {
+    getattr(home, name + in_place): name
+    for name in vars(Calls)
+    if not name.startswith("_") or name == "__getitem__"
+    for home in (torch, functional, Tensor)
+    for in_place in ("", "_")
+    if hasattr(home, name + in_place)
+}
+_FOUND: WeakKeyDictionary[FlatModel, dict[object, Program | str]] = WeakKeyDictionary()
+
+
+def program_of(model: FlatModel, shape: tuple[int, ...]) -> Program | str:
+    """Return the layers of a step of training, or what the model has that none does.
+
+    - shape: Of one row of inputs.
+    """
+    known, key = _FOUND.setdefault(model, {}), (shape, model.random)
+    if key not in known:
+        try:
+            known[key] = _program(model, shape)
+        except Unlisted as reason:
+            known[key] = str(reason)
+    return known[key]
+
+
+@torch.inference_mode(False)
+@torch.enable_grad()
+def _program(model: FlatModel, shape: tuple[int, ...]) -> Program:
+    if type(model) is not FlatModel and not (model.structure or model.convolutions):
+        raise Unlisted(f"the class {type(model).__name__}")
+    if model.loss_name == "custom":
+        raise Unlisted("a loss of your own")
+    module = model.standalone(torch.empty(0, dtype=torch.float32))
+    if isinstance(module, Typed):
+        module = module.module
+    for part in module.modules():
+        if has_hooks(part) or part._backward_hooks or part._backward_pre_hooks:
+            raise Unlisted(f"a hook on {type(part).__name__}")
+        if type(part) is SmeLU:
+            vars(part).setdefault("forward", partial(_smelu, beta=part.beta))
+    programs, changes = [], []
+    for rows in (2, 3):
+        before = _state(module)
+        programs.append(_watched(model, module, (rows, *shape)))
+        changes.append(_state(module) != before)  # once may be another thread's doing
+    first, second = programs
+    if first != second or all(changes):
+        raise Unlisted("a module that changes from call to call")
+    read = [i for op in first.operations for i in (op.weight, op.bias) if i != NONE]
+    if sorted(read) != [segment.offset for segment in model.segments.values()]:
+        raise Unlisted("a parameter that is read twice or never")
+    return first
+
+
+def _state(module: nn.Module) -> object:
+    """Return what Python code may branch on without asking torch."""
+    attributes = [value for part in module.modules() for value in vars(part).values()]
+    numbers = [value for value in attributes if isinstance(value, int | float)]
+    _, _, *place = np.random.get_state()  # noqa: NPY002
+    return random.getstate(), place, numbers
+
+
+def _smelu(x: Tensor, beta: float) -> Any:
+    """Let the watch see one call in place of those that ``SmeLU`` is made of."""
+    return handle_torch_function(_smelu, (x,), x, beta)
+
+
+def _watched(model: FlatModel, module: nn.Module, shape: tuple[int, ...]) -> Program:
+    """Call the module with a batch of zeros."""
+    x = torch.zeros(shape, dtype=torch.float32)
+    watch = _Watch(x)
+    for pair in zip(module.parameters(), model.segments.values(), strict=True):
+        watch.note(*pair)
+    mode = acting(module, x.device) if model.random else nullcontext()
+    try:
+        with dropping(torch.Generator()), mode, watch:
+            outputs = module(x)
+    except Exception as error:  # the user's code, which may need real rows or float64
+        raise Unlisted(watch.unlisted or f"{error!r} for rows of zeros") from error
+    if watch.unlisted:
+        raise Unlisted(watch.unlisted)
+    last, operations = watch.meaning(outputs), watch.calls.operations
+    if not isinstance(last, Value) or last.layer != len(operations) - 1:
+        raise Unlisted("outputs that are not its last layer's")
+    read = {i for op in operations for i in (op.source, op.other)}
+    if not read.issuperset(range(last.layer)):
+        raise Unlisted("a layer whose outputs are not used")
+    if not model.random and any(op.kind == Kind.DROPOUT for op in operations):
+        raise Unlisted("dropout outside of training")
+    model.module_losses(outputs, torch.zeros(len(x), dtype=torch.int64))  # their shape
+    return Program(operations=fused(operations), loss=model.loss_name, size=model.size)
+
+
+class _Watch(TorchFunctionMode):
+    """Lets calls happen and hands them to ``Calls``.
+
+    Attributes:
+        calls: Has the layers.
+        unlisted: The first call that is no layer; "" for none.
+    """
+
+    def __init__(self, x: Tensor) -> None:
+        self.calls, self.unlisted = Calls(tuple(x.shape[1:])), ""
+        self._rows = len(x)
+        self._seen: dict[int, tuple[Tensor, int, Value | Segment]] = {}
+        self.note(x, Value(0, tuple(x.shape[1:])))
+
+    def note(self, tensor: Tensor, meaning: Value | Segment) -> None:
+        """Say what a tensor is until it is written to. It is kept, and so is its id."""
+        self._seen[id(tensor)] = tensor, tensor._version, meaning
+
+    def meaning(self, given: Any) -> Any:
+        """Return what stands for a tensor; anything else, and constants, as it is."""
+        if id(given) not in self._seen:
+            return given
+        _, version, meaning = self._seen[id(given)]
+        return meaning if version == given._version else given
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        given = [self.meaning(value) for value in args]
+        named = {k: self.meaning(v) for k, v in kwargs.items() if k != "inplace"}
+        result = args[0].clone() if func is _smelu else func(*args, **kwargs)
+        name = getattr(func, "__name__", "a function")
+        if name == "__get__":
+            name = getattr(getattr(func, "__self__", None), "__name__", name)
+        if not self.unlisted and name not in _QUESTIONS:
+            try:
+                self._layer(func, given, named, result)
+            except Unlisted as how:
+                self.unlisted = f"{name.strip('_')} {how}".strip()
+        return result
+
+    def _layer(
+        self, func: object, given: list[Any], named: dict[str, Any], result: Any
+    ) -> None:
+        name = "smelu" if func is _smelu else _NAMES.get(func)
+        if name is None or not isinstance(result, Tensor):
+            raise Unlisted
+        strange = any(isinstance(each, Tensor) for each in (*given, *named.values()))
+        if strange or not given or not isinstance(given[0], Value):
+            raise Unlisted("of constants, parameters or rows that were overwritten")
+        if not torch.is_grad_enabled() or result.dtype != torch.float32:
+            raise Unlisted("without gradients or in another type")
+        if result.shape[:1] != (self._rows,) or not result.numel():
+            raise Unlisted("across rows")
+        write = getattr(self.calls, name)
+        try:
+            inspect.signature(write).bind(*given, **named)
+        except TypeError as error:
+            raise Unlisted("with unusual arguments") from error
+        self.calls.shape = tuple(result.shape[1:])
+        self.note(result, write(*given, **named))

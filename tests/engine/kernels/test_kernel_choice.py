@@ -1,0 +1,160 @@
+"""What ``auto`` takes, and that a run does not suffer from the choice."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+from networks import needs_a_compiler
+from torch import nn
+
+from dfl_unlearn import (
+    ExecutionConfig,
+    ForgetRequest,
+    LocalSteps,
+    PeerData,
+    SimulationConfig,
+    resume,
+    simulate,
+)
+from dfl_unlearn.engine.kernels import choice
+from dfl_unlearn.engine.simulator import retrain
+from dfl_unlearn.errors import UnsupportedModelError
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.zoo import models
+
+LARGE = SimulationConfig(rounds=2, local=LocalSteps(steps=32, batch_size=4))
+DATA = PeerData.load("digits", peers=8, seed=0)
+
+chooses_compiled = pytest.mark.skipif(
+    torch.backends.cpu.get_cpu_capability() not in ("AVX2", "AVX512"),
+    reason="auto takes the compiled kernel with AVX2 only",
+)
+
+
+class Between(nn.Module):
+    def __init__(self, layer, read=lambda x: x):
+        super().__init__()
+        self.layer, self.read, self.last = layer, read, nn.Linear(64, 10)
+
+    def forward(self, x):
+        return self.last(self.read(self.layer(x.view(-1, 8, 8))).flatten(1))
+
+
+def own(*layers):
+    return FlatModel(nn.Sequential(*layers), "cross-entropy")
+
+
+def zoo(name, **fields):
+    return models.build(name, input_shape=(64,), num_classes=10, **fields)
+
+
+def recurrent(kind):
+    return own(Between(kind(8, 8, batch_first=True), lambda found: found[0]))
+
+
+def kernel_of(run):
+    return run.info["arithmetic"]["kernel"]
+
+
+@chooses_compiled
+@pytest.mark.parametrize(
+    ("model", "small", "large", "without_a_compiler"),
+    [
+        (zoo("logistic"), "stacked", "compiled", "stacked"),
+        (zoo("mlp", hidden=(1024, 1024)), "stacked", "stacked", "stacked"),
+        (zoo("mlp", hidden=(10, 256)), "stacked", "stacked", "stacked"),
+        (zoo("small-cnn"), "convolutional", "compiled", "convolutional"),
+        (zoo("resnet8", width=8), "loop", "compiled", "loop"),
+        (zoo("mlp", smooth=True), "loop", "compiled", "vmap"),
+        (own(nn.Linear(64, 10), nn.Tanh()), "loop", "compiled", "stacked"),
+        (own(nn.Dropout(), nn.Linear(64, 10)), "loop", "compiled", "loop"),
+        (recurrent(nn.GRU), "loop", "vmap", "vmap"),
+        (recurrent(nn.LSTM), "loop", "loop", "loop"),
+        (own(Between(nn.Tanh(), lambda x: x if x.any() else -x)), *["loop"] * 3),
+    ],
+)
+def test_the_kernel_follows_model_and_round(
+    model, small, large, without_a_compiler, monkeypatch
+):
+    def chosen(config, data=DATA):
+        return choice.with_kernel(data, model, config).kernel
+
+    monkeypatch.setattr(choice, "is_at_hand", lambda _: True)
+    assert (
+        chosen(SimulationConfig(rounds=10**6, local=LocalSteps(batch_size=1))) == small
+    )
+    assert (
+        chosen(LARGE)
+        == large
+        == chosen(LARGE, DATA.without(ForgetRequest.whole_peer(0)))
+    )
+    monkeypatch.setattr(choice, "is_at_hand", lambda _: False)
+    assert chosen(LARGE) == without_a_compiler
+
+
+@needs_a_compiler
+@chooses_compiled
+@pytest.mark.long
+@pytest.mark.parametrize("threads", [1, 2])
+def test_auto_has_the_digest_of_the_run_that_names_its_kernel(
+    tmp_path, threads, caplog
+):
+    config = replace(LARGE, threads=threads)
+    named = simulate("ring", DATA, "mlp", replace(config, kernel="compiled"))
+    simulate("ring", DATA, "mlp", replace(config, rounds=1), folder=tmp_path / "run")
+    run = resume(tmp_path / "run", rounds=2)
+    assert kernel_of(run) == "compiled"
+    assert run.digest == named.digest == retrain(run, DATA).digest
+    assert "other libraries" not in caplog.text
+
+
+@needs_a_compiler
+@chooses_compiled
+@pytest.mark.ray
+def test_workers_give_the_same_digest():
+    config = replace(LARGE, block_peers=4, local=replace(LARGE.local, optimizer="adam"))
+    model = own(nn.Linear(64, 16), nn.GELU(), nn.Dropout(), nn.Linear(16, 10))
+    on_ray = ExecutionConfig(engine="ray", workers=2)
+    run = simulate("ring", DATA, model, config, execution=on_ray)
+    assert kernel_of(run) == "compiled"
+    assert run.digest == simulate("ring", DATA, model, config).digest
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("command", ["no-such-compiler", "false"])
+def test_without_a_compiler_there_is_no_word_and_the_kernel_stays(
+    command, tmp_path, monkeypatch, no_memory_of_compilers, capfd, caplog
+):
+    named = simulate("ring", DATA, "mlp", replace(LARGE, kernel="stacked"))
+    with monkeypatch.context() as machine:
+        machine.setenv("CC", command)
+        simulate("ring", DATA, "mlp", replace(LARGE, rounds=1), folder=tmp_path / "run")
+    no_memory_of_compilers()
+    assert resume(tmp_path / "run", rounds=2).digest == named.digest
+    assert (*capfd.readouterr(), caplog.text) == ("", "", "")
+
+
+@needs_a_compiler
+@chooses_compiled
+@pytest.mark.long
+def test_a_run_goes_on_where_there_is_no_compiler(
+    tmp_path, monkeypatch, no_memory_of_compilers, caplog
+):
+    run = simulate("ring", DATA, "logistic", LARGE, folder=tmp_path / "run")
+    monkeypatch.setenv("CC", "no-such-compiler")
+    no_memory_of_compilers()
+    again = retrain(run, DATA)
+    assert (kernel_of(run), kernel_of(again)) == ("compiled", "stacked")
+    torch.testing.assert_close(again.state.params, run.state.params)
+    assert kernel_of(resume(tmp_path / "run", rounds=3)) == "stacked"
+    assert "kernel compiled, then stacked" in caplog.text
+
+
+def test_a_named_kernel_that_does_not_fit_leaves_no_folder(tmp_path):
+    model, config = (
+        own(nn.Linear(64, 10), nn.PReLU()),
+        replace(LARGE, kernel="compiled"),
+    )
+    with pytest.raises(UnsupportedModelError, match="with prelu, got 'compiled'; use"):
+        simulate("ring", DATA, model, config, folder=tmp_path / "run")
+    assert not list(tmp_path.iterdir())
