@@ -1,161 +1,113 @@
-"""Where a round of stacked peers goes, and two attempts to make its kernel faster.
+"""Where a round of the races goes, and what the compiled kernel gains with other steps.
 
-A step of 16 peers with 32 rows of 784 floats each, softmax regression and an MLP, as
-``engine/kernels/stacked.py`` takes it; one thread. Every part is timed by itself on the
-same arrays, and beside it what the part could take at the speed of one large product or
-of one copy of memory, measured in the same run.
-
-The attempts, against the kernel's own way in turn:
-
-- ``fused``: the gradient's product is added to the parameters at once (baddbmm), which
-  saves one pass over them, and with it the gradient norms that records need;
-- ``in order``: rows are read where they lie, without the copy into a batch, as if
-  nobody reshuffled them.
+The limit is the time of a round's matrix products, forth and back, at the speed of one
+large product. Beside it stands the time of reading the rows once. One thread.
 
     python benchmarks/kernel_parts.py
 """
 
-import os
 import statistics
 import time
-from collections.abc import Callable
+from collections import Counter
+from contextlib import ExitStack
+from dataclasses import replace
+from unittest import mock
 
-os.environ.setdefault("OMP_NUM_THREADS", "1")
-os.environ.pop("OPENBLAS_CORETYPE", None)  # see benchmarks/engine.py
+import engine  # limits the threads before NumPy is loaded
+from others.job import Job
+from tables import write_table
+from torch import nn
 
-import numpy as np
-import torch
+from dfl_unlearn import ExecutionConfig, FlatModel, LocalSteps, simulate
+from dfl_unlearn.engine.kernels.choice import program_for, resolve_kernel
+from dfl_unlearn.engine.kernels.compiled import CompiledKernel
+from dfl_unlearn.engine.rounds.inline import Inline
+from dfl_unlearn.engine.rounds.shard import Shard
+from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 
-from dfl_unlearn._base.arrays import gather_rows
-from dfl_unlearn.engine.kernels.stacked import losses_and_delta
-from dfl_unlearn.engine.threads import blas_report, limited_threads
+PARTS = {
+    "round": (Inline, "advance"),
+    "steps": (CompiledKernel, "_train"),
+    "mixing": (Shard, "_mix"),
+}
 
-PEERS, CHUNK, ROWS, BATCH, WIDTH = 1000, 16, 200, 32, 784
-CLASSES = 10
+
+def milliseconds(job: Job) -> dict[str, float]:
+    """Return the medians of the parts over a run's rounds but the first."""
+    rounds: list[Counter] = []
+
+    def timed(part, method):
+        def call(*arguments):
+            if part == "round":
+                rounds.append(Counter())
+            began = time.perf_counter()
+            result = method(*arguments)
+            rounds[-1][part] += 1e3 * (time.perf_counter() - began)
+            return result
+
+        return call
+
+    with ExitStack() as patches:
+        for part, (owner, name) in PARTS.items():
+            method = timed(part, getattr(owner, name))
+            patches.enter_context(mock.patch.object(owner, name, method))
+        simulate(
+            job.topology,
+            job.data,
+            job.model,
+            job.config,
+            execution=ExecutionConfig(engine="inline"),
+        )
+    return {part: statistics.median(one[part] for one in rounds[1:]) for part in PARTS}
 
 
-def median(work: Callable[[int], object], repeats: int = 60) -> float:
-    """Return the median seconds of some work on chunk after chunk."""
-    times = []
-    for k in range(repeats):
-        began = time.perf_counter()
-        work(k * CHUNK % (PEERS - CHUNK))
-        times.append(time.perf_counter() - began)
-    return statistics.median(times)
+def limits(job: Job) -> dict[str, float]:
+    rows = job.data.store.inputs
+    program = program_for(job.model, rows)
+    first = next(i for i, op in enumerate(program.operations) if op.weight >= 0)
+    # Three products a layer; the first one's inputs need no gradient.
+    spared = replace(program, operations=program.operations[: first + 1]).products
+    operations = 2 * len(rows) * (3 * program.products - spared)
+    speed = statistics.median(engine.peak() for _ in range(9))
+    began = time.perf_counter()
+    rows.sum()
+    reading = time.perf_counter() - began
+    return {"limit": 1e3 * operations / speed, "reading": 1e3 * reading}
+
+
+def other_steps():
+    """Yield jobs of 16 peers by name."""
+    for name in ("mlp", "small-cnn", "resnet8"):
+        job = Job.of(name, 16, rounds=4)
+        private = replace(job.config, local=LocalSteps(), trainer=DpGossip(rate=0.16))
+        yield f"{name}, private", replace(job, config=private)
+    job = Job.of("mlp", 16, rounds=8)
+    adam = replace(job.config.local, optimizer="adam", learning_rate=1e-3)
+    yield "mlp, Adam", replace(job, config=replace(job.config, local=adam))
+    for name, layers in ("GELU", [nn.GELU()]), ("dropout", [nn.ReLU(), nn.Dropout()]):
+        module = nn.Sequential(nn.Linear(784, 64), *layers, nn.Linear(64, 10))
+        yield f"mlp, {name}", replace(job, model=FlatModel(module, "cross-entropy"))
 
 
 def main() -> None:
-    draws = np.random.default_rng(0)
-    store = draws.standard_normal((PEERS * ROWS, WIDTH), dtype=np.float32)
-    large = draws.standard_normal((1024, 1024), dtype=np.float32)
-    out = np.empty_like(large)
-    source, target = np.ones(2**26, np.float32), np.ones(2**26, np.float32)
-    with limited_threads(1):
-        speed = 2 * 1024**3 / median(lambda k: np.matmul(large, large, out=out), 20)
-        copied = 8 * len(source) / median(lambda k: np.copyto(target, source), 5)
-        print(
-            f"one large product {speed / 1e9:.0f} GFLOP/s, "
-            f"a copy {copied / 1e9:.1f} GB/s"
+    table = []
+    for name, peers in (("softmax", 100), ("mlp", 100), ("cnn", 16)):
+        job = Job.of(name, peers, rounds=20)
+        found = milliseconds(
+            replace(job, config=replace(job.config, kernel="compiled"))
         )
-        for hidden in (CLASSES, 64):
-            parts(store, draws, hidden, speed, copied)
-        print("BLAS:", blas_report())
-
-
-def parts(
-    store: np.ndarray, draws: np.random.Generator, out: int, speed: float, copied: float
-) -> None:
-    """Print the parts of a step whose first layer has ``out`` outputs."""
-    theta = draws.standard_normal((PEERS, out, WIDTH), dtype=np.float32)
-    x = np.empty((CHUNK * BATCH, WIDTH), np.float32)
-    batch = x.reshape(CHUNK, BATCH, WIDTH)
-    z = np.empty((CHUNK, BATCH, out), np.float32)
-    delta = 1e-6 * draws.standard_normal(z.shape, dtype=np.float32)
-    gradient = np.empty((CHUNK, out, WIDTH), np.float32)
-    labels = draws.integers(out, size=(CHUNK, BATCH))
-    weights = np.full((CHUNK, BATCH), 1 / BATCH)
-
-    def drawn(first: int) -> np.ndarray:
-        within = draws.integers(ROWS, size=(CHUNK, BATCH))
-        return (within + ROWS * np.arange(first, first + CHUNK)[:, None]).reshape(-1)
-
-    places = {k: drawn(k) for k in range(0, PEERS, CHUNK)}
-
-    def gather(k: int) -> None:
-        gather_rows(store, places[k - k % CHUNK], x)
-
-    def forward(k: int) -> None:
-        np.matmul(batch, theta[k : k + CHUNK].transpose(0, 2, 1), out=z)
-
-    def loss(k: int) -> None:
-        losses_and_delta("cross-entropy", z, labels, weights)
-
-    def backward(k: int) -> None:
-        np.matmul(delta.transpose(0, 2, 1), batch, out=gradient)
-
-    def norms(k: int) -> None:
-        flat = gradient.reshape(CHUNK, 1, -1)
-        np.matmul(flat, flat.transpose(0, 2, 1))
-
-    def update(k: int) -> None:
-        theta[k : k + CHUNK] -= gradient
-
-    flops, size = 2 * CHUNK * BATCH * WIDTH * out, 4 * CHUNK * out * WIDTH
-    bytes_of = {
-        "rows copied into a batch": (gather, 0, 8 * x.size),
-        "forward product": (forward, flops, 0),
-        "loss and its slope": (loss, 0, 8 * z.size),
-        "gradient product": (backward, flops, 0),
-        "gradient norms": (norms, 0, size),
-        "update": (update, 0, 3 * size),
-    }
-    times = {name: median(work) for name, (work, _, _) in bytes_of.items()}
-    total = sum(times.values())
-    print(f"\nfirst layer {WIDTH}-{out}: {1e6 * total:.0f} us a step of {CHUNK} peers")
-    for name, (_, operations, moved) in bytes_of.items():
-        least = operations / speed + moved / copied
-        print(
-            f"  {name:26} {100 * times[name] / total:4.0f} %   "
-            f"{1e6 * times[name]:6.0f} us, at full speed {1e6 * least:5.0f} us"
+        found["rest"] = found["round"] - found["steps"] - found["mixing"]
+        found |= limits(job)
+        table.append({"race": name} | found)
+        print(f"{name}, ms:", ", ".join(f"{k} {ms:.1f}" for k, ms in found.items()))
+    write_table("kernel_parts", table)
+    for name, job in other_steps():
+        usual = resolve_kernel(job.model, job.config)
+        theirs, ours = (
+            milliseconds(replace(job, config=replace(job.config, kernel=k)))["round"]
+            for k in (usual, "compiled")
         )
-    parameters, slopes = torch.from_numpy(theta), torch.from_numpy(delta)
-    rows = torch.from_numpy(batch)
-    ordered = store.reshape(PEERS, ROWS, WIDTH)
-
-    def own(k: int) -> None:
-        for part in (gather, forward, loss, backward, norms, update):
-            part(k)
-
-    def fused(k: int) -> None:
-        for part in (gather, forward, loss):
-            part(k)
-        torch.baddbmm(
-            parameters[k : k + CHUNK],
-            slopes.transpose(1, 2),
-            rows,
-            alpha=-1,
-            out=parameters[k : k + CHUNK],
-        )
-
-    def in_order(k: int) -> None:
-        read = ordered[k : k + CHUNK, :BATCH]
-        np.matmul(read, theta[k : k + CHUNK].transpose(0, 2, 1), out=z)
-        loss(k)
-        np.matmul(delta.transpose(0, 2, 1), read, out=gradient)
-        norms(k)
-        update(k)
-
-    ways = {"fused": fused, "in order": in_order}
-    ratios: dict[str, list[float]] = {name: [] for name in ways}
-    for _ in range(7):
-        usual = median(own, 30)
-        for name, way in ways.items():
-            ratios[name].append(usual / median(way, 30))
-    for name, found in ratios.items():
-        print(
-            f"  attempt {name!r}: {statistics.median(found):.2f} times as fast "
-            f"({min(found):.2f} to {max(found):.2f})"
-        )
+        print(f"{name}: {theirs:.1f} ms by {usual}, {ours:.1f}: {theirs / ours:.1f} x")
 
 
 if __name__ == "__main__":
