@@ -8,6 +8,7 @@ import json
 import re
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from dataclasses import MISSING, Field, fields, is_dataclass
+from functools import lru_cache
 from typing import Any
 
 _PLAIN = re.compile(r"[A-Za-z_][\w./:-]*")  # needs no quotes
@@ -103,6 +104,7 @@ def _changed(value: Any, base: Any, always: Collection[str]) -> dict[str, Any]:
     return found
 
 
+@lru_cache(maxsize=512)  # defaults are only compared with
 def _default(each: Field[Any]) -> Any:
     if each.default_factory is not MISSING:
         return each.default_factory()

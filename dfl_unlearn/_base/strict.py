@@ -260,17 +260,17 @@ class _Reader:
     def _fields(
         self, settings: dict[str, Setting], table: dict[str, Any], path: str
     ) -> dict[str, Any]:
-        known = tuple(
-            key
-            for key, setting in settings.items()
-            if _readable(setting.annotation, self.registries)
-        )
+        def readable(key: str) -> bool:
+            return _readable(settings[key].annotation, self.registries)
+
+        known = {key for key in table if key in settings and readable(key)}
         for key in table:
             if key not in known:
-                self._fail(_join(path, key), "unknown key. " + _hint(key, known))
+                hint = _hint(key, tuple(filter(readable, settings)))
+                self._fail(_join(path, key), "unknown key. " + hint)
         read = {}
         for key, setting in settings.items():
-            if key in table and key in known:
+            if key in known:
                 read[key] = self.value(setting.annotation, table[key], _join(path, key))
             elif setting.required:
                 needed = _describe(setting.annotation)

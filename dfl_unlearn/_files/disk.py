@@ -9,6 +9,7 @@ import errno
 import fcntl
 import logging
 import os
+from contextlib import suppress
 from pathlib import Path
 
 _log = logging.getLogger(__name__)
@@ -47,6 +48,13 @@ def sync(handle: int, path: str | Path) -> None:
         if error.errno not in _UNABLE:
             raise
         _say("cannot flush: a power failure may lose the newest files", path)
+
+
+def start_writing(handle: int) -> None:
+    """Let the disk begin with a file, so that a later ``sync`` has less to wait for."""
+    if hasattr(os, "posix_fadvise"):
+        with suppress(OSError):  # advice: what fails, fails again in ``sync``
+            os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def sync_folder(path: str | Path) -> None:

@@ -17,7 +17,7 @@ from functools import cache
 from pathlib import Path
 
 from dfl_unlearn._base import validate
-from dfl_unlearn._files.disk import open_file, sync, sync_folder
+from dfl_unlearn._files.disk import open_file, start_writing, sync, sync_folder
 from dfl_unlearn._files.json_text import from_json
 from dfl_unlearn._files.tensors import TensorForm, from_safetensors, to_safetensors
 from dfl_unlearn.errors import InvalidArgumentError, StoreWriteError
@@ -187,6 +187,8 @@ def new_file(
             write_all(handle, data)
             if durable:
                 sync(handle, path)
+            elif _WAITING.get() is not None:
+                start_writing(handle)
         finally:
             os.close(handle)
     except BaseException:

@@ -10,8 +10,9 @@ import errno
 import logging
 import os
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -32,11 +33,40 @@ from dfl_unlearn.errors import (
 )
 
 _LOG = logging.getLogger(__name__)
+_MANY = 32  # records with the same keys that are worth encoding column by column
 
 
 def encode_line(where: str, record: Mapping[str, Any]) -> bytes:
     """Return ``<crc32 of the JSON, 8 hex digits> <canonical JSON>`` and a newline."""
-    body = to_json(where, record).encode()
+    return _line(to_json(where, record))
+
+
+def encode_lines(where: str, records: Iterable[Mapping[str, Any]]) -> bytes:
+    """Return the ``encode_line`` of every record; many alike take half the time."""
+    bodies: list[str] = []
+    for keys, group in groupby(records, key=tuple):
+        rows = list(group)
+        if len(rows) < _MANY or set(map(type, keys)) != {str}:
+            bodies += (to_json(where, row) for row in rows)
+        else:
+            columns = (_entries(where, k, [r[k] for r in rows]) for k in sorted(keys))
+            bodies += (f"{{{','.join(row)}}}" for row in zip(*columns, strict=True))
+    return b"".join(map(_line, bodies))
+
+
+def _entries(where: str, key: str, values: list[Any]) -> Iterable[str]:
+    """Return ``"key":value`` as JSON for every value of a column."""
+    name, kinds = to_json(where, key) + ":", set(map(type, values))
+    if kinds in ({str}, {int}):  # of which equal ones look the same
+        texts = {value: name + to_json(where, value) for value in set(values)}
+        return map(texts.__getitem__, values)
+    if kinds == {float}:
+        return [name + text for text in to_json(where, values)[1:-1].split(",")]
+    return [name + to_json(where, value) for value in values]
+
+
+def _line(text: str) -> bytes:
+    body = text.encode()
     return b"%08x %s\n" % (zlib.crc32(body), body)
 
 
@@ -104,8 +134,7 @@ class LineFile:
             with self._held():
                 for _ in self.records():
                     pass
-        name = self.place.name
-        lines = b"".join(encode_line(name, record) for record in records)
+        lines = encode_lines(self.place.name, records)
         append_line(self.place, lines, durable=durable, private=self._private)
         self._checked = True
 

@@ -142,9 +142,10 @@ def compared_rows(view: EvaluationView) -> tuple[TensorBatch, TensorBatch] | Non
     """
     forgotten, tests = view.rows("forget"), view.rows("test")
     if view.data.num_classes:
-        if not np.isin(_classes(forgotten), _classes(tests)).any():
+        try:
+            rows = matched_rows(view)
+        except MissingInputError:
             return None
-        rows = matched_rows(view)
         return rows.members, rows.others
     count = min(len(forgotten), len(tests))
     drawn = _rng(view, _DRAW_WITHOUT_CLASSES).choice(len(tests), count, replace=False)

@@ -16,31 +16,35 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.experiment.definition import Experiment
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.registry import ADDED_NAMES
+from dfl_unlearn.sections import TopologySection
 from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.checks import check_before_training
 from dfl_unlearn.unlearning.contracts import label_of
 
+_last_network: dict[tuple[str | None, str], Topology] = {}
+
 
 def build_parts(
-    experiment: Experiment, *, max_graph_mb: int | None = None
+    experiment: Experiment,
+    *,
+    max_graph_mb: int | None = None,
+    occasion: str | None = None,
 ) -> tuple[Topology, PeerData, FlatModel]:
     """Build network, data and model of an experiment; writes nothing.
 
     Args:
         experiment: What to build.
         max_graph_mb: Limit of a graph file's size in MB; None is 256.
+        occasion: Names a sweep's work, in which a network that was built last is
+            used again; see ``engine.sharing.key``.
 
     Returns:
         The three.
     """
-    section = experiment.topology
-    options = dict(section.fields)
-    if max_graph_mb is not None and section.use not in topologies:
-        options["max_bytes"] = max_graph_mb * 2**20
-    with _naming(topology=(*section.fields, "mixing")):
-        topology = load_topology(section.use, mixing=section.mixing, **options)
+    topology = _network(experiment.topology, max_graph_mb, occasion)
     check_network(on_network(experiment.training, topology), topology)
     source = experiment.data
     split = source.partition
@@ -103,6 +107,24 @@ def resolved_requests(
         replace(r, request_id=r.request_id or f"r{k}").numbered(labels).resolve(data)
         for k, r in enumerate(experiment.forget)
     ]
+
+
+def _network(
+    section: TopologySection, max_graph_mb: int | None, occasion: str | None
+) -> Topology:
+    key = occasion, repr(section)
+    if (known := _last_network.get(key)) is not None:
+        return known
+    _last_network.clear()
+    options = dict(section.fields)
+    if max_graph_mb is not None and section.use not in topologies:
+        options["max_bytes"] = max_graph_mb * 2**20
+    with _naming(topology=(*section.fields, "mixing")):
+        topology = load_topology(section.use, mixing=section.mixing, **options)
+    # A user's family or rule may give another network at every call.
+    if occasion is not None and ADDED_NAMES.isdisjoint((section.use, section.mixing)):
+        _last_network[key] = topology
+    return topology
 
 
 @contextmanager

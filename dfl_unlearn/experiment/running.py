@@ -70,7 +70,8 @@ def run_experiment(
     Returns:
         The run, the outcomes, and one table of metrics per outcome.
     """
-    parts = build_parts(experiment, max_graph_mb=max_graph_mb)
+    occasion = None if index is None else index.occasion
+    parts = build_parts(experiment, max_graph_mb=max_graph_mb, occasion=occasion)
     check_start(*parts, experiment.training, experiment.execution)
     check_requests(experiment, *parts)
     if experiment.report.tensorboard:

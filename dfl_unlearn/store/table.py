@@ -10,6 +10,8 @@ import html
 import io
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import repeat
+from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -82,10 +84,8 @@ class ResultsTable:
         """
         more = [c for c in MORE_COLUMNS if any(columns.get(c, ()))]
         names = (*COLUMNS, *more)
-        rows = [
-            dict(zip(names, cells, strict=True))
-            for cells in zip(*(columns[c] for c in names), strict=True)
-        ]
+        lines = zip(*(columns[c] for c in names), strict=True)
+        rows = list(map(dict, map(zip, repeat(names), lines)))
         kinds = tuple(set(map(type, columns[c])) for c in names)
         exact = (*EXACT, *(str for _ in more))
         if (
@@ -135,15 +135,14 @@ class ResultsTable:
         They are ``COLUMNS``; then ``name`` where peers have one, and ``settings`` and
         ``run`` where rows of one case, protocol and request differ in them.
         """
-        names = any(row.get("name") for row in self.rows)
-        apart = []
-        for column in ("settings", "run"):
-            first: dict[tuple[str, ...], str] = {}
-            for row in self.rows:
-                about = (row["case"], row["protocol"], row["request"])
-                if first.setdefault(about, row.get(column, "")) != row.get(column, ""):
-                    apart.append(column)
-                    break
+        names = any(self._column("name"))
+        about = list(map(itemgetter("case", "protocol", "request"), self.rows))
+        groups = len(set(about))
+        apart = [
+            column
+            for column in ("settings", "run")
+            if len(set(zip(about, self._column(column), strict=True))) > groups
+        ]
         return (*COLUMNS, *(("name",) if names else ()), *apart)
 
     @property
@@ -156,7 +155,12 @@ class ResultsTable:
         return self.frame
 
     def _cells(self, columns: tuple[str, ...]) -> dict[str, list[Any]]:
-        return {c: [row.get(c, "") for row in self.rows] for c in columns}
+        return {c: self._column(c) for c in columns}
+
+    def _column(self, name: str) -> list[Any]:
+        if name in COLUMNS:
+            return list(map(itemgetter(name), self.rows))
+        return [row.get(name, "") for row in self.rows]
 
     def _frame(self, columns: tuple[str, ...]) -> "pd.DataFrame":
         import pandas as pd
@@ -236,7 +240,7 @@ class ResultsTable:
         cells = self._cells(self.columns)
         for name in cells.keys() & {*TEXT_COLUMNS, *MORE_COLUMNS}:
             safe = {text: harmless(text) for text in set(cells[name])}
-            cells[name] = [safe[text] for text in cells[name]]
+            cells[name] = list(map(safe.__getitem__, cells[name]))
         writer.writerow(cells)
         writer.writerows(zip(*cells.values(), strict=True))
         path = Path(path)

@@ -15,6 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dfl_unlearn._files.files import make_folder, together
+from dfl_unlearn._files.lines import encode_line, encode_lines
 from dfl_unlearn._files.tensors import to_safetensors
 from dfl_unlearn.errors import (
     ConfigError,
@@ -419,3 +420,16 @@ def test_files_written_together_reach_the_disk_before_any_is_in_its_place(
         ("move", "two"),
         ("sync", folder.root.name),
     ]
+
+
+def test_many_records_have_the_lines_of_each_alone():
+    texts, numbers = ["a,b", 'ε"\n', ""], [0.0, -0.0, 1e-300]
+    mixed = [1, 1.0, True, None, [1, {"b": 2, "a": 1}]]
+    rows = [
+        {"text": texts[k % 3], "x": numbers[k % 3], 'an"y': mixed[k % 5], "k": k // 9}
+        for k in range(80)
+    ]
+    rows[40:40] = [{"other": 1}, *[{}] * 40]
+    assert encode_lines("f", rows) == b"".join(encode_line("f", row) for row in rows)
+    with pytest.raises(InvalidArgumentError, match="f: must hold finite numbers"):
+        encode_lines("f", [{"x": float("inf")}] * 40)

@@ -13,6 +13,7 @@ from dfl_unlearn._base import validate
 from dfl_unlearn._base.arrays import raw_bytes
 from dfl_unlearn._base.fields import stored_fields
 from dfl_unlearn._files.damage import understood
+from dfl_unlearn._files.files import together
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.folder.settings import request_from
 from dfl_unlearn.engine.rounds.history import (
@@ -51,16 +52,15 @@ def write_topology(folder: RunFolder, topology: Topology) -> None:
     """Write a network: the graph to look at, its matrix in CSR parts."""
     from dfl_unlearn.topology.files import save_graph
 
-    save_graph(topology, folder.path("topology.graphml"), strict=False)
     weights = topology.weights
-    folder.write_tensors(
-        "weights.safetensors",
-        {
-            "indptr": weights.indptr.astype(np.int64),
-            "indices": weights.indices.astype(np.int64),
-            "values": weights.data.astype(np.float64),
-        },
-    )
+    parts: dict[str, NDArray[Any]] = {
+        "indptr": weights.indptr.astype(np.int64),
+        "indices": weights.indices.astype(np.int64),
+        "values": weights.data.astype(np.float64),
+    }
+    with together():
+        save_graph(topology, folder.path("topology.graphml"), strict=False)
+        folder.write_tensors("weights.safetensors", parts)
 
 
 def read_topology(folder: RunFolder, manifest: Mapping[str, Any]) -> Topology:

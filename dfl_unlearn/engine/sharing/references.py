@@ -17,6 +17,7 @@ from pathlib import Path
 import torch
 
 from dfl_unlearn._files.damage import understood
+from dfl_unlearn._files.files import together
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig
@@ -147,7 +148,8 @@ def write_reference(
         entry |= {"format": FORMAT, "seconds": arrays.pop(_SECONDS).tolist()}
         tensors = {name: torch.as_tensor(array) for name, array in arrays.items()}
         entry |= {"key": key, "tensors": tensors_digest(tensors)}
-    folder.write_tensors(f"{at}/state.safetensors", tensors)
+    with together():  # with its new folders
+        folder.write_tensors(f"{at}/state.safetensors", tensors)
     folder.write_json(f"{at}/manifest.json", {**entry, "info": info})
     return at
 
