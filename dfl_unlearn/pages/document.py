@@ -148,7 +148,7 @@ def document(title: str, body: Html, *, scripts: Sequence[str] = ()) -> str:
     - returns: The document; plotly's script is in it once if a figure is.
     """
     drawn = _CHART in body
-    plotly = [_part("plotly/plotly-cartesian.min.js")] if drawn else []
+    plotly = [_plotly()] if drawn else []
     sources = [*plotly, _part("page.js"), *scripts]
     sources = [source.replace("\r\n", "\n") for source in sources]
     if drawn:
@@ -188,6 +188,23 @@ _NO_SCRIPT = (
 @cache
 def _part(name: str) -> str:
     return files("dfl_unlearn.pages").joinpath(name).read_text("utf-8")
+
+
+def _plotly() -> str:
+    """Return plotly's script with its two outermost functions as ``(function ...)``.
+
+    Browsers compile those at once. As arrow functions they are skimmed first and parsed
+    again when called, which delays the first figure by a third.
+    """
+    source = _part("plotly/plotly-cartesian.min.js").replace("\r\n", "\n")
+    for arrow, plain in (
+        ("this, () => {\n", "this, (function () {\n"),
+        ("var Plotly=(()=>{", "var Plotly=(function(){"),
+        ("return Plotly;\n}", "return Plotly;\n})"),
+    ):
+        assert source.count(arrow) == 1, "plotly's script has another frame"
+        source = source.replace(arrow, plain)
+    return source
 
 
 def _hash(source: str) -> str:
