@@ -6,8 +6,11 @@ entry-point group, so a new file or an installed package is enough to add an ent
 
 import difflib
 import importlib
+import os
 import pkgutil
-from collections.abc import Callable, Iterator
+import sys
+from collections.abc import Callable, Hashable, Iterator
+from functools import lru_cache
 from importlib.metadata import entry_points
 from typing import Any, Generic, TypeVar, overload
 
@@ -193,8 +196,19 @@ class Registry(Generic[T]):
             inside = getattr(module, "__path__", [])
             for found in pkgutil.walk_packages(inside, f"{package}."):
                 importlib.import_module(found.name)
-        for point in entry_points(group=f"dfl_unlearn.{self.kind}"):
+        for point in _installed().select(group=f"dfl_unlearn.{self.kind}"):
             self.register(point.name)(point.load())
+
+
+def _installed() -> Any:
+    """Return all entry points; packages are looked through again after a change."""
+    folders = [folder for folder in sys.path if os.path.isdir(folder)]
+    return _entry_points((*sys.path, *(os.stat(f).st_mtime_ns for f in folders)))
+
+
+@lru_cache(maxsize=1)
+def _entry_points(state: Hashable) -> Any:
+    return entry_points()
 
 
 class JoinedRegistry(Registry[T]):

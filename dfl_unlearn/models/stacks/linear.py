@@ -42,7 +42,11 @@ class Segment:
         - returns: Shape ``(..., *shape)``.
         """
         part = params[..., self.offset : self.offset + self.size]
-        return part.view((*params.shape[:-1], *self.shape))
+        if len(self.shape) == 1:
+            return part
+        return (
+            part.view(*params.shape[:-1], *self.shape) if self.shape else part[..., 0]
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
