@@ -158,11 +158,13 @@ def document(title: str, body: Html, *, scripts: Sequence[str] = ()) -> str:
 
 def _filled(title: str, body: Html, sources: Sequence[str]) -> str:
     hashes = " ".join(f"'sha256-{_hash(source)}'" for source in sources)
+    contents = _contents(body)
     return Template(_part("page.html")).substitute(
         title=h.as_html(title),
         style=_part("page.css"),
         hashes=hashes or "'none'",
-        contents=_contents(body),
+        contents=contents,
+        listed="yes" if contents else "no",
         body=body,
         scripts="\n".join(f"<script>{source}</script>" for source in sources),
     )

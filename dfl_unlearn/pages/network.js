@@ -29,6 +29,7 @@ page.hooks.network = function (place, spec, redraw) {
   const known = spec.extra;
   const { n, rounds } = known;
   const figure = place.parentElement;
+  figure.classList.add("with-peers");
   const find = (name) => figure.querySelector(`.${name}`);
   const peers = spec.data.find((trace) => trace.name === "peers");
   const ring = spec.data.find((trace) => trace.name === "chosen");
