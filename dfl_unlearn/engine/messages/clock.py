@@ -363,6 +363,17 @@ def protocol_seconds(
         clocks.work(np.array([rest]), np.array([requester]))
     last: tuple[Pattern, int] | None = None
     timed: list[tuple[Step, Floats]] = []
+    hops: dict[tuple[int, int, int], tuple[Step, Floats]] = {}
+
+    def timing(sources: Index, targets: Index, nbytes: int) -> tuple[Step, Floats]:
+        # A token passes the same few links thousands of times.
+        hop = (sources.item(), targets.item(), nbytes) if len(sources) == 1 else None
+        if hop is not None and hop in hops:
+            return hops[hop]
+        links = Step(sources, targets, n)
+        found = links, pace.ways(links, nbytes)
+        return found if hop is None else hops.setdefault(hop, found)
+
     for event in log.timeline():
         if not isinstance(event, Transfer):
             clocks.work(event[1], event[0])
@@ -375,8 +386,7 @@ def protocol_seconds(
             continue
         if last != (event.pattern, event.nbytes):  # equal sums follow each other
             last = (event.pattern, event.nbytes)
-            steps = [Step(*edges, n) for edges in event.arrivals()]
-            timed = [(links, pace.ways(links, event.nbytes)) for links in steps]
+            timed = [timing(*edges, event.nbytes) for edges in event.arrivals()]
         for links, ways in timed:
             clocks.send(links, ways)
     return clocks.end + sum(part.seconds for part in log.paced)
