@@ -83,7 +83,7 @@ class KroneckerHessian:
         matrix = vector.take(self._places)
         matrix = self._outputs.T @ matrix @ self._inputs / self._values
         matrix = self._outputs @ matrix @ self._inputs.T
-        return matrix.take(self._back)
+        return torch.take(matrix, self._back)
 
 
 def _thinned(objective: Objective, rows: int) -> Objective:

@@ -370,8 +370,8 @@ def protocol_seconds(
         hop = (sources.item(), targets.item(), nbytes) if len(sources) == 1 else None
         if hop is not None and hop in hops:
             return hops[hop]
-        links = Step(sources, targets, n)
-        found = links, pace.ways(links, nbytes)
+        ways = pace.ways(Step(sources, targets, n), nbytes)
+        found = Step(sources, targets, n), ways  # without its N numbers of fan_out
         return found if hop is None else hops.setdefault(hop, found)
 
     for event in log.timeline():
