@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 
-from dfl_unlearn import PeerData, SimulationConfig, load_run, simulate
+from dfl_unlearn import PeerData, SimulationConfig, load_run, resume, simulate
 from dfl_unlearn.data import sample
 from dfl_unlearn.engine.rounds import history
 from dfl_unlearn.engine.scoring import estimate, rows
@@ -131,3 +131,18 @@ def test_the_estimated_consensus_has_five_digits(spread, left):
     true = np.delete(params.double().numpy(), list(left), axis=0).var(0).sum()
     found = estimate.estimated_consensus(PeerState(params=params), left)
     np.testing.assert_allclose(found, true, rtol=1e-5)
+
+
+@pytest.mark.parametrize("estimated", [False, True])
+def test_a_run_goes_on_scoring_as_it_began(monkeypatch, tmp_path, caplog, estimated):
+    data = PeerData.load("digits", peers=4)
+    config = SimulationConfig(rounds=4, evaluate_every=1)
+    if estimated:
+        call_it_large(monkeypatch)
+    whole = simulate("ring", data, "logistic", config)
+    simulate("ring", data, "logistic", replace(config, rounds=2), folder=tmp_path)
+    call_it_large(monkeypatch)
+    monkeypatch.setattr(estimate, "ROWS", 7)
+    assert resume(tmp_path, rounds=4).digest == whole.digest
+    assert ("estimated from 128" in str(load_run(tmp_path))) == estimated
+    assert "other libraries" not in caplog.text

@@ -57,6 +57,7 @@ from dfl_unlearn.engine.folder.stored_parts import read_topology, write_topology
 from dfl_unlearn.engine.given import on_network
 from dfl_unlearn.engine.kernels.choice import with_kernel
 from dfl_unlearn.engine.rounds.history import (
+    as_begun,
     describe_arithmetic,
     history_to_rows,
     is_evaluated,
@@ -64,6 +65,7 @@ from dfl_unlearn.engine.rounds.history import (
 )
 from dfl_unlearn.engine.rounds.recorder import Recorded
 from dfl_unlearn.engine.run import TrainedRun, state_digest
+from dfl_unlearn.engine.scoring.estimate import describe_scoring
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.engine.training.early import with_fixed_rates
 from dfl_unlearn.engine.training.loop import train
@@ -151,7 +153,7 @@ def begin(
     manifest = begun_manifest(folder.name, topology, data, model, config) | {
         "ledger": list(ledger.head),
         "planned": [_planned(0, config.rounds, ledger)],
-        "info": {"arithmetic": arithmetic},
+        "info": {"arithmetic": arithmetic | describe_scoring(data, config)},
         "start": write_start(folder, model),
     }
     write_manifest(folder, manifest)
@@ -260,7 +262,7 @@ def go_on(
         ledger=ledger,
         keeper=keeper,
         start=start,
-        arithmetic={key: recorded[key] for key in ("kernel", "chunk_peers")},
+        arithmetic=as_begun(recorded),
         keeps_record=start is None or start.recorded is not None,
         requests=run.requests,
         ahead=int(manifest["ahead"]),
@@ -327,8 +329,8 @@ def _check_complete(manifest: Mapping[str, Any]) -> None:
     noted_head(manifest)
     recorded = manifest["info"]["arithmetic"]
     validate.of_type(str, kernel=recorded["kernel"])
-    for key in ("chunk_peers", "blas"):
-        recorded[key]
+    as_begun(recorded)
+    recorded["blas"]
     carried_out_from(manifest)
 
 
