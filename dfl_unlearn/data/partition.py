@@ -142,8 +142,9 @@ def dirichlet(
         rows = generator.permutation(np.flatnonzero(classes == label))
         share = _proportions(generator, alpha, n)
         cuts = np.rint(np.cumsum(share)[:-1] * len(rows)).astype(np.int64)
-        for part, piece in zip(parts, np.split(rows, cuts), strict=True):
-            part.extend(piece.tolist())
+        owners = np.searchsorted(cuts, np.arange(len(rows)), side="right")
+        for owner, row in zip(owners.tolist(), rows.tolist(), strict=True):
+            parts[owner].append(row)
     # Whoever has most has more than is asked for, so those who take never give.
     givers = [(-len(part), peer) for peer, part in enumerate(parts)]
     heapq.heapify(givers)
@@ -299,8 +300,10 @@ def _check_rows(name: str, parts: Sequence[NDArray[np.int64]], rows: int) -> Non
             f"{name}: every record must go to one peer, got record {twice[0]} at "
             f"peers {', '.join(map(str, peers))}; list it once"
         )
-    for peer, part in enumerate(parts):
-        if (np.diff(part) < 0).any():
-            raise DataError(
-                f"{name}: rows must be ascending, got others for peer {peer}; sort them"
-            )
+    owner = np.repeat(np.arange(len(parts)), [len(part) for part in parts])
+    unsorted = owner[1:][(np.diff(used) < 0) & (np.diff(owner) == 0)]
+    if len(unsorted):
+        raise DataError(
+            f"{name}: rows must be ascending, got others for peer {unsorted[0]}; sort "
+            "them"
+        )

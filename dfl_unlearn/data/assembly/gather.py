@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import Any
 
 import numpy as np
@@ -112,9 +112,10 @@ def _read(
 ) -> list[Read]:
     """Return all parts, those of peers ready to stand in one store."""
     lengths = [len(each) if _is_set(each) else 0 for each in given]
+    total = sum(lengths)
     parts = [
-        read_rows(place, each, dtype, coming=sum(lengths[k + 1 :]))
-        for k, (place, each) in enumerate(zip(places, given, strict=True))
+        read_rows(place, each, dtype, coming=total - read)
+        for place, each, read in zip(places, given, accumulate(lengths), strict=True)
     ]
     return align(places, parts, trained)
 
