@@ -10,6 +10,7 @@ batches.
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Protocol
 
 import numpy as np
@@ -19,6 +20,7 @@ from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.rng import RngTree
 
 _AT_ONCE = 2**20  # slots that are looked up together
+_AHEAD = 2**15  # and for peers that are not asked for yet: these stay in cache
 _EPOCHS = 4  # in which the peers of a unit are at a time
 
 
@@ -34,6 +36,24 @@ class Batch:
 
     index: NDArray[np.int64]
     weights: NDArray[np.float64]
+
+
+@dataclass(frozen=True)
+class _Steps:
+    """The rows of some peers' steps in one epoch, batch beside batch.
+
+    Attributes:
+        index: As in ``Batch``, shape ``(k, steps * size)``.
+        weights: Likewise.
+        length: Slots that are filled, shape ``(k, steps)``.
+    """
+
+    index: NDArray[np.int64]
+    weights: NDArray[np.float64]
+    length: NDArray[np.int64]
+
+    def __getitem__(self, peers: slice) -> "_Steps":
+        return _Steps(self.index[peers], self.weights[peers], self.length[peers])
 
 
 class Batches(Protocol):
@@ -116,6 +136,10 @@ class BatchPlan:
         self._batches = local.batches(self._sizes)
         self._order = np.arange(offsets[-1], dtype=np.int64)
         self._epoch = np.full(len(self._sizes), -1, dtype=np.int64)
+        self._slots = min(self._batch_size, int(self._sizes.max()))
+        self._in_step = unit == 1 and bool((self._batches == self._batches[0]).all())
+        # The peer, first step and count that are expected next; rows from that peer on.
+        self._ahead: tuple[tuple[int, int, int], _Steps] | None = None
 
     def batch(self, peers: NDArray[np.int64], steps: NDArray[np.int64]) -> Batch:
         """Return one batch for each of the given peers.
@@ -158,12 +182,60 @@ class BatchPlan:
         - first: Each peer's first step, counted over the whole run, shape ``(k,)``.
         - counts: Steps of each, descending, shape ``(k,)``.
         """
-        size, most = self._batch_size, int(counts.max())
+        size, most = self._slots, int(counts[0])
+        found = self._in_turn(peers, first, counts)
+        if found is not None:
+            takers, length = [len(peers)] * most, found.length
+        else:
+            batches = self._batches[peers]
+            ends_inside = (first % batches + counts <= batches).all()
+            if self._full or not ends_inside or len(peers) * most * size > _AT_ONCE:
+                yield from one_by_one(self, peers, first, counts)
+                return
+            found = self._look_up(peers, first, most)
+            taking = counts[:, None] > np.arange(most)
+            takers, length = taking.sum(axis=0).tolist(), found.length * taking
+        for s, width in enumerate(length.max(axis=0).tolist()):
+            part = slice(takers[s]), slice(s * size, s * size + width)
+            yield Batch(found.index[part], found.weights[part])
+
+    def _in_turn(
+        self,
+        peers: NDArray[np.int64],
+        first: NDArray[np.int64],
+        counts: NDArray[np.int64],
+    ) -> _Steps | None:
+        """Return the steps of a chunk where all peers take the same ones, in order.
+
+        Those of the following chunks are looked up with them. None for other calls.
+        """
+        k, step, most = len(peers), int(first[0]), int(counts[0])
+        begin, batches = int(peers[0]), int(self._batches[0])
+        expected, found = self._ahead or (None, None)
+        if (
+            self._full
+            or not self._in_step
+            or (begin and expected != (begin, step, most))
+            or step % batches + most > batches
+            or not 1 < k <= _AHEAD // (most * self._slots)
+            or counts[-1] != most
+            or first.tolist() != [step] * k
+            or peers.tolist() != list(range(begin, begin + k))
+        ):
+            return None
+        if not begin or found is None or len(found.index) < k:
+            end = begin + _AHEAD // (k * most * self._slots) * k
+            many = np.arange(begin, min(end, len(self._sizes)))
+            found = self._look_up(many, np.full(len(many), step), most)
+        self._ahead = (begin + k, step, most), found[k:]
+        return found[:k]
+
+    def _look_up(
+        self, peers: NDArray[np.int64], first: NDArray[np.int64], most: int
+    ) -> _Steps:
+        """Return so many steps from each peer's first on, empty past its epoch."""
+        size = self._slots
         epoch, position = np.divmod(first, self._batches[peers])
-        ends_inside = (position + counts <= self._batches[peers]).all()
-        if self._full or not ends_inside or len(peers) * most * size > _AT_ONCE:
-            yield from one_by_one(self, peers, first, counts)
-            return
         stale = epoch != self._epoch[peers]
         if stale.any():
             self._shuffle(peers[stale], epoch[stale])
@@ -171,16 +243,12 @@ class BatchPlan:
         at = (position * size)[:, None] + np.arange(most * size)
         index = self._order[self._offsets[peers][:, None] + np.minimum(at, sizes - 1)]
         filled = at < sizes
-        length = np.clip(sizes - at[:, ::size], 0, size)
-        taking = counts[:, None] > np.arange(most)
-        width = np.where(taking, length, 0).max(axis=0)
+        count = length = np.clip(sizes - at[:, ::size], 0, size)
         if not self._all_kept:
             counted = (filled & self._counted[index]).reshape(len(peers), most, size)
-            length, filled = counted.sum(axis=2), filled & self._keep[index]
-        weights = filled / np.repeat(np.maximum(length, 1), size, axis=1)
-        for s, k in enumerate(taking.sum(axis=0)):
-            slots = slice(s * size, s * size + int(width[s]))
-            yield Batch(index[:k, slots], weights[:k, slots])
+            count, filled = counted.sum(axis=2), filled & self._keep[index]
+        weights = filled / np.repeat(np.maximum(count, 1), size, axis=1)
+        return _Steps(index, weights, length)
 
     def poisson(self, peers: NDArray[np.int64], t: int, rate: float) -> Batch:
         """Return batches that every row joins by a coin of its own.
@@ -221,6 +289,19 @@ class BatchPlan:
             skip=int(self._offsets[first] - origin),
         ).random(count)
 
+    def _block_uniforms(
+        self, entering: NDArray[np.int64], epoch: int
+    ) -> NDArray[np.float64]:
+        """Return what an epoch's keys draw from the first peer's rows to the last's."""
+        first, end, size = int(entering[0]), int(entering[-1]) + 1, self._block_peers
+        cuts = [first, *range((first // size + 1) * size, end, size), end]
+        return np.concatenate(
+            [
+                self._uniforms(a, epoch, int(self._offsets[b] - self._offsets[a]))
+                for a, b in pairwise(cuts)
+            ]
+        )
+
     def _unit_uniforms(
         self, entering: NDArray[np.int64], epoch: int, begin: int, end: int
     ) -> NDArray[np.float64]:
@@ -250,13 +331,13 @@ class BatchPlan:
         return uniforms[begin - origin : end - origin]
 
     def _shuffle(self, peers: NDArray[np.int64], epochs: NDArray[np.int64]) -> None:
-        """Draw the orders that the given peers of one unit enter now."""
+        """Draw the orders that the given peers enter now."""
         for epoch in np.unique(epochs):
             entering = np.sort(peers[epochs == epoch])
             begin = int(self._offsets[entering[0]])
             end = int(self._offsets[entering[-1] + 1])
             if self._unit_peers == self._block_peers:
-                uniforms = self._uniforms(entering[0], int(epoch), end - begin)
+                uniforms = self._block_uniforms(entering, int(epoch))
             else:
                 uniforms = self._unit_uniforms(entering, int(epoch), begin, end)
             sizes = self._sizes[entering][:, None]

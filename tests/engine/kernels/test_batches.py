@@ -185,3 +185,24 @@ def test_several_steps_are_the_same_as_one_by_one(first, counts, kept):
     for a, b in zip(together, single, strict=True):
         np.testing.assert_array_equal(a.index, b.index)
         np.testing.assert_array_equal(a.weights, b.weights)
+
+
+@pytest.mark.parametrize(("size", "count"), [(4, 1), (4, 2), (4, 3), (32, 1)])
+@pytest.mark.parametrize("cuts", [range(4, 23, 4), [3, 4, 7, 8, 12, 16, 18, 20]])
+def test_batches_that_are_looked_up_ahead_are_those_of_single_calls(
+    monkeypatch, size, count, cuts
+):
+    monkeypatch.setattr("dfl_unlearn.engine.kernels.batches._AHEAD", 150)
+    offsets = np.cumsum([0, *(9 + i // 6 for i in range(23))])
+    keep = np.arange(offsets[-1]) % 5 > 0
+    given = {"offsets": offsets, "keep": keep, "counted": keep, "rng": RngTree(3)}
+    local = LocalSteps(batch_size=size)
+    ahead, single = (BatchPlan(**given, local=local, block_peers=4) for _ in range(2))
+    for t in (0, 1, 2, 2, 7, 3):
+        for peers in np.split(np.arange(23), cuts):
+            counts = np.full(len(peers), count)
+            found = ahead.several(peers, t * counts, counts)
+            for s, batch in zip(range(count), found, strict=True):
+                wanted = single.batch(peers, t * counts + s)
+                np.testing.assert_array_equal(batch.index, wanted.index)
+                np.testing.assert_array_equal(batch.weights, wanted.weights)
