@@ -1,7 +1,7 @@
 """How much memory a run will take, part by part, and a refusal before it starts.
 
 The estimate is made of what the engine is known to hold at its worst moment: the state
-in two buffers, the copy and the sums of an evaluation, the checkpoints of the record,
+in two buffers, the scores and sums of an evaluation, the checkpoints of the record,
 the kernel's buffers, with Ray what every worker holds, and with a GPU what lies there
 (``engine.training.device_memory``). What the program and its data take already is
 measured, not guessed. ``benchmarks/memory.py`` compares it with the measured peak.
@@ -16,8 +16,10 @@ import numpy as np
 import torch
 
 from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.data.sample import rows_measured
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.engine.device import device_of, free_memory
+from dfl_unlearn.engine.failures.rounds import past_names
 from dfl_unlearn.engine.kernels.choice import resolve_kernel
 from dfl_unlearn.engine.machine import available_memory as available_memory
 from dfl_unlearn.engine.messages.inbox import AT_ONCE
@@ -27,6 +29,7 @@ from dfl_unlearn.engine.rounds.local import (
 )
 from dfl_unlearn.engine.rounds.shard import slot_names
 from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.scoring.rows import SCORE_BYTES
 from dfl_unlearn.engine.trainers.contract import method_of, numbers_of
 from dfl_unlearn.engine.training.device_memory import device_sizes, rows_in_a_step
 from dfl_unlearn.engine.training.private import record_plan
@@ -40,7 +43,6 @@ SHARE = 0.8  # of the available memory that an estimate may take
 # with a build for GPUs, whose start touches more.
 WORKER_BYTES = (194 * 10**6, 400 * 10**6)
 RAY_BYTES = 350 * 10**6  # Ray's own processes, as measured
-_SCORE_BYTES = 2**26  # logits held at once while scoring, in engine.rounds.history
 _CACHE_BYTES = 2**29  # inputs in float64 that are kept, in curvature.operators
 _SLICE_BYTES = 2**25  # else they are converted piece by piece
 _FEWER = "fewer peers or a smaller model"
@@ -156,8 +158,13 @@ def training_memory(
     state = data.n * model.size * config.item_size
     single = set(numbers_of(config.trainer))
     slots = len(set(slot_names(config)) - single)
+    slots += len(past_names(config)) + (config.faults.own_checkpoints is not None)
     mixed = len(set(config.trainer.mixed) - single)
     kept = config.record.checkpoint_rounds(config.rounds, state)
+    whole, left = state * (1 + slots), topology is not None and topology.left
+    elsewhere = execution.engine == "ray" or config.device != "cpu"
+    # In this process the state is read where it lies; else it is fetched and joined.
+    fetched = 2 * whole if elsewhere or config.trainer.form == "events" else 0
     parts = [
         Part(
             name=f"{len(kept)} checkpoints of the record",
@@ -166,12 +173,31 @@ def training_memory(
         ),
         # moments that do not come together: the largest counts
         max(
-            _evaluation(data, model, config, state, slots),
-            _ending(data, config, state, slots),
-            _saving(state, slots, stored),
+            _evaluation(data, model, config, fetched or state * slots),
+            _ending(data, config, fetched),
+            Part(
+                name="writing a checkpoint",
+                nbytes=fetched + whole if stored else 0,
+                remedy=_FEWER,
+            ),
+            Part(
+                name="the state without the peers that left",
+                nbytes=whole + 3 * state if left else 0,
+                remedy=_FEWER,
+            ),
             key=lambda part: part.nbytes,
         ),
     ]
+    if "gradient_norms" in config.record.parts:
+        parts.append(
+            Part(
+                name="gradient norms of all rounds",
+                nbytes=2 * 8 * data.n * config.rounds,  # as they came, and joined
+                remedy="record without 'gradient_norms'",
+            )
+        )
+    if config.patience is not None:
+        parts.append(Part(name="the best state", nbytes=whole, remedy="patience=None"))
     if not config.common_init:
         parts.append(
             Part(name="initial states", nbytes=2 * state, remedy="common_init=True")
@@ -240,23 +266,19 @@ def _on_device(
 
 
 def _evaluation(
-    data: PeerData, model: FlatModel, config: SimulationConfig, state: int, slots: int
+    data: PeerData, model: FlatModel, config: SimulationConfig, copies: int
 ) -> Part:
-    """Return what an evaluation takes, at its worst moment."""
-    whole = state * (1 + slots)
-    flags = 3 * state // config.item_size
-    checked = 2 * whole + state + flags  # the copy before, the new one, all finite?
-    averaged = whole + 8 * state // config.item_size  # the mean is taken in float64
-    scored = whole + _scoring(data, model, config)
-    remedy = "fewer test rows" if scored > max(checked, averaged) else _FEWER
+    """Return what an evaluation takes, with the bytes of copies of the state."""
+    scored = _scoring(data, model, config)
+    summed = 8 * min(data.n * model.size, 64 * max(data.n, model.size))  # consensus
     return Part(
         name="copies and scores of an evaluation",
-        nbytes=max(checked, averaged, scored),
-        remedy=remedy,
+        nbytes=copies + max(scored, summed),
+        remedy="a smaller evaluate_rows" if scored > copies + summed else _FEWER,
     )
 
 
-def _ending(data: PeerData, config: SimulationConfig, state: int, slots: int) -> Part:
+def _ending(data: PeerData, config: SimulationConfig, copies: int) -> Part:
     """Return what the end of training takes: the residual and the digest."""
     inputs = 0
     if "training_residual" in config.record.parts:
@@ -264,15 +286,9 @@ def _ending(data: PeerData, config: SimulationConfig, state: int, slots: int) ->
         inputs = inputs if inputs <= _CACHE_BYTES else _SLICE_BYTES
     return Part(
         name="residual and digest at the end",
-        nbytes=state * (1 + slots) + 2 * state + inputs,
-        remedy="record without 'training_residual'" if inputs > state else _FEWER,
+        nbytes=copies + inputs,
+        remedy="record without 'training_residual'" if inputs > copies else _FEWER,
     )
-
-
-def _saving(state: int, slots: int, stored: bool) -> Part:
-    """Return what writing a checkpoint takes: two copies, its bytes twice."""
-    nbytes = 4 * state * (1 + slots) if stored else 0
-    return Part(name="writing a checkpoint", nbytes=nbytes, remedy=_FEWER)
 
 
 def retraining_memory(run: TrainedRun, execution: ExecutionConfig) -> MemoryEstimate:
@@ -389,13 +405,15 @@ def _chunk(data: PeerData, model: FlatModel, config: SimulationConfig) -> int:
 
 def _scoring(data: PeerData, model: FlatModel, config: SimulationConfig) -> int:
     """Return what the test accuracy of all peers takes."""
-    rows = len(data.test)
+    rows = rows_measured(len(data.test), data.n, config.evaluate_rows)
     width = int(np.prod(data.test.inputs.shape[1:]))
     logits = min(
-        max(_SCORE_BYTES, rows * max(data.num_classes, 1) * config.item_size),
+        max(SCORE_BYTES, rows * max(data.num_classes, 1) * config.item_size),
         data.n * rows * max(data.num_classes, 1) * config.item_size,
     )
-    return rows * width * config.item_size + 3 * logits
+    peers = logits // max(rows * max(data.num_classes, 1) * config.item_size, 1)
+    weights = peers * model.size if model.structure else 0  # laid side by side
+    return (2 * rows * width + weights) * config.item_size + 3 * logits
 
 
 def worker_memory(data: PeerData) -> int:

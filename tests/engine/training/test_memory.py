@@ -96,15 +96,19 @@ def test_the_parts_are_those_of_the_state():
     assert plain.total == plain.held + sum(p.nbytes for p in plain.parts)
 
 
-def test_checkpoints_on_disk_take_their_bytes_twice():
+def test_only_a_checkpoint_on_disk_takes_a_third_state():
+    data = blobs([2] * 1000)
     model = models.build("mlp", input_shape=(6,), num_classes=3, hidden=(40000,))
-    state = 4 * model.size * 4
+    data = replace(
+        data, test=type(data.test)(torch.zeros(9000, 6), torch.zeros(9000).long())
+    )
+    state = 1000 * model.size * 4
     kept, free = (
-        training_memory(DATA, model, CONFIG, INLINE, stored=stored)
+        training_memory(data, model, CONFIG, INLINE, stored=stored)
         for stored in (True, False)
     )
-    assert part(kept, "writing") == 4 * state
-    assert part(free, "evaluation") == 3.75 * state  # two copies, all finite?
+    assert part(kept, "writing") == state
+    assert 2 * state < free.coming < 2.2 * state
 
 
 def test_workers_hold_the_rows_that_cross_and_not_more():
