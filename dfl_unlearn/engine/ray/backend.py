@@ -23,6 +23,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from dfl_unlearn._base.arrays import empty_rows
 from dfl_unlearn.engine.backend import EngineSetup, RoundInfo
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.failures.rounds import (
@@ -226,9 +227,7 @@ class RaySharded:
             for name, values in parts[s].items():
                 if name not in whole:
                     shape = (self._setup.data.n, values.shape[1])
-                    whole[name] = torch.empty(
-                        shape, dtype=self._setup.config.torch_dtype
-                    )
+                    whole[name] = empty_rows(shape, self._setup.config.torch_dtype)
                 whole[name].numpy()[one.own] = values
         params = whole.pop("params")
         return PeerState(params=params, slots=whole, round=self._round)
@@ -355,7 +354,8 @@ class RaySharded:
         done = {}
         for s, (actor, one) in enumerate(zip(self._crew.actors, links, strict=True)):
             own = torch.from_numpy(one.own)
-            params = self._copy.params[own].numpy()
+            common = self._copy.params.stride(0) == 0  # a start that is sent once
+            params = self._copy.params[own[:1] if common else own].numpy()
             held = torch.from_numpy(one.held)
             slots = {  # of rows sent in earlier rounds the neighbours' as well
                 name: rows[held if name in self._past else own].numpy()

@@ -118,10 +118,10 @@ class Worker:
     def load(
         self, key: Key, links: Links, params: Array, slots: Mapping[str, Array]
     ) -> None:
-        """Take over the rows of the worker's peers."""
+        """Take over the rows of the worker's peers; one row of params is everyone's."""
         self._shard.load(
             links,
-            torch.from_numpy(np.array(params)),
+            torch.from_numpy(np.array(params)).expand(len(links.own), -1),
             {name: torch.from_numpy(np.array(rows)) for name, rows in slots.items()},
             key.round,
         )

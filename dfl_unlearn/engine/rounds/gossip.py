@@ -1,6 +1,7 @@
 """W @ params: every peer averages its parameters with its neighbours'."""
 
 import warnings
+from collections.abc import Iterable
 
 import numpy as np
 import scipy.sparse as sp
@@ -35,6 +36,26 @@ def as_csr(weights: sp.csr_array, dtype: torch.dtype) -> Tensor:
             size=weights.shape,
             check_invariants=True,
         )
+
+
+def row_blocks(weights: Tensor, blocks: Iterable[slice]) -> list[Tensor]:
+    """Return runs of rows of a matrix from ``as_csr``, which share its entries."""
+    pointers = weights.crow_indices().numpy()
+    columns, values = weights.col_indices(), weights.values()
+    found = []
+    for rows in blocks:
+        ends = pointers[rows.start : rows.stop + 1]
+        entries = slice(int(ends[0]), int(ends[-1]))
+        found.append(
+            torch.sparse_csr_tensor(
+                torch.from_numpy(ends - ends[0]),
+                columns[entries],
+                values[entries],
+                size=(len(ends) - 1, weights.shape[1]),
+                check_invariants=False,
+            )
+        )
+    return found
 
 
 def with_values(weights: Tensor, values: Tensor) -> Tensor:

@@ -36,6 +36,7 @@ from dfl_unlearn.engine.rounds.gossip import (
     as_csr,
     average,
     mix,
+    row_blocks,
     with_values,
 )
 from dfl_unlearn.engine.rounds.local import LocalWork
@@ -127,6 +128,7 @@ class Shard:
             [(chunk, WorkOfChunk(work, chunk)) for chunk in block]
             for block in work.chunks()
         ]
+        self._peers = [_block_peers(block) for block in self._blocks]
         self._slots = slot_names(config)
         self._stays = local_parts(work.model, config)
         self._shared: Tensor | None = None
@@ -205,7 +207,8 @@ class Shard:
     def outgoing(self, shard: int) -> NDArray[np.floating]:
         """Return the rows that another shard needs, all of ``mixed`` side by side."""
         places = self._links.send[shard]
-        return np.hstack([self._state[m].numpy()[places] for m in self._trainer.mixed])
+        rows = [take_rows(self._state[m], places).numpy() for m in self._trainer.mixed]
+        return rows[0] if len(rows) == 1 else np.hstack(rows)
 
     def finish(
         self, t: int, incoming: Mapping[int, NDArray[np.floating]]
@@ -427,18 +430,15 @@ class Shard:
         places = np.searchsorted(links.held, links.own)
         self._links, self._places = links, places
         self._mixing = [
-            (
-                slice(int(places[peers.start]), int(places[peers.stop - 1]) + 1),
-                self._weights(links.weights[peers]),
-            )
-            for peers in map(_block_peers, self._blocks)
+            (slice(int(places[peers.start]), int(places[peers.stop - 1]) + 1), weights)
+            for peers, weights in zip(self._peers, self._weights(links), strict=True)
         ]
 
-    def _weights(self, rows: sp.csr_array) -> Tensor | DeviceWeights:
-        dtype = self._config.torch_dtype
-        if self._config.device == "cpu":
-            return as_csr(rows, dtype)
-        return DeviceWeights(rows, dtype, self._device)
+    def _weights(self, links: Links) -> Sequence[Tensor | DeviceWeights]:
+        dtype, rows = self._config.torch_dtype, links.weights
+        if self._config.device == "cpu":  # a worker's links may not be written to
+            return row_blocks(as_csr(rows.copy(), dtype), self._peers)
+        return [DeviceWeights(rows[each], dtype, self._device) for each in self._peers]
 
     def _zeros(self, shape: tuple[int, ...], dtype: torch.dtype) -> Tensor:
         return empty_rows(shape, dtype, self._device).zero_()
