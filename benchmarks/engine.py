@@ -6,8 +6,7 @@ SGD in batches of 32 per round, then Metropolis mixing; one thread. The plain lo
 what one writes first: a list of modules, a list of torch optimizers.
 
 The last column is the share of what the core can multiply at that moment: arithmetic of
-the matrix products over that of one large product, measured after every round. Models
-from ``tanh`` on have no kernel of their own.
+the matrix products over that of one large product, measured after every round.
 
     python benchmarks/engine.py                 # the table of docs/benchmarks.md
     python benchmarks/engine.py --jobs cnn --peers 16 --rounds 3
@@ -36,6 +35,7 @@ from dfl_unlearn.engine.config import (
     LocalSteps,
     SimulationConfig,
 )
+from dfl_unlearn.engine.kernels.choice import with_kernel
 from dfl_unlearn.engine.ray.backend import RaySharded
 from dfl_unlearn.engine.rounds.inline import Inline
 from dfl_unlearn.engine.simulator import initial_state
@@ -56,6 +56,8 @@ JOBS = {
     "tanh": (4, 16),
     "lenet": (4,),
     "gru": (4,),
+    "lstm": (4,),
+    "prelu": (4,),
     "resnet8": (4,),
 }
 AIMS = {"softmax": 6.0, "mlp": 2.7, "cnn": 1.5}  # of others 1: not slower
@@ -89,9 +91,9 @@ def make_data(n: int) -> PeerData:
 class Rows(nn.Module):
     """A recurrent network that reads an image row by row."""
 
-    def __init__(self) -> None:
+    def __init__(self, kind: type[nn.RNNBase]) -> None:
         super().__init__()
-        self.rows, self.last = nn.GRU(28, 32, batch_first=True), nn.Linear(32, 10)
+        self.rows, self.last = kind(28, 32, batch_first=True), nn.Linear(32, 10)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         return self.last(self.rows(x.view(-1, 28, 28))[0][:, -1])
@@ -99,8 +101,8 @@ class Rows(nn.Module):
 
 def module_of(job: str) -> nn.Module:
     """Return the module of a job, of torch's own layers."""
-    if job == "gru":
-        return Rows()
+    if job in ("gru", "lstm"):
+        return Rows(nn.GRU if job == "gru" else nn.LSTM)
     if job == "resnet8":
         return model_of(job).standalone(torch.zeros(1))
     if job == "lenet":
@@ -121,8 +123,8 @@ def module_of(job: str) -> nn.Module:
         )
     if job == "softmax":
         return nn.Sequential(nn.Flatten(), nn.Linear(784, 10))
-    if job in ("mlp", "tanh"):
-        between = nn.ReLU() if job == "mlp" else nn.Tanh()
+    if job in ("mlp", "tanh", "prelu"):
+        between = {"mlp": nn.ReLU, "tanh": nn.Tanh, "prelu": nn.PReLU}[job]()
         return nn.Sequential(
             nn.Flatten(), nn.Linear(784, 64), between, nn.Linear(64, 10)
         )
@@ -167,6 +169,7 @@ class Engine:
             record=RecordPlan(parts=frozenset({"gradient_norms"})),
         )
         model, rng = model_of(job), RngTree(0)
+        config = with_kernel(data, model, config)
         self.backend: Backend = Inline()
         if workers > 1:
             # Copies for recovery are taken rarely here, as in a long run.
