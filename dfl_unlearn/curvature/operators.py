@@ -21,7 +21,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._base.arrays import as_features
+from dfl_unlearn._base.arrays import IMAGE_SCALE, as_features
 from dfl_unlearn.curvature.samples import PART_ROWS, Labels, PerSample, row_parts
 from dfl_unlearn.errors import InvalidArgumentError, NonPositiveCurvatureError
 from dfl_unlearn.models.flat import FlatModel, LinearLayer
@@ -125,9 +125,10 @@ class Objective:
     def _chunks(self) -> "list[tuple[Tensor, Tensor, Tensor]] | _Chunks":
         kept = np.flatnonzero(self.weights > 0)
         size = self.model.rows_at_a_time
-        chunks = _Chunks(self.inputs, self.labels, self.weights, kept, size)
         width = math.prod(self.inputs.shape[1:])
-        return list(chunks) if len(kept) * width * 8 <= _CACHE_BYTES else chunks
+        passing = len(kept) * width * 8 > _CACHE_BYTES
+        chunks = _Chunks(self.inputs, self.labels, self.weights, kept, size, passing)
+        return chunks if passing else list(chunks)
 
     def _glm(self, theta: Tensor, layer: LinearLayer) -> "_Glm":
         return _Glm(self, layer, theta)
@@ -135,23 +136,35 @@ class Objective:
 
 @dataclass(frozen=True)
 class _Chunks:
-    """Rows that count, converted to float64 piece by piece."""
+    """Rows that count, converted to float64 piece by piece.
+
+    Pieces that are ``passing`` hold until the next one and share its memory: with new
+    memory for each, the allocator ends up with as much as all rows take.
+    """
 
     inputs: Tensor
     labels: Tensor
     weights: NDArray[np.float64]
     kept: NDArray[np.intp]
     size: int
+    passing: bool
 
     def __iter__(self) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
+        wide: Tensor | None = None
         for begin in range(0, len(self.kept), self.size):
             rows = self.kept[begin : begin + self.size]
             inputs, labels = self.inputs, self.labels
             if len(rows) < len(self.weights) or not inputs.is_contiguous():
                 at = torch.from_numpy(rows)
                 inputs, labels = inputs[at], labels[at]
+            if wide is None or not self.passing:
+                wide = as_features(inputs, torch.float64)
+            else:
+                wide = wide[: len(rows)].copy_(inputs)
+                if inputs.dtype == torch.uint8:
+                    wide /= IMAGE_SCALE
             yield (
-                as_features(inputs, torch.float64),
+                wide,
                 labels.double() if labels.is_floating_point() else labels,
                 torch.from_numpy(self.weights[rows]),
             )
