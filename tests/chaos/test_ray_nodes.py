@@ -37,7 +37,7 @@ STORE = 100 * 2**20
 class Machines:
     """A head with one processor and a second machine with two."""
 
-    def __init__(self, home):
+    def __init__(self):
         import ray
         from ray.cluster_utils import Cluster
 
@@ -48,7 +48,6 @@ class Machines:
                     "num_cpus": 1,
                     "include_dashboard": False,
                     "object_store_memory": STORE,
-                    "temp_dir": home,
                     "_system_config": CHECKS,
                 },
             )
@@ -89,7 +88,8 @@ def machines():
     # Machines are also added from a thread, which may not set handlers.
     patch.setattr(ray._private.utils, "set_sigterm_handler", lambda handler: None)
     home = tempfile.mkdtemp(prefix="dfl-cl-")
-    found = Machines(home)
+    patch.setenv("RAY_TMPDIR", home)  # also for the file with the cluster's address
+    found = Machines()
     yield found
     found.cluster.shutdown()
     found.hands.shutdown()
@@ -214,19 +214,18 @@ def test_a_cluster_without_tokens_is_refused(machines, session, monkeypatch):
         "from dfl_unlearn.engine.ray.environment import without_api_server\n"
         "with without_api_server(ray):\n"
         "    c = Cluster(initialize_head=True, head_node_args=dict(num_cpus=1, "
-        "include_dashboard=False, object_store_memory=100*2**20, "
-        "temp_dir=sys.argv[1]))\n"
+        "include_dashboard=False, object_store_memory=100*2**20))\n"
         "print('at', c.address, flush=True)\n"
         "sys.stdin.read()\n"
         "c.shutdown()\n"
     )
     home = tempfile.mkdtemp(prefix="dfl-op-")
     open_cluster = subprocess.Popen(
-        [sys.executable, "-c", code, home],
+        [sys.executable, "-c", code],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
-        env={**os.environ, "RAY_AUTH_MODE": "disabled"},
+        env={**os.environ, "RAY_AUTH_MODE": "disabled", "RAY_TMPDIR": home},
     )
     try:
         line = next(x for x in open_cluster.stdout if x.startswith("at "))

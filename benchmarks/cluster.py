@@ -1,0 +1,217 @@
+"""Two Ray nodes on this machine: weak scaling, a model of cost, and its prediction.
+
+The nodes are those of ``ray.cluster_utils.Cluster``: each has its own scheduler and
+object store, and rows pass between them over loopback. Every peer trains softmax
+regression on 200 images of random bytes, one epoch in batches of 32 a round.
+
+A round is modelled as the sum of four costs: per peer of a worker, per byte that the
+busiest worker receives, per worker, and per array that one worker sends to another. The
+last two pass through the driver one after the other. The costs are fitted to some jobs
+and checked on others. The last table is a prediction: nothing in it was run.
+
+    python benchmarks/cluster.py
+    python benchmarks/cluster.py --machines 8 --gigabits 1
+"""
+
+import argparse
+import os
+import secrets
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+
+os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+import numpy as np
+import psutil
+from evaluation import timed
+from memory import Size, data_for
+from scipy.optimize import nnls
+from tables import write_table
+
+from dfl_unlearn import (
+    ExecutionConfig,
+    LocalSteps,
+    RecordPlan,
+    SimulationConfig,
+    load_topology,
+)
+from dfl_unlearn.engine import machine
+from dfl_unlearn.engine.backend import EngineSetup
+from dfl_unlearn.engine.ray import runtime
+from dfl_unlearn.engine.ray.backend import RaySharded
+from dfl_unlearn.engine.ray.environment import ray_variables, without_api_server
+from dfl_unlearn.engine.ray.sockets import check_loopback, ray_sockets
+from dfl_unlearn.engine.rounds.shard import link
+from dfl_unlearn.engine.scoring.estimate import estimated_consensus, estimated_scores
+from dfl_unlearn.engine.simulator import initial_state
+from dfl_unlearn.models.given import as_model
+from dfl_unlearn.rng import RngTree
+
+ROW_BYTES = 4 * 7850
+EACH = 1024  # peers of a node
+TRIPS = 4  # over the network in a round: the call, asking for rows, rows, the answer
+WARM = 4  # rounds until the object stores have touched their memory
+
+
+@dataclass(frozen=True)
+class Job:
+    """Some workers with ``each`` peers; ``fitted`` ones give the costs."""
+
+    network: str
+    workers: int
+    each: int
+    fitted: bool = False
+
+    @property
+    def peers(self) -> int:
+        return self.workers * self.each
+
+    def amounts(self, cores: int) -> np.ndarray:
+        """Return peers, bytes, workers and arrays, from the engine's own cut."""
+        weights = load_topology(self.network, n=self.peers).weights
+        links = link(weights, np.split(np.arange(self.peers), self.workers))
+        turns = max(1, self.workers / cores)  # of workers that share a core
+        received = ROW_BYTES * max(one.boundary for one in links)
+        arrays = sum(len(one.send) for one in links)
+        return np.array([turns * self.each, turns * received, self.workers, arrays])
+
+
+NETWORKS = ("ring", "random-regular")
+JOBS = (  # fewer workers first: a job takes over those of the one before
+    *(Job(name, n, EACH, fitted=n == 2) for name in NETWORKS for n in (2, 1)),
+    Job("ring", 2, 16, fitted=True),
+    Job("torus", 2, 512),
+    Job("watts-strogatz", 2, 1536),
+    Job("random-regular", 2, 256),
+    *(Job(name, 4, 16, fitted=True) for name in NETWORKS),
+    Job("random-regular", 4, 256),
+    *(Job(name, 6, 32) for name in NETWORKS),
+)
+
+
+@contextmanager
+def two_nodes(workers: int) -> Iterator[None]:
+    """Start and join two nodes that listen on loopback only and ask for a token."""
+    settings = runtime._ENVIRONMENT | {"RAY_AUTH_TOKEN": secrets.token_hex(32)}
+    node = {"num_cpus": -(-workers // 2), "object_store_memory": 400 * 2**20}
+    with (
+        tempfile.TemporaryDirectory() as home,
+        ray_variables(settings | {"RAY_TMPDIR": home}, alone=True),
+    ):
+        import ray
+        from ray.cluster_utils import Cluster
+
+        cluster = Cluster()
+        try:
+            with without_api_server(ray):
+                cluster.add_node(**node, include_dashboard=False)
+                cluster.add_node(**node)
+            check_loopback(ray_sockets(set()))
+            with runtime.ray_session(
+                workers, address=cluster.address, allow_remote=True
+            ):
+                yield
+        finally:
+            cluster.shutdown()
+
+
+def measure(job: Job, kernel: str, rounds: int) -> tuple[float, float, float]:
+    """Return the seconds of a round, of fetching the state, and of evaluating it."""
+    size = Size(peers=job.peers, model="logistic", rows=200, test=128, options={})
+    data, rng = data_for(size), RngTree(0)
+    model = as_model(size.model, data)
+    config = SimulationConfig(
+        local=LocalSteps(epochs=1), kernel=kernel, record=RecordPlan(parts=frozenset())
+    )
+    network = load_topology(job.network, n=job.peers)
+    setup = EngineSetup(
+        schedule=network, data=data, model=model, config=config, rng=rng
+    )
+    execution = ExecutionConfig(engine="ray", workers=job.workers)
+    with closing(RaySharded(execution)) as engine:
+        engine.start(setup, initial_state(model, job.peers, config, rng))
+        nodes = {psutil.Process(w["pid"]).ppid() for w in engine.report()["workers"]}
+        if len(nodes) != min(job.workers, 2):
+            raise SystemExit(f"{job}: Ray put all workers on one node; run it again")
+        taken = [engine.advance(t).seconds for t in range(WARM + rounds)]
+        engine.gather()
+        fetching, state = timed(engine.gather)
+    scoring = timed(estimated_scores, model, state.params, data, rng=rng)[0]
+    scoring += timed(estimated_consensus, state)[0]
+    return float(np.median(taken[WARM:])), fetching, scoring
+
+
+def fit(seconds: dict[Job, float]) -> np.ndarray:
+    """Return the costs with the least relative errors, and print how they hold."""
+    amounts = {job: job.amounts(machine.workers()) for job in seconds}
+    shares = np.array([amounts[job] / seconds[job] for job in seconds if job.fitted])
+    unit = shares.max(axis=0)
+    costs = nnls(shares / unit, np.ones(len(shares)))[0] / unit
+    rows = [
+        {**vars(job), "measured": taken, "model": float(amounts[job] @ costs)}
+        for job, taken in seconds.items()
+    ]
+    print(f"{'network':15} workers  peers each  measured     model")
+    for row in rows:
+        print(
+            f"{row['network']:15}{row['workers']:8}{row['each']:12}"
+            f"{1e3 * row['measured']:7.1f} ms{1e3 * row['model']:7.1f} ms"
+            f"{row['model'] / row['measured'] - 1:+6.0%}",
+            "fitted" if row["fitted"] else "check",
+        )
+    peer, byte, worker, array = 1e3 * costs
+    print(
+        f"ms: a peer {peer:.3f}, a megabyte {1e6 * byte:.2f}, a worker {worker:.2f}, "
+        f"an array {array:.2f}"
+    )
+    write_table("cluster", rows)
+    return costs
+
+
+def predict(costs: np.ndarray, evaluating: float, args: argparse.Namespace) -> None:
+    """Print what the model says of machines with one worker each.
+
+    - evaluating: Seconds that the driver takes to fetch and evaluate one peer.
+    """
+    wire, peers = 8 / (args.gigabits * 1e9), args.machines * EACH
+    print(
+        f"PREDICTED, not measured: {args.machines} machines, {peers:,} peers, assuming "
+        f"{args.gigabits:g} Gbit/s each way at each and {args.latency_ms:g} ms"
+    )
+    for network in ("ring", "torus", "random-regular"):
+        amounts = Job(network, args.machines, EACH).amounts(args.machines)
+        work, rows, *calls = amounts * costs
+        rows += amounts[1] * wire + TRIPS * args.latency_ms / 1e3
+        whole = work + rows + sum(calls)
+        print(
+            f"{network:15} a round {whole:.2f} s (work {work:.2f}, rows {rows:.2f}, "
+            f"calls {sum(calls):.2f}), {args.machines * work / whole:.1f} x one worker"
+        )
+    print(
+        f"an evaluation at the driver {peers * (evaluating + ROW_BYTES * wire):.1f} s"
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--kernel", default="compiled")
+    parser.add_argument("--rounds", type=int, default=11)
+    parser.add_argument("--machines", type=int, default=32)
+    parser.add_argument("--gigabits", type=float, default=10)
+    parser.add_argument("--latency-ms", type=float, default=0.1)
+    args = parser.parse_args()
+    with two_nodes(max(job.workers for job in JOBS)):
+        found = {job: measure(job, args.kernel, args.rounds) for job in JOBS}
+    seconds = {job: taken[0] for job, taken in found.items()}
+    for name in NETWORKS:
+        one, two = (seconds[Job(name, n, EACH, fitted=n == 2)] for n in (1, 2))
+        print(f"weak scaling, {name}: one node's time over two nodes' {one / two:.2f}")
+    costs = fit(seconds)
+    largest = max(JOBS, key=lambda job: job.peers)
+    predict(costs, sum(found[largest][1:]) / largest.peers, args)
+
+
+if __name__ == "__main__":
+    main()
