@@ -1,7 +1,7 @@
 """100,000 peers of softmax regression on one machine: seconds and memory per peer.
 
 MNIST has too few images for so many peers, so each draws its own from it, with
-replacement. Settings are the defaults. Takes 8 GB, and 11 GB with a folder; Linux only.
+replacement. Settings are the defaults. Takes 8 GB, more with a folder; Linux only.
 
     DFL_UNLEARN_DATA=... python benchmarks/scale.py
     DFL_UNLEARN_DATA=... python benchmarks/scale.py --network ring --folder runs/large
