@@ -153,7 +153,7 @@ def mlp(
         l2: lambda >= 0.
         bias: Whether the layers add constants.
         smooth: Whether ``SmeLU`` stands where ReLU stood, so that gradients are
-            Lipschitz; such a network trains one peer at a time.
+            Lipschitz.
 
     Returns:
         The model.
