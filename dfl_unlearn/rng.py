@@ -8,9 +8,11 @@ is the first 16 bytes of SHA-256 over
 
 from dataclasses import dataclass
 from hashlib import sha256
+from typing import Any, cast
 
 import numpy as np
 import torch
+from numpy.random.bit_generator import ISeedSequence
 from numpy.typing import NDArray
 from torch import Tensor
 
@@ -37,6 +39,17 @@ PURPOSES = frozenset(
         "sweep",
     }
 )
+
+
+class _Key(ISeedSequence):
+    """Gives ``Philox(key=key)``, which would first gather entropy and drop it."""
+
+    def __init__(self, key: int) -> None:
+        self._key = key
+
+    def generate_state(self, n_words: int, dtype: Any = np.uint32) -> NDArray[Any]:
+        assert (n_words, dtype) == (2, np.uint64)
+        return np.array([self._key % 2**64, self._key >> 64], dtype=np.uint64)
 
 
 @dataclass(frozen=True)
@@ -113,9 +126,8 @@ class RngTree:
         Returns:
             The generator; two calls with equal arguments give equal streams.
         """
-        bits = np.random.Philox(
-            key=self.key(purpose, who=who, request=request, round=round, draw=draw)
-        )
+        key = self.key(purpose, who=who, request=request, round=round, draw=draw)
+        bits = np.random.Philox(cast(Any, _Key(key)))
         if skip:
             bits.advance(skip // 4)  # one Philox counter step gives four 64-bit words
         generator = np.random.Generator(bits)
