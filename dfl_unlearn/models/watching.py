@@ -7,8 +7,8 @@ every look at a number, so the list cannot depend on the data.
 
 import inspect
 import random
-from collections.abc import Callable
-from contextlib import nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -60,21 +60,14 @@ def _program(model: FlatModel, shape: tuple[int, ...]) -> Program:
         raise Unlisted(f"the class {type(model).__name__}")
     if model.loss_name == "custom":
         raise Unlisted("a loss of your own")
-    module = model.standalone(torch.empty(0, dtype=torch.float32))
-    if isinstance(module, Typed):
-        module = module.module
+    module = _copy(model)
     for part in module.modules():
         if has_hooks(part) or part._backward_hooks or part._backward_pre_hooks:
             raise Unlisted(f"a hook on {type(part).__name__}")
         if type(part) is SmeLU:
             vars(part).setdefault("forward", partial(_smelu, beta=part.beta))
-    programs, changes = [], []
-    for rows in (2, 3):
-        before = _state(module)
-        programs.append(_watched(model, module, (rows, *shape)))
-        changes.append(_state(module) != before)  # once may be another thread's doing
-    first, second = programs
-    if first != second or all(changes):
+    first, second = (_watched(model, module, (rows, *shape)) for rows in (2, 3))
+    if first != second or not is_steady(model, shape):
         raise Unlisted("a module that changes from call to call")
     read = [i for op in first.operations for i in (op.weight, op.bias) if i != NONE]
     if sorted(read) != [segment.offset for segment in model.segments.values()]:
@@ -82,12 +75,45 @@ def _program(model: FlatModel, shape: tuple[int, ...]) -> Program:
     return first
 
 
-def _state(module: nn.Module) -> object:
-    """Return what Python code may branch on without asking torch."""
-    attributes = [value for part in module.modules() for value in vars(part).values()]
-    numbers = [value for value in attributes if isinstance(value, int | float)]
-    _, _, *place = np.random.get_state()  # noqa: NPY002
-    return random.getstate(), place, numbers
+@torch.inference_mode(False)
+def is_steady(model: FlatModel, shape: tuple[int, ...]) -> bool:
+    """Tell whether a call leaves nothing behind that the next one could branch on."""
+    module = _copy(model)
+
+    def state() -> object:
+        own = [_state(vars(part)) for part in module.modules()]
+        return own, random.getstate(), [*np.random.get_state()][2:]  # noqa: NPY002
+
+    for _ in range(2):  # the first call may fill a cache, or another thread may draw
+        before = state()
+        with _training(model, module):
+            module(torch.zeros((2, *shape), dtype=torch.float32))
+        if state() == before:
+            return True
+    return False
+
+
+def _state(value: object, depth: int = 3) -> object:
+    if isinstance(value, Tensor):
+        return id(value), value._version
+    if isinstance(value, random.Random | np.random.Generator | np.random.RandomState):
+        return object()  # never equal: it is there to be drawn from
+    if isinstance(value, list | tuple | dict) and depth:
+        parts = value.values() if isinstance(value, dict) else value
+        return [_state(part, depth - 1) for part in parts]
+    return value if isinstance(value, int | float) else None
+
+
+def _copy(model: FlatModel) -> nn.Module:
+    module = model.standalone(torch.empty(0, dtype=torch.float32))
+    return module.module if isinstance(module, Typed) else module
+
+
+@contextmanager
+def _training(model: FlatModel, module: nn.Module) -> Iterator[None]:
+    mode = acting(module, torch.device("cpu")) if model.random else nullcontext()
+    with dropping(torch.Generator()), mode:
+        yield
 
 
 def _smelu(x: Tensor, beta: float) -> Any:
@@ -101,9 +127,8 @@ def _watched(model: FlatModel, module: nn.Module, shape: tuple[int, ...]) -> Pro
     watch = _Watch(x)
     for pair in zip(module.parameters(), model.segments.values(), strict=True):
         watch.note(*pair)
-    mode = acting(module, x.device) if model.random else nullcontext()
     try:
-        with dropping(torch.Generator()), mode, watch:
+        with _training(model, module), watch:
             outputs = module(x)
     except Exception as error:  # the user's code, which may need real rows or float64
         raise Unlisted(watch.unlisted or f"{error!r} for rows of zeros") from error

@@ -7,6 +7,7 @@ and so the bits that it would have had from the start.
 
 import logging
 import warnings
+from copy import deepcopy
 from dataclasses import replace
 from typing import cast
 
@@ -26,7 +27,7 @@ from dfl_unlearn.engine.kernels.ghost import gains_by_ghost
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.stacks.program import Kind, Program
-from dfl_unlearn.models.watching import program_of
+from dfl_unlearn.models.watching import is_steady, program_of
 
 _log = logging.getLogger(__name__)
 
@@ -35,6 +36,7 @@ _PRODUCTS = 3_000_000  # forward, of all peers
 _STEPS = 64  # of all peers, where each is a call of torch; in NumPy four times as many
 _LARGEST = 2**19  # parameters; beyond the cache BLAS is the faster
 _VECTOR = 8  # numbers; what is left of a row takes 16 times as long each
+_OF_A_CALL = 150_000  # such single products take as long as a small step in torch
 _TOGETHER, _TOGETHER_BYTES = 8, 2**21  # least peers for vmap; most that one keeps
 
 
@@ -163,7 +165,7 @@ def _faster(
     if (
         isinstance(program, Program)
         and (large or total * program.products >= _PRODUCTS)
-        and (not stacked or _fills_vectors(program))
+        and _fills_vectors(program, config, 0 if stacked else _OF_A_CALL / rows.max())
         and data.n >= config.threads
         and torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
         and is_at_hand(config.dtype)
@@ -176,14 +178,20 @@ def _faster(
     return "vmap" if _gains_by_vmap(data, model, config, float(rows.max())) else None
 
 
-def _fills_vectors(program: Program) -> bool:
-    """Tell whether most of the time of linear layers goes into whole vectors."""
+def _fills_vectors(program: Program, config: SimulationConfig, spare: float) -> bool:
+    """Tell whether most of a row's time goes into whole vectors.
+
+    - spare: Single products for which the other kernel's overhead leaves time.
+    """
     single = 0
     for op in program.operations:
         if op.kind == Kind.LINEAR:
             inputs = program.operations[op.source].size
             single += op.size * (inputs if inputs < 2 * _VECTOR else inputs % _VECTOR)
-    return 16 * single <= program.products
+        wide = op.kind >= Kind.ELU and config.dtype == "float64"
+        if wide or op.kind == Kind.SOFTPLUS:  # the C library's exponential function
+            single += 10 * op.size
+    return 16 * (single - spare) <= program.products
 
 
 def _gains_by_vmap(
@@ -211,7 +219,10 @@ def _gains_by_vmap(
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # others come once a process: no rule
             warnings.filterwarnings("error", "There is a performance drop")
-            if rows * row_bytes(model, x, dtype) > _TOGETHER_BYTES:
+            if (
+                not is_steady(model, tuple(x.shape[1:]))
+                or rows * row_bytes(deepcopy(model), x, dtype) > _TOGETHER_BYTES
+            ):
                 return False
             kernel = BatchedKernel(model, rule, inputs=x, labels=y, dtype=dtype)
             kernel.step(params, batch, ones, ones, None)

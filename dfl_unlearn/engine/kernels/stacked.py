@@ -134,6 +134,7 @@ class StackedKernel(Kernel):
             deltas.insert(0, below)
         return deltas
 
+    @np.errstate(over="ignore", invalid="ignore")
     def _clip(
         self,
         acts: list[Floats],
@@ -150,7 +151,7 @@ class StackedKernel(Kernel):
             squares += size * np.einsum("kbf,kbf->kb", d, d, dtype=np.float64)
         # The deltas carry the weight of their sample; the bound is on the sample's own.
         bound = self._rule.clip_norm * weights
-        norms = np.sqrt(squares)
+        norms = np.fmin(np.sqrt(squares), np.inf)  # NaN, after overflow, is too long
         factor = np.divide(
             bound, norms, out=np.ones_like(norms), where=norms > bound
         ).astype(self._dtype)

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import numpy as np
 import pytest
 import torch
 from networks import needs_a_compiler
@@ -50,6 +51,16 @@ def zoo(name, **fields):
 
 def recurrent(kind):
     return own(Between(kind(8, 8, batch_first=True), lambda found: found[0]))
+
+
+class Remembering(nn.Module):
+    def __init__(self, kept, change):
+        super().__init__()
+        self.kept, self.change = kept, change
+
+    def forward(self, x):
+        self.kept = self.change(self.kept, x)
+        return x
 
 
 def kernel_of(run):
@@ -148,6 +159,27 @@ def test_a_run_goes_on_where_there_is_no_compiler(
     torch.testing.assert_close(again.state.params, run.state.params)
     assert kernel_of(resume(tmp_path / "run", rounds=3)) == "stacked"
     assert "kernel compiled, then stacked" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("kept", "change"),
+    [
+        (0, lambda count, _: count + 1),
+        ([], lambda sizes, x: [*sizes, len(x)]),
+        (None, lambda _, x: x),
+        (np.random.default_rng(0), lambda draws, _: draws),
+    ],
+)
+def test_a_module_with_a_memory_is_called_in_every_step(kept, change):
+    model = own(nn.Linear(64, 10), Remembering(kept, change))
+    config = replace(LARGE, rounds=1, local=LocalSteps(steps=8))
+    assert kernel_of(simulate("ring", DATA, model, config)) == "loop"
+
+
+def test_large_batches_of_single_numbers_are_left_to_torch():
+    model = own(nn.Linear(64, 512), nn.Softplus(), nn.Linear(512, 10))
+    config = replace(LARGE, local=LocalSteps(batch_size=None))
+    assert choice.with_kernel(DATA, model, config).kernel == "vmap"
 
 
 def test_a_named_kernel_that_does_not_fit_leaves_no_folder(tmp_path):

@@ -14,7 +14,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.kernels.choice import resolve_kernel
-from dfl_unlearn.engine.rounds.local import peer_scale
+from dfl_unlearn.engine.rounds.local import LocalData, LocalWork, peer_scale
 from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.errors import UnsupportedModelError
@@ -304,3 +304,26 @@ def test_the_scales_of_the_peers_average_to_one():
         assert scale[4] == 0
         assert scale.mean() == pytest.approx(1.0)
     assert scale[2] / scale[1] == pytest.approx(9 / 4)
+
+
+@pytest.mark.parametrize("kernel", ["stacked", COMPILED])
+@pytest.mark.parametrize(
+    ("dtype", "huge", "moved"), [("float32", 1e20, 0.01), ("float64", 1e200, 0.0)]
+)
+def test_a_row_whose_square_overflows_does_not_escape_clipping(
+    kernel, dtype, huge, moved
+):
+    config = SimulationConfig(
+        kernel=kernel, dtype=dtype, local=LocalSteps(learning_rate=1.0, clip_norm=0.01)
+    )
+    x, y = torch.ones((1, 32), dtype=config.torch_dtype), torch.tensor([0])
+    data = LocalData.of(
+        PeerData.from_tensors([(x, y)] * 2, (x, y), num_classes=3), config
+    )
+    data.inputs[0, 0] = huge
+    module = nn.Sequential(nn.Linear(32, 32), nn.Tanh(), nn.Linear(32, 3))
+    model = FlatModel(module, "cross-entropy")
+    start = model.init(RngTree(0)).to(x)
+    params = start[None].clone()
+    LocalWork(data, model, config, RngTree(0)).round(0, np.array([0]), params, None)
+    assert float((params - start).norm()) == pytest.approx(moved, rel=1e-4)

@@ -51,13 +51,23 @@ static void linear_back(Layer *l, int64_t first, int64_t count)
         add(l->source->delta[first + b], l->scratch + b * l->wide, l->used);
 }
 
+static double wide_square(const REAL *x, int64_t count, double square)
+{
+    for (int64_t i = 0; i < count; i++)
+        square += (double)x[i] * x[i];
+    return square;
+}
+
 /* Return the square of one row's gradient, which is an outer product. */
 static double linear_square(const Layer *l, int64_t b)
 {
     REAL inputs, outputs;
     dots(1, 1, l->source->out + b, l->source->out[b], l->used, (REAL *[]){&inputs});
     dots(1, 1, l->delta + b, l->delta[b], l->size, (REAL *[]){&outputs});
-    return (inputs + (l->op.bias >= 0)) * (double)outputs;
+    if (isfinite(inputs) && isfinite(outputs))
+        return (inputs + (l->op.bias >= 0)) * (double)outputs;
+    return wide_square(l->source->out[b], l->used, l->op.bias >= 0) *
+           wide_square(l->delta[b], l->size, 0);
 }
 
 /* Sum a tile of the gradient over a block, whose strip of inputs is in `scratch`. Keep

@@ -217,7 +217,8 @@ APART void clip(Work *w, int64_t b, double most)
         square += squared(l->single, l->whole);
     } else if (l->op.kind == LINEAR)
         square += linear_square(l, b);
-    const double share = sqrt(square) > most ? most / sqrt(square) : 1;
+    const double length = isnan(square) ? INFINITY : sqrt(square); /* after overflow */
+    const double share = length > most ? most / length : 1;
     LAYERS if (gathers(l))
         add_share(l->gradient, l->single, share, l->whole);
     else if (l->op.kind == LINEAR)
