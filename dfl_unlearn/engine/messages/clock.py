@@ -33,7 +33,7 @@ from dfl_unlearn._base import validate
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.failures.draws import FaultDraws
 from dfl_unlearn.engine.failures.realized import RoundFaults
-from dfl_unlearn.engine.messages.log import SERVER, Pattern, Transfer
+from dfl_unlearn.engine.messages.log import SERVER, Transfer
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES, MessageLog
 from dfl_unlearn.engine.trainers.contract import message_bytes, mixing_networks
 from dfl_unlearn.rng import RngTree
@@ -361,32 +361,28 @@ def protocol_seconds(
     paced = {row for part in log.paced for row in part.transfers}
     if rest > rounding + 1e-9 * samples:
         clocks.work(np.array([rest]), np.array([requester]))
-    last: tuple[Pattern, int] | None = None
-    timed: list[tuple[Step, Floats]] = []
-    hops: dict[tuple[int, int, int], tuple[Step, Floats]] = {}
+    # A token passes the same few links many times, and equal sums follow each other.
+    timed: dict[object, tuple[object, list[tuple[Step, Floats]]]] = {}
 
     def timing(sources: Index, targets: Index, nbytes: int) -> tuple[Step, Floats]:
-        # A token passes the same few links thousands of times.
-        hop = (sources.item(), targets.item(), nbytes) if len(sources) == 1 else None
-        if hop is not None and hop in hops:
-            return hops[hop]
         ways = pace.ways(Step(sources, targets, n), nbytes)
-        found = Step(sources, targets, n), ways  # without its N numbers of fan_out
-        return found if hop is None else hops.setdefault(hop, found)
+        return Step(sources, targets, n), ways  # without its N numbers of fan_out
 
     for event in log.timeline():
         if not isinstance(event, Transfer):
             clocks.work(event[1], event[0])
             continue
-        if any(SERVER in ends[:1] for ends in event.pattern.steps[0]):
+        if event.pattern.served:
             for edges in event.pattern.steps:
                 clocks.with_server(*edges, event.nbytes)
             continue
         if event in paced:
             continue
-        if last != (event.pattern, event.nbytes):  # equal sums follow each other
-            last = (event.pattern, event.nbytes)
-            timed = [timing(*edges, event.nbytes) for edges in event.arrivals()]
-        for links, ways in timed:
+        way = event.pattern, event.nbytes, event.passage
+        link = way if event.passage is None and len(way[0].senders) == 1 else None
+        if link not in timed or timed[link][0] != way:
+            steps = [timing(*edges, event.nbytes) for edges in event.arrivals()]
+            timed[link] = way, steps
+        for links, ways in timed[link][1]:
             clocks.send(links, ways)
     return clocks.end + sum(part.seconds for part in log.paced)

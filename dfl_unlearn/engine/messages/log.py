@@ -1,5 +1,6 @@
 """The log of a protocol's messages: who sent how much to whom, and in which step."""
 
+import json
 from collections import Counter, deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -59,7 +60,7 @@ Edges = tuple[NDArray[np.int64], NDArray[np.int64]]
 
 @dataclass(frozen=True, eq=False)
 class Pattern:
-    """Who sends to whom, step by step; all sums along one tree share one pattern.
+    """Who sends to whom, step by step; rows that go the same way share one.
 
     Attributes:
         steps: The edges of each step.
@@ -71,6 +72,11 @@ class Pattern:
     def senders(self) -> NDArray[np.int64]:
         """The sender of every message, in order."""
         return np.concatenate([sources for sources, _ in self.steps])
+
+    @cached_property
+    def served(self) -> bool:
+        """Whether the messages go to the server or come from it."""
+        return any(SERVER in ends[:1] for ends in self.steps[0])
 
 
 @dataclass(frozen=True, eq=False)
@@ -253,16 +259,22 @@ class MessageLog:
     def rows(self) -> list[dict[str, Any]]:
         """Return one JSON-able row per communication step; see ``append_row``."""
         return [
-            {
-                "step": step,
-                "kind": row.kind,
-                "nbytes": row.nbytes,
-                "sources": sources.tolist(),
-                "targets": targets.tolist(),
-                **_passage_fields(row.passage),
-            }
-            for step, (row, (sources, targets)) in enumerate(self._steps())
+            _fields(step, row, edges) for step, (row, edges) in enumerate(self._steps())
         ]
+
+    def to_jsonl(self) -> str:
+        """Return ``rows`` as lines of JSON; steps that come again are encoded once."""
+        known: dict[object, list[tuple[str, str, str]]] = {}
+        lines: list[str] = []
+        for row in self.transfers:
+            key = row.pattern, row.kind, row.nbytes, row.passage
+            if key not in known:
+                each = (_fields(None, row, edges) for edges in row.pattern.steps)
+                texts = (json.dumps(fields, sort_keys=True) for fields in each)
+                known[key] = [text.rpartition('"step": null') for text in texts]
+            for before, _, after in known[key]:
+                lines.append(f'{before}"step": {len(lines)}{after}\n')
+        return "".join(lines)
 
     def append_row(self, row: Mapping[str, Any]) -> None:
         """Add a communication step that ``rows`` gave."""
@@ -278,11 +290,18 @@ class MessageLog:
         self.append(row["kind"], sources, targets, row["nbytes"], passage)
 
 
-def _passage_fields(passage: Passage | None) -> dict[str, Any]:
-    if passage is None:
-        return {}
-    return {
-        "round": passage.round,
-        "arrived": passage.arrived.tolist(),
-        "seqs": passage.seqs.tolist(),
+def _fields(step: int | None, row: Transfer, edges: Edges) -> dict[str, Any]:
+    fields = {
+        "step": step,
+        "kind": row.kind,
+        "nbytes": row.nbytes,
+        "sources": edges[0].tolist(),
+        "targets": edges[1].tolist(),
+    }
+    if row.passage is None:
+        return fields
+    return fields | {
+        "round": row.passage.round,
+        "arrived": row.passage.arrived.tolist(),
+        "seqs": row.passage.seqs.tolist(),
     }

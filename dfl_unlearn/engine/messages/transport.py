@@ -107,6 +107,7 @@ class Transport:
         self._neighbours = neighbours_in(topology)
         self._trees: dict[int, list[list[tuple[int, int]]]] = {}
         self._sums: dict[int, Pattern] = {}
+        self._ways: dict[object, tuple[list[tuple[int, int]], Pattern]] = {}
 
     def mark(self, state: RequestState) -> None:
         """Note that the request has come so far; kept only where there is a clock.
@@ -149,8 +150,7 @@ class Transport:
                 counted twice, shape ``(k,)``.
             peers: Who, each once; None is all peers in order.
         """
-        everyone = np.arange(self.topology.n)
-        self.log.work(everyone if peers is None else peers, samples)
+        self.log.work(np.arange(self.topology.n) if peers is None else peers, samples)
 
     def correct(self, peers: Iterable[int] | None = None) -> None:
         """Note that peers hold the corrected model; from now on no older one is sent.
@@ -279,10 +279,7 @@ class Transport:
         pattern = self._sums[root]
         if pattern.steps:
             self._hold_back(kind, sums=True)
-            self._refuse_stale(kind, pattern.senders)
-            self.log.transfers.append(
-                Transfer(kind, pattern, payload_bytes + HEADER_BYTES)
-            )
+            self._log(kind, pattern, payload_bytes)
 
     def exchange(
         self, kind: str, payload_bytes: int, *, network: Topology | None = None
@@ -379,9 +376,19 @@ class Transport:
         self._hold_back(kind, sums=sums)
         if edges:
             check_cap(MESSAGES, len(edges), f"message {kind!r}")
+            self._log(kind, self._pattern(edges), payload_bytes)
+
+    def _log(self, kind: str, pattern: Pattern, payload_bytes: int) -> None:
+        self._refuse_stale(kind, pattern.senders)
+        self.log.transfers.append(Transfer(kind, pattern, payload_bytes + HEADER_BYTES))
+
+    def _pattern(self, edges: list[tuple[int, int]]) -> Pattern:
+        """Return a step's pattern; a token's links and rounds of gossip come again."""
+        link = edges[0] if len(edges) == 1 else None  # of others the last one is kept
+        if link not in self._ways or self._ways[link][0] != edges:
             ends = np.array(edges, dtype=np.int64)
-            self._refuse_stale(kind, ends[:, 0])
-            self.log.append(kind, ends[:, 0], ends[:, 1], payload_bytes + HEADER_BYTES)
+            self._ways[link] = list(edges), Pattern(((ends[:, 0], ends[:, 1]),))
+        return self._ways[link][1]
 
     def _refuse_stale(self, kind: str, sources: NDArray[np.int64]) -> None:
         """Refuse a sender that still has a model from before the last correction."""

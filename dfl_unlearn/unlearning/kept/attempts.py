@@ -7,7 +7,6 @@ the same request by the same protocol on the same state carries it out again, wi
 same noise, and finds its charges and its releases already written.
 """
 
-import json
 import shutil
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -175,8 +174,7 @@ class OutcomeFolder:
             folder.write_tensors(
                 f"{at}/personal.safetensors", personal_to(outcome.personal)
             )
-        lines = [json.dumps(row, sort_keys=True) for row in outcome.messages.rows()]
-        folder.write_text(f"{at}/messages.jsonl", "".join(x + "\n" for x in lines))
+        folder.write_text(f"{at}/messages.jsonl", outcome.messages.to_jsonl())
 
 
 def named_in(

@@ -268,6 +268,17 @@ def test_messages_of_a_protocol_wait_for_what_came_before():
     np.testing.assert_allclose(seconds, 1 + 4 * way, rtol=1e-12)
 
 
+def test_a_link_that_is_passed_again_takes_the_time_of_each_message():
+    transport, sizes = Transport(path4()), [100, 700, 100]
+    for size in sizes:
+        transport.send(0, 1, "token", size)
+        transport.send(1, 0, "token", size)
+    pace = CLOCK.pace(4, RngTree(0))
+    ways = sum(L + (size + HEADER_BYTES) / 1000.0 for size in sizes)
+    seconds = protocol_seconds(transport.log, pace, samples=0, requester=0)
+    np.testing.assert_allclose(seconds, 2 * ways, rtol=1e-12)
+
+
 def test_work_that_no_step_is_told_of_is_the_requesters_and_comes_first():
     transport = Transport(path4())
     transport.send(2, 1, "a", 100)

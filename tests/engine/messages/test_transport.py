@@ -1,3 +1,5 @@
+import json
+
 import networkx as nx
 import numpy as np
 import pytest
@@ -215,3 +217,28 @@ def test_a_second_sum_along_one_tree_still_refuses_an_old_model():
     with pytest.raises(StaleModelError, match="from peer 1"):
         transport.all_reduce("gradient", 8)
     assert len(transport.log.transfers) == 1
+
+
+def test_steps_that_come_again_keep_their_own_kind_size_and_number():
+    transport = Transport(topology_of(nx.path_graph(3)))
+    odd = 'a "step": null'
+    for kind, size in ("token", 1), (odd, 1), ("token", 2), ("token", 1):
+        transport.send(0, 1, kind, size)
+        transport.send(1, 2, kind, size)
+        transport.exchange(kind, size)
+        transport.broadcast(1, kind, size, "tree")
+    rows = transport.log.rows()
+    assert [row["targets"] for row in rows] == [[1], [2], [1, 0, 2, 1], [0, 2]] * 4
+    assert [row["nbytes"] - HEADER_BYTES for row in rows[::4]] == [1, 1, 2, 1]
+    assert transport.log.max_edge_bytes() == 3 * (5 + 4 * HEADER_BYTES)
+    assert transport.log.to_jsonl().splitlines() == [
+        json.dumps(row, sort_keys=True) for row in rows
+    ]
+
+
+def test_a_link_that_was_used_refuses_a_sender_that_has_become_stale():
+    transport = Transport(topology_of(nx.path_graph(3)))
+    transport.send(0, 1, "token", 1)
+    transport.correct([1, 2])
+    with pytest.raises(StaleModelError, match="from peer 0"):
+        transport.send(0, 1, "token", 1)
