@@ -5,23 +5,23 @@ Everything here is a **sum with given row weights**:
 over peers of means over rows is the weights :math:`w_r = p_i / n_i`. Arithmetic is
 float64, whatever the model was trained in, and the sum runs in row order.
 
-Linear models have closed forms: one product with the inputs and one with their
-transpose per gradient or Hessian-vector product. Other models go through automatic
-differentiation in chunks of rows.
+Linear models have closed forms (``curvature.linear``). Other models go through
+automatic differentiation in chunks of rows.
 """
 
 import math
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Protocol
+from typing import Any, Protocol
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._base.arrays import IMAGE_SCALE, as_features
+from dfl_unlearn._base.arrays import IMAGE_SCALE, as_features, gather_rows
+from dfl_unlearn.curvature.linear import LinearCurvature, LinearForms
 from dfl_unlearn.curvature.samples import PART_ROWS, Labels, PerSample, row_parts
 from dfl_unlearn.errors import InvalidArgumentError, NonPositiveCurvatureError
 from dfl_unlearn.models.flat import FlatModel, LinearLayer
@@ -79,15 +79,37 @@ class Objective:
     def gradient(self, theta: Tensor) -> Tensor:
         """Return the gradient of F, shape ``(P,)``, float64."""
         theta = theta.double()
-        layer = self._linear
-        if layer is not None:
-            return self._glm(theta, layer).gradient(theta) + self.model.l2 * theta
+        if self._forms is not None:
+            chunks = (map(Tensor.numpy, chunk) for chunk in self._chunks)
+            return self._linear_gradient(self._forms, theta, chunks)
         total = torch.zeros_like(theta)
         for x, y, w in self._chunks:
             leaf = theta.detach().requires_grad_()
             loss = self.model.sample_losses(leaf, (x, y)) @ w
             total += torch.autograd.grad(loss, leaf)[0]
         return total + self.model.l2 * theta
+
+    def gradient_on(self, theta: Tensor, rows: NDArray[np.int64]) -> Tensor:
+        """Return the gradient with the mean loss of some rows in place of the sum.
+
+        Args:
+            theta: Where, shape ``(P,)``.
+            rows: Numbers of at least one row; their weights here do not count.
+
+        Returns:
+            Shape ``(P,)``, float64; it includes the l2 term.
+        """
+        weights = np.full(len(rows), 1.0 / len(rows))
+        if self._forms is None or len(rows) > self.model.rows_at_a_time:
+            at = torch.from_numpy(rows)
+            inputs, labels = self.inputs[at], self.labels[at]
+            part = replace(self, inputs=inputs, labels=labels, weights=weights)
+            return part.gradient(theta)
+        inputs_of, labels_of = self._arrays
+        x = torch.empty(len(rows), *inputs_of.shape[1:], dtype=torch.float64).numpy()
+        gather_rows(inputs_of, rows, x)
+        chunk = x, labels_of[rows], weights
+        return self._linear_gradient(self._forms, theta.double(), [chunk])
 
     def batch(self, generator: np.random.Generator, rows: int) -> "Objective":
         """Return the objective of rows drawn at random; its mean is this one.
@@ -130,8 +152,24 @@ class Objective:
         chunks = _Chunks(self.inputs, self.labels, self.weights, kept, size, passing)
         return chunks if passing else list(chunks)
 
-    def _glm(self, theta: Tensor, layer: LinearLayer) -> "_Glm":
-        return _Glm(self, layer, theta)
+    @cached_property
+    def _forms(self) -> LinearForms | None:
+        structure, layer = self.model.structure, self._linear
+        return LinearForms(layer, structure.loss) if structure and layer else None
+
+    @cached_property
+    def _arrays(self) -> tuple[NDArray[Any], NDArray[Any]]:
+        return self.inputs.contiguous().numpy(), self.labels.numpy()
+
+    def _linear_gradient(
+        self, forms: LinearForms, theta: Tensor, chunks: Iterable[Iterable[Any]]
+    ) -> Tensor:
+        total = torch.from_numpy(forms.gradient(theta.numpy(), chunks))
+        return total + self.model.l2 * theta
+
+    def _glm(self, theta: Tensor) -> LinearCurvature | None:
+        forms = self._forms
+        return None if forms is None else LinearCurvature(forms, self._chunks, theta)
 
 
 @dataclass(frozen=True)
@@ -170,98 +208,6 @@ class _Chunks:
             )
 
 
-class _Glm:
-    """A linear model at one point: everything that its curvature reuses."""
-
-    def __init__(self, objective: Objective, layer: LinearLayer, theta: Tensor) -> None:
-        self._chunks = objective._chunks
-        self._layer = layer
-        structure = objective.model.structure
-        assert structure is not None
-        self._loss = structure.loss
-        # Class probabilities (or the logistic's), one array per chunk.
-        self._probabilities = [self._probability(x, theta) for x, _, _ in self._chunks]
-
-    # Products and single operations are NumPy's: the first are about twice as fast as
-    # torch's on some CPUs, the others cost a fifth for the few rows of a token's visit.
-
-    def _split(self, vector: Tensor) -> tuple[Floats, Floats | None]:
-        flat, w, b = vector.numpy(), self._layer.weight, self._layer.bias
-        weight = flat[w.offset : w.offset + w.size].reshape(w.shape)
-        return weight, None if b is None else flat[b.offset : b.offset + b.size]
-
-    @np.errstate(all="ignore")
-    def _outputs(self, x: Tensor, vector: Tensor) -> Tensor:
-        w, b = self._split(vector)
-        z = x.numpy().reshape(-1, w.shape[1]) @ w.T
-        if b is not None:
-            z += b
-        return torch.from_numpy(z)
-
-    @np.errstate(all="ignore")
-    def _collect(self, target: Tensor, outer: Tensor, x: Tensor) -> None:
-        """Add outer' x (and its column sums for the bias) to ``target``."""
-        w, b = self._split(target)
-        w += (x.numpy().reshape(-1, w.shape[1]).T @ outer.numpy()).T
-        if b is not None:
-            b += outer.sum(0).numpy()
-
-    def _probability(self, x: Tensor, theta: Tensor) -> Tensor:
-        z = self._outputs(x, theta)
-        if self._loss == "cross-entropy":
-            return z.softmax(dim=1)
-        if self._loss == "binary-logistic":
-            return z.sigmoid()
-        return z  # squared error: the prediction itself
-
-    def gradient(self, theta: Tensor) -> Tensor:
-        """Return the data term's gradient, ``(P,)``."""
-        total = torch.zeros_like(theta)
-        for (x, y, w), p in zip(self._chunks, self._probabilities, strict=True):
-            self._collect(total, self._slope(p, y).mul_(w[:, None]), x)
-        return total
-
-    def _slope(self, p: Tensor, y: Tensor) -> Tensor:
-        """Return the losses' derivatives in the outputs, ``(B, out)``."""
-        slope = p.clone()
-        if self._loss == "cross-entropy":
-            slope.numpy()[np.arange(y.shape[0]), y.numpy()] -= 1
-        else:
-            slope -= y.double()[:, None]
-        return slope
-
-    def product(self, vector: Tensor) -> Tensor:
-        """Return the data term's Hessian times a vector, ``(P,)``."""
-        total = torch.zeros_like(vector)
-        for (x, _, w), p in zip(self._chunks, self._probabilities, strict=True):
-            u = self._outputs(x, vector)
-            if self._loss == "cross-entropy":
-                u = p * (u - (p * u).sum(dim=1, keepdim=True))
-            elif self._loss == "binary-logistic":
-                u = p * (1 - p) * u
-            self._collect(total, u.mul_(w[:, None]), x)
-        return total
-
-    def diagonal(self, like: Tensor) -> Tensor:
-        """Return the diagonal of the data term's Hessian, ``(P,)``.
-
-        For these models it is that of the true Fisher information as well.
-        """
-        total = torch.zeros_like(like)
-        for (x, _, w), p in zip(self._chunks, self._probabilities, strict=True):
-            u = torch.ones_like(p) if self._loss == "squared-error" else p * (1 - p)
-            self._collect(total, u.mul_(w[:, None]), x.square())
-        return total
-
-    def squares(self, like: Tensor) -> Tensor:
-        """Return the weighted sum of squared per-sample gradients, ``(P,)``."""
-        total = torch.zeros_like(like)
-        for (x, y, w), p in zip(self._chunks, self._probabilities, strict=True):
-            u = self._slope(p, y).square_()
-            self._collect(total, u.mul_(w[:, None]), x.square())
-        return total
-
-
 @dataclass(frozen=True, kw_only=True, eq=False)
 class HessianOperator:
     """The Hessian of an objective at a point, plus damping on the diagonal.
@@ -282,9 +228,8 @@ class HessianOperator:
         return self.objective.rows
 
     @cached_property
-    def _glm(self) -> _Glm | None:
-        layer = self.objective._linear
-        return None if layer is None else self.objective._glm(self.theta, layer)
+    def _glm(self) -> LinearCurvature | None:
+        return self.objective._glm(self.theta)
 
     def __matmul__(self, vector: Tensor) -> Tensor:
         """Return (H + damping I) v, shape ``(P,)`` float64."""
@@ -321,7 +266,7 @@ class HessianOperator:
         """
         shift = self.objective.model.l2 + self.damping
         if self._glm is not None:
-            return self._glm.diagonal(self.theta) + shift
+            return self._glm.diagonal() + shift
         size = len(self.theta)
         if size > _LARGEST_DIAGONAL:
             raise InvalidArgumentError(
@@ -417,10 +362,8 @@ class DiagonalFisher:
             NonPositiveCurvatureError: If an entry is not positive.
         """
         theta = theta.double()
-        layer = objective._linear
-        if layer is not None:
-            glm = objective._glm(theta, layer)
-            values = glm.diagonal(theta) if labels == "model" else glm.squares(theta)
+        if (glm := objective._glm(theta)) is not None:
+            values = glm.diagonal() if labels == "model" else glm.squares()
         elif labels == "data":
             values = torch.zeros_like(theta)
             per_sample = PerSample(objective.model, theta)

@@ -19,6 +19,8 @@ decentralized certified unlearning [notes]. Everything computed here is standard
 chain algebra: Levin, Peres and Wilmer (2009), Markov chains and mixing times.
 """
 
+from bisect import bisect_right
+from functools import lru_cache
 from typing import Any, Literal, get_args
 
 import numpy as np
@@ -344,16 +346,19 @@ def draw_holders(
     _check_peer(n, source=source)
     _check_restart(restart)
     validate.integer(hops=hops, at_least=1)
-    holders = np.full(hops, source, dtype=np.int64)
-    uniforms = generator.random((hops - 1, 2))
-    for t, (coin, place) in enumerate(uniforms, start=1):
-        if coin < restart:
-            continue
-        begin, end = chain.indptr[holders[t - 1] : holders[t - 1] + 2]
-        reached = np.cumsum(chain.data[begin:end])
-        step = int(np.searchsorted(reached, place * reached[-1], side="right"))
-        holders[t] = chain.indices[begin + min(step, end - begin - 1)]
-    return holders
+
+    @lru_cache(maxsize=1024)
+    def moves(holder: int) -> tuple[NDArray[Any], NDArray[np.float64]]:
+        row = slice(*chain.indptr[holder : holder + 2])
+        return chain.indices[row], np.cumsum(chain.data[row])
+
+    holders = [source] * hops
+    for t, (coin, place) in enumerate(generator.random((hops - 1, 2)).tolist(), 1):
+        if coin >= restart:
+            targets, reached = moves(holders[t - 1])
+            step = bisect_right(reached, place * reached[-1])
+            holders[t] = int(targets[min(step, len(targets) - 1)])
+    return np.array(holders, dtype=np.int64)
 
 
 def refuse_dead_ends(topology: Topology, avoid: int) -> None:

@@ -182,3 +182,20 @@ def test_power_iteration_finds_the_largest_eigenvalue_from_below():
     value = largest_eigenvalue(Matrix(a), 3, rng=RngTree(0))
     assert value == pytest.approx(5.0, rel=1e-9)
     assert value <= 5.0 + 1e-12
+
+
+@pytest.mark.parametrize("kind", ["softmax", "no-bias", "mlp"])
+@pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.uint8])
+@pytest.mark.parametrize("at_a_time", [2, 1024])
+def test_the_gradient_on_some_rows_has_the_bits_of_their_own_objective(
+    kind, dtype, at_a_time, monkeypatch
+):
+    monkeypatch.setattr(FlatModel, "rows_at_a_time", at_a_time)
+    model, rows = model_of(kind), np.array([40, 0, 7, 7, 31])
+    inputs, labels = (20 * DATA.store.inputs.abs()).to(dtype), DATA.store.labels
+    whole = Objective(model=model, inputs=inputs, labels=labels, weights=weighted())
+    own = Objective(
+        model=model, inputs=inputs[rows], labels=labels[rows], weights=np.full(5, 0.2)
+    )
+    theta = model.init(RngTree(0)).double()
+    assert torch.equal(whole.gradient_on(theta, rows), own.gradient(theta))

@@ -10,6 +10,7 @@ from typing import ClassVar, Protocol
 
 import torch
 from torch import Tensor
+from torch.linalg import vector_norm
 
 _FIRST_STEP = 0.01  # of 1 + the norm of the start; steps grow geometrically from there
 
@@ -82,6 +83,7 @@ class DistanceOverGradients:
 
     def step(self, theta: Tensor, direction: Tensor) -> Tensor:
         """Return what is subtracted from the model."""
-        self._reach = max(self._reach, float((theta - self._origin).norm()))
-        self._root = math.hypot(self._root, self._reach * float(direction.norm()))
+        self._reach = max(self._reach, float(vector_norm(theta - self._origin)))
+        length = float(vector_norm(direction))
+        self._root = math.hypot(self._root, self._reach * length)
         return direction * (self._reach * self._reach / (self._root or 1.0))

@@ -5,6 +5,7 @@ from copy import deepcopy
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 from torch.func import grad, vmap
 
@@ -253,6 +254,13 @@ class LocalGradients:
         self._rows, self._dtype = rows, dtype
         self._rng = rng
         self._request_id = request_id
+        self._all = Objective(
+            model=model,
+            inputs=data.store.inputs,
+            labels=data.store.labels,
+            weights=data.keep.astype(np.float64),
+        )
+        self._kept: dict[int, NDArray[np.int64]] = {}
 
     def data_term(self, theta: Tensor, peer: int, hop: int) -> Tensor:
         """Return the mean gradient over a visit's rows, without l2.
@@ -260,8 +268,10 @@ class LocalGradients:
         - theta: Where, shape ``(P,)`` float64.
         - returns: Shape ``(P,)``; 0 at a peer that keeps nothing.
         """
-        rows = np.arange(self._data.offsets[peer], self._data.offsets[peer + 1])
-        rows = rows[self._data.keep[rows]]
+        if peer not in self._kept:
+            own = self._data.rows(peer)
+            self._kept[peer] = own.start + np.flatnonzero(self._data.keep[own])
+        rows = self._kept[peer]
         if len(rows) == 0:
             return torch.zeros_like(theta)
         if self._rows is not None and self._rows < len(rows):
@@ -269,16 +279,10 @@ class LocalGradients:
                 "method", who=peer, request=self._request_id, round=hop
             )
             rows = generator.permutation(rows)[: self._rows]
-        at = torch.from_numpy(rows)
         if self._dtype != torch.float64:
+            at = torch.from_numpy(rows)
             return self._summed(theta.to(self._dtype), at).double() / len(at)
-        part = Objective(
-            model=self._model,
-            inputs=self._data.store.inputs.index_select(0, at),
-            labels=self._data.store.labels.index_select(0, at),
-            weights=np.full(len(rows), 1.0 / len(rows)),
-        )
-        return part.gradient(theta) - self._model.l2 * theta
+        return self._all.gradient_on(theta, rows).sub_(self._model.l2 * theta)
 
     def _summed(self, theta: Tensor, rows: Tensor) -> Tensor:
         """Return the sum of some rows' gradients in the dtype of ``theta``."""

@@ -1,0 +1,133 @@
+"""Closed forms of linear models: two products with the inputs per gradient.
+
+Products and single operations are NumPy's: the first are about twice as fast as torch's
+on some CPUs, the others cost a fifth for the few rows of a token's visit. All numbers
+are float64.
+"""
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn.models.stacks.linear import LinearLayer, LossName
+
+Floats = NDArray[np.float64]
+Chunks = Iterable[tuple[Tensor, Tensor, Tensor]]
+"""Inputs, labels and weights of some rows at a time; it can be read again."""
+
+
+class LinearForms:
+    """A model that is one linear layer. Inputs are ``(B, ...)``, vectors ``(P,)``."""
+
+    def __init__(self, layer: LinearLayer, loss: LossName) -> None:
+        """Find where weights and bias lie in a vector."""
+        w, b = layer.weight, layer.bias
+        self.loss, self._shape = loss, w.shape
+        self._weight = slice(w.offset, w.offset + w.size)
+        self._bias = None if b is None else slice(b.offset, b.offset + b.size)
+
+    @np.errstate(all="ignore")
+    def gradient(self, theta: Floats, chunks: Iterable[Iterable[Any]]) -> Floats:
+        """Return the gradient of the weighted sum of losses; chunks are arrays."""
+        total = np.zeros(len(theta))
+        for x, y, w in chunks:
+            slope = self.to_slope(self.probabilities(x, theta), y)
+            slope *= w[:, None]
+            self.collect(total, slope, x)
+        return total
+
+    def outputs(self, x: Floats, vector: Floats) -> Floats:
+        """Return the layer's outputs with a vector as parameters, ``(B, out)``."""
+        weight = vector[self._weight].reshape(self._shape)
+        z = x.reshape(-1, self._shape[1]) @ weight.T
+        if self._bias is not None:
+            z += vector[self._bias]
+        return z
+
+    def probabilities(self, x: Floats, theta: Floats) -> Floats:
+        """Return those of the classes, or of label 1; of numbers the predictions."""
+        z = self.outputs(x, theta)
+        if self.loss == "cross-entropy":
+            return torch.from_numpy(z).softmax(1).numpy()
+        if self.loss == "binary-logistic":
+            return torch.from_numpy(z).sigmoid().numpy()
+        return z
+
+    def to_slope(self, p: Floats, y: NDArray[Any]) -> Floats:
+        """Turn probabilities into the losses' derivatives in the outputs, in place."""
+        if self.loss == "cross-entropy":
+            p[np.arange(len(y)), y] -= 1
+        else:
+            p -= y[:, None]
+        return p
+
+    def collect(self, target: Floats, outer: Floats, x: Floats) -> None:
+        """Add outer' x (and its column sums for the bias) to ``target``."""
+        weight = target[self._weight].reshape(self._shape)
+        weight += (x.reshape(-1, self._shape[1]).T @ outer).T
+        if self._bias is not None:
+            target[self._bias] += torch.from_numpy(outer).sum(0).numpy()
+
+
+class LinearCurvature:
+    """A linear model at one point: everything that its curvature reuses."""
+
+    @np.errstate(all="ignore")
+    def __init__(self, forms: LinearForms, chunks: Chunks, theta: Tensor) -> None:
+        """Compute the probabilities of every chunk."""
+        self._forms, self._chunks, self._size = forms, chunks, len(theta)
+        self._probabilities = [
+            torch.from_numpy(forms.probabilities(x.numpy(), theta.numpy()))
+            for x, _, _ in chunks
+        ]
+
+    def product(self, vector: Tensor) -> Tensor:
+        """Return the data term's Hessian times a vector, ``(P,)``."""
+
+        def terms() -> Iterator[tuple[Tensor, Tensor, Tensor]]:
+            for (x, _, w), p in self._rows():
+                u = torch.from_numpy(self._forms.outputs(x.numpy(), vector.numpy()))
+                if self._forms.loss == "cross-entropy":
+                    u = p * (u - (p * u).sum(dim=1, keepdim=True))
+                elif self._forms.loss == "binary-logistic":
+                    u = p * (1 - p) * u
+                yield x, u, w
+
+        return self._summed(terms())
+
+    def diagonal(self) -> Tensor:
+        """Return the diagonal of the data term's Hessian, ``(P,)``.
+
+        For these models it is that of the true Fisher information as well.
+        """
+        plain = self._forms.loss == "squared-error"
+        return self._summed(
+            (x.square(), torch.ones_like(p) if plain else p * (1 - p), w)
+            for (x, _, w), p in self._rows()
+        )
+
+    def squares(self) -> Tensor:
+        """Return the weighted sum of squared per-sample gradients, ``(P,)``."""
+
+        def terms() -> Iterator[tuple[Tensor, Tensor, Tensor]]:
+            for (x, y, w), p in self._rows():
+                slope = self._forms.to_slope(p.numpy().copy(), y.numpy())
+                yield x.square(), torch.from_numpy(slope).square_(), w
+
+        return self._summed(terms())
+
+    def _rows(self) -> Iterator[tuple[tuple[Tensor, Tensor, Tensor], Tensor]]:
+        return zip(self._chunks, self._probabilities, strict=True)
+
+    @np.errstate(all="ignore")
+    def _summed(self, terms: Chunks) -> Tensor:
+        """Return the sum over rows of weight times factor times input."""
+        total = torch.zeros(self._size, dtype=torch.float64)
+        for x, factors, w in terms:
+            outer = factors.mul_(w[:, None])
+            self._forms.collect(total.numpy(), outer.numpy(), x.numpy())
+        return total
