@@ -279,7 +279,7 @@ class Transport:
         pattern = self._sums[root]
         if pattern.steps:
             self._hold_back(kind, sums=True)
-            self._log(kind, pattern, payload_bytes)
+            self._enter(kind, pattern, payload_bytes)
 
     def exchange(
         self, kind: str, payload_bytes: int, *, network: Topology | None = None
@@ -376,9 +376,9 @@ class Transport:
         self._hold_back(kind, sums=sums)
         if edges:
             check_cap(MESSAGES, len(edges), f"message {kind!r}")
-            self._log(kind, self._pattern(edges), payload_bytes)
+            self._enter(kind, self._pattern(edges), payload_bytes)
 
-    def _log(self, kind: str, pattern: Pattern, payload_bytes: int) -> None:
+    def _enter(self, kind: str, pattern: Pattern, payload_bytes: int) -> None:
         self._refuse_stale(kind, pattern.senders)
         self.log.transfers.append(Transfer(kind, pattern, payload_bytes + HEADER_BYTES))
 
