@@ -206,23 +206,19 @@ class CompiledKernel(Kernel):
         return figures[2], figures[3]
 
     def _train(self, rule: _Rule, peers: _Peers, batches: Sequence[Batch]) -> None:
-        held = [
-            (
-                np.ascontiguousarray(batch.index, np.int64),
-                np.ascontiguousarray(batch.weights, np.float64),
-                self._masks(*batch.index.shape) if self._masked else None,
-            )
-            for batch in batches
-        ]
-        taken = (_Batch * len(held))()
-        for s, (index, weights, masks) in enumerate(held):
-            place = None if masks is None else masks.data_ptr()
-            places = index.ctypes.data, weights.ctypes.data, place
-            taken[s] = _Batch(*places, *index.shape, self._masked)
+        index = np.concatenate([b.index for b in batches], axis=None, dtype=np.int64)
+        weights = np.concatenate([b.weights for b in batches], axis=None, dtype=float)
+        masks = [self._masks(*b.index.shape) for b in batches if self._masked]
+        rows, shares, at = index.ctypes.data, weights.ctypes.data, 0
+        taken = (_Batch * len(batches))()
+        for s, batch in enumerate(batches):
+            places = rows + at, shares + at, masks[s].data_ptr() if masks else None
+            taken[s] = (*places, *batch.index.shape, self._masked)
+            at += 8 * batch.index.size
         threads = len(self._work)
 
         def train(thread: int) -> None:
-            given = self._model, self._work[thread], rule, peers, taken, len(held)
+            given = self._model, self._work[thread], rule, peers, taken, len(taken)
             self._library.train(*given, thread, threads)
 
         others = [self._pool.submit(train, i) for i in range(1, threads)]

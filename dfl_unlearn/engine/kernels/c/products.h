@@ -2,8 +2,10 @@
 
 #ifdef __AVX512F__
 #define BYTES 64
+#define DEEP 4 /* rows of a tile of inner products: there are twice the registers */
 #else
 #define BYTES 32
+#define DEEP 2
 #endif
 #define LANES ((int64_t)(BYTES / sizeof(REAL)))
 #define QUARTER ((int64_t)(16 / sizeof(REAL)))
@@ -81,11 +83,13 @@ APART double squared(const REAL *x, int64_t count)
 INLINE void dots_tile(const int rows, const int columns, Rows a, const REAL *b,
                       int64_t size, Rows out, int64_t at)
 {
-    vec sum[2][MOST];
+    vec sum[DEEP][MOST], x[DEEP];
     for (int j = 0; j < columns; j++)
-        sum[0][j] = sum[1][j] = (vec){0};
+        for (int i = 0; i < rows; i++)
+            sum[i][j] = (vec){0};
     for (int64_t f = 0; f + LANES <= size; f += LANES) {
-        const vec x[2] = {AT(a[0] + f), AT(a[rows - 1] + f)};
+        for (int i = 0; i < rows; i++)
+            x[i] = AT(a[i] + f);
         for (int j = 0; j < columns; j++) {
             vec y = AT(b + j * size + f);
 #ifdef __AVX2__
@@ -106,11 +110,11 @@ APART void dots(int64_t rows, int64_t columns, Rows a, const REAL *b, int64_t si
                 Rows out)
 {
     for (int64_t j = 0, n; (n = tile_of(columns - j)); j += n)
-        for (int64_t i = 0; i < rows; i += 2) {
-#define PAIR(n) dots_tile(2, n, a + i, b + j * size, size, out + i, j)
+        for (int64_t i = 0; i < rows; i += i + DEEP <= rows ? DEEP : 1) {
+#define FULL(n) dots_tile(DEEP, n, a + i, b + j * size, size, out + i, j)
 #define LAST(n) dots_tile(1, n, a + i, b + j * size, size, out + i, j)
-            if (i + 1 < rows)
-                BY_SIZE(n, PAIR)
+            if (i + DEEP <= rows)
+                BY_SIZE(n, FULL)
             else
                 BY_SIZE(n, LAST)
         }
