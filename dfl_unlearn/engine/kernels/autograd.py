@@ -48,12 +48,11 @@ class ModuleGradient:
             for parameter, part in zip(self._parameters, parts, strict=True):
                 parameter.data = part
             self._row = row
-        losses = self._model.module_losses(self._module(x), y)
-        found = torch.autograd.grad(
-            losses, self._parameters, weights, materialize_grads=True
-        )
+        # With the weights as its argument, grad would load SymPy for half a second.
+        loss = self._model.module_losses(self._module(x), y) @ weights
+        found = torch.autograd.grad(loss, self._parameters, materialize_grads=True)
         torch.cat([part.reshape(-1) for part in found], out=out)
-        return losses.detach() @ weights
+        return loss.detach()
 
 
 class ClippedGradient:
