@@ -213,7 +213,7 @@ class CompiledKernel(Kernel):
         taken = (_Batch * len(batches))()
         for s, batch in enumerate(batches):
             places = rows + at, shares + at, masks[s].data_ptr() if masks else None
-            taken[s] = (*places, *batch.index.shape, self._masked)
+            taken[s] = _Batch(*places, *batch.index.shape, self._masked)
             at += 8 * batch.index.size
         threads = len(self._work)
 
