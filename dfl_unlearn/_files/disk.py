@@ -9,7 +9,9 @@ import errno
 import fcntl
 import logging
 import os
+from collections.abc import Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from pathlib import Path
 
 _log = logging.getLogger(__name__)
@@ -18,6 +20,11 @@ _UNABLE = {errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EN
 _NO_LOCKS = _UNABLE | {errno.ENOLCK}
 _NO_LINKS = getattr(os, "O_NOFOLLOW", 0)
 _said: set[str] = set()
+
+PUT_OFF: ContextVar[Callable[[str | Path], bool] | None] = ContextVar(
+    "PUT_OFF", default=None
+)
+"""Tells the files and folders that ``unflushed.flushed_at_end`` will flush."""
 
 
 def open_file(path: str | Path, flags: int, mode: int = 0o644) -> int:
@@ -40,8 +47,16 @@ def open_file(path: str | Path, flags: int, mode: int = 0o644) -> int:
     return handle
 
 
+def is_put_off(path: str | Path) -> bool:
+    """Tell whether a file or folder is flushed later, with all that belongs to it."""
+    later = PUT_OFF.get()
+    return later is not None and later(path)
+
+
 def sync(handle: int, path: str | Path) -> None:
     """Return when a file's content, or a folder's entries, are on the disk."""
+    if is_put_off(path):
+        return
     try:
         os.fsync(handle)
     except OSError as error:
@@ -66,6 +81,8 @@ def sync_folder(path: str | Path) -> None:
     Raises:
         OSError: If the disk is full or fails.
     """
+    if is_put_off(path):
+        return
     try:
         handle = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError as error:

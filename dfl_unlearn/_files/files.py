@@ -17,7 +17,13 @@ from functools import cache
 from pathlib import Path
 
 from dfl_unlearn._base import validate
-from dfl_unlearn._files.disk import open_file, start_writing, sync, sync_folder
+from dfl_unlearn._files.disk import (
+    is_put_off,
+    open_file,
+    start_writing,
+    sync,
+    sync_folder,
+)
 from dfl_unlearn._files.json_text import from_json
 from dfl_unlearn._files.tensors import TensorForm, from_safetensors, to_safetensors
 from dfl_unlearn.errors import InvalidArgumentError, StoreWriteError
@@ -136,6 +142,8 @@ def link_file(path: Path, data: bytes | memoryview, *, source: Path) -> bool:
         same = False
     with writing(path):
         if same:
+            if _WAITING.get() is None:
+                _sync(temporary)  # the source's flush may have been put off
             _put_in_place(temporary, path)
         else:
             temporary.unlink(missing_ok=True)
@@ -187,7 +195,7 @@ def new_file(
             write_all(handle, data)
             if durable:
                 sync(handle, path)
-            elif _WAITING.get() is not None:
+            elif _WAITING.get() is not None and not is_put_off(path):
                 start_writing(handle)
         finally:
             os.close(handle)
@@ -279,6 +287,8 @@ def _safe(path: Path) -> str:
 
 
 def _sync(path: Path) -> None:
+    if is_put_off(path):
+        return
     handle = open_file(path, os.O_RDONLY)
     try:
         sync(handle, path)

@@ -29,6 +29,7 @@ from dfl_unlearn._files.files import (
 )
 from dfl_unlearn._files.lines import LineFile
 from dfl_unlearn._files.tensors import TensorForm, from_safetensors, to_safetensors
+from dfl_unlearn._files.unflushed import take_over, was_cut_off
 from dfl_unlearn.errors import (
     ConfigError,
     InputFileError,
@@ -76,6 +77,7 @@ class RunFolder:
         Raises:
             UnsafeFormatError: If the folder is a symbolic link.
             InputFileError: If it does not exist or is not a run folder.
+            StoreCorruptError: If it is a case of a sweep that a power failure cut off.
         """
         path = Path(path)
         if path.is_symlink():
@@ -95,6 +97,11 @@ class RunFolder:
                 "manifest.json; give the run's own folder, e.g. runs/demo"
             )
         self.root = path.resolve()
+        if was_cut_off(self.root):
+            raise StoreCorruptError(
+                f"{path}: must be on the disk, got a case whose machine went down, or "
+                "is still writing it; run its sweep again, which begins the case anew"
+            )
         self._lock: int | None = None
         self._guarded = True
         self._depth = 0
@@ -480,6 +487,7 @@ class RunFolder:
                 # In this order: ext4 flushes a file that was cut to nothing.
                 os.pwrite(handle, note, 0)
                 os.ftruncate(handle, len(note))
+            take_over(self.root)
         except BaseException:
             os.close(handle)
             raise

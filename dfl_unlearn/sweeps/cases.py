@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from dfl_unlearn._files.files import from_json
+from dfl_unlearn._files.unflushed import flushed_at_end, set_aside, was_cut_off
 from dfl_unlearn.engine.sharing.index import TrainingIndex
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.errors import ConfigMismatchError, InputFileError
@@ -54,7 +55,9 @@ def run_case(
         config = read_experiment(config, CASE)
     refusals: list[Refusal] = []
     index = None if sharing is None else TrainingIndex(**sharing)
-    with limited_threads(1), _warnings_in_the_log():
+    if was_cut_off(folder) and (aside := set_aside(folder)):
+        _log.warning("case %s begins anew; what was left is in %s", folder.name, aside)
+    with limited_threads(1), _warnings_in_the_log(), flushed_at_end(folder):
         if (folder / "config.json").is_file():
             check_case(folder)
             run, *_ = resume_experiment(

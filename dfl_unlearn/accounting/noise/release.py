@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._base import validate
+from dfl_unlearn._files.unflushed import flush_now
 from dfl_unlearn.accounting.books.entries import LedgerEntry, NoiseMode, Observer, Scope
 from dfl_unlearn.accounting.ledger import PrivacyLedger
 from dfl_unlearn.accounting.mechanisms import (
@@ -299,6 +300,7 @@ class GaussianRelease:
             noise = keyed_noise(entry, tuple(value.shape), rng).to(value.device)
             noised = (value.double() + self.noise_std * noise).to(value)
         else:
+            flush_now()  # begun anew, a case of a sweep would release a second time
             steps += grid_noise(steps.shape, self.noise_std, self.grid)
             noised = torch.from_numpy(from_grid(steps, self.grid)).to(value)
         if not torch.isfinite(noised).all():
