@@ -29,3 +29,4 @@ for registry in (*_DATA, *_NETWORKS, trainers, protocols, baselines, methods):
     registry.names()
 TypeAdapter(int)  # the first one looks through all installed packages for plugins
 gc.freeze()  # collections would copy the pages that workers share
+gc.set_threshold(20_000)  # a case makes many objects and few cycles
