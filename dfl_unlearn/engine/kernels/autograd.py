@@ -49,10 +49,14 @@ class ModuleGradient:
                 parameter.data = part
             self._row = row
         # With the weights as its argument, grad would load SymPy for half a second.
-        loss = self._model.module_losses(self._module(x), y) @ weights
+        loss = self._model.module_losses(self._outputs(x), y) @ weights
         found = torch.autograd.grad(loss, self._parameters, materialize_grads=True)
         torch.cat([part.reshape(-1) for part in found], out=out)
         return loss.detach()
+
+    def _outputs(self, x: Tensor) -> Tensor:
+        outputs: Tensor = self._module(x)
+        return outputs
 
 
 class ClippedGradient:

@@ -16,14 +16,16 @@ import torch
 from torch import Tensor, nn
 
 from dfl_unlearn._base import validate
+from dfl_unlearn._base.arrays import as_features
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.activations import row_bytes
 from dfl_unlearn.engine.config import KernelName, SimulationConfig
 from dfl_unlearn.engine.kernels.autograd import BatchedKernel
 from dfl_unlearn.engine.kernels.batches import Batch
-from dfl_unlearn.engine.kernels.compiler import is_at_hand, library
+from dfl_unlearn.engine.kernels.compiler import IN_C, is_at_hand, library
 from dfl_unlearn.engine.kernels.contract import StepRule
 from dfl_unlearn.engine.kernels.ghost import gains_by_ghost
+from dfl_unlearn.engine.kernels.recurrent import RecurrentGradient, lstm_layers
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.stacks.program import Kind, Program
@@ -50,11 +52,12 @@ def with_kernel(
 
     - recorded: That of an earlier part of the run. It stays, unless ``auto`` chose
       it and it cannot run here.
-    - raises DependencyError: If ``compiled`` is named and cannot be built.
+    - raises DependencyError: If a kernel in C is named and cannot be built.
     """
     name = resolve_kernel(model, config)
     if name == "compiled":
         program_for(model, data.store.inputs)
+    if name in IN_C:
         library(config.dtype)
     elif config.kernel in ("auto", "probe"):
         if recorded is None:
@@ -67,7 +70,7 @@ def with_kernel(
 def _runs_here(name: str, config: SimulationConfig) -> bool:
     if config.device != "cpu":
         return name in ("vmap", "loop")  # or it is the usual one there
-    return name != "compiled" or is_at_hand(config.dtype)
+    return name not in IN_C or is_at_hand(config.dtype)
 
 
 def resolve_kernel(model: FlatModel, config: SimulationConfig) -> str:
@@ -89,6 +92,13 @@ def resolve_kernel(model: FlatModel, config: SimulationConfig) -> str:
         return "ghost"
     if name == "compiled" and config.device == "cpu":
         return name  # which models it takes depends on the rows: ``program_for``
+    if name == "recurrent" and config.device == "cpu":
+        if not lstm_layers(model):
+            raise UnsupportedModelError(
+                "kernel: must be another one unless the model has an nn.LSTM without "
+                "projections, got 'recurrent'; use auto"
+            )
+        return name
     if model.random:
         if name not in ("auto", "loop"):
             raise UnsupportedModelError(
@@ -99,7 +109,7 @@ def resolve_kernel(model: FlatModel, config: SimulationConfig) -> str:
     if config.device != "cpu":
         if name in ("auto", "stacked") and model.structure is not None:
             return "stacked"
-        if name in ("stacked", "convolutional", "compiled"):
+        if name in ("stacked", "convolutional", *IN_C):
             raise InvalidArgumentError(
                 f"kernel: must be auto, vmap or loop with device={config.device!r}, "
                 f"or stacked for linear layers with ReLU, got {name!r}; use auto"
@@ -167,15 +177,45 @@ def _faster(
         and (large or total * program.products >= _PRODUCTS)
         and _fills_vectors(program, config, 0 if stacked else _OF_A_CALL / rows.max())
         and data.n >= config.threads
-        and torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
-        and is_at_hand(config.dtype)
+        and _has_fast_library(config)
     ):
         return "compiled"
     if not large or usual != "loop":
         return None
     if model.perceptron is not None:
         return "stacked"
+    if _gains_by_recurrent(data, model, config):
+        return "recurrent"
     return "vmap" if _gains_by_vmap(data, model, config, float(rows.max())) else None
+
+
+def _has_fast_library(config: SimulationConfig) -> bool:
+    wide = torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
+    return wide and is_at_hand(config.dtype)
+
+
+def _gains_by_recurrent(
+    data: PeerData, model: FlatModel, config: SimulationConfig
+) -> bool:
+    """Tell whether a model has LSTM layers, and a step goes through those in C."""
+    if (
+        type(model) is not FlatModel
+        or not lstm_layers(model)
+        or config.clip_norm is not None
+        or (config.dtype, config.threads) != ("float32", 1)
+        or not _has_fast_library(config)
+    ):
+        return False
+    x, y = (torch.zeros_like(a[:2]) for a in (data.store.inputs, data.store.labels))
+    row, gradient = torch.zeros((2, model.size), dtype=torch.float32)
+    try:
+        with torch.enable_grad():
+            found = RecurrentGradient(model, row)
+            found(row, as_features(x, row.dtype), y, row.new_ones(len(y)), gradient)
+    except Exception as error:  # of the user's module, which the loop will call
+        _log.debug("kernel recurrent: not for this model (%s)", error)
+        return False
+    return True
 
 
 def _fills_vectors(program: Program, config: SimulationConfig, spare: float) -> bool:

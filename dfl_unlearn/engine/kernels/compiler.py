@@ -22,6 +22,9 @@ from dfl_unlearn.errors import DependencyError
 
 _log = logging.getLogger(__name__)
 
+IN_C = ("compiled", "recurrent")
+"""The kernels that need the library."""
+
 _SOURCE = Path(__file__).with_name("c") / "steps.c"
 _CHECK_BYTES = 32
 

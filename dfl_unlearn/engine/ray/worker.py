@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.failures.rounds import ShardFaults
-from dfl_unlearn.engine.kernels.compiler import Built, adopt, is_at_hand
+from dfl_unlearn.engine.kernels.compiler import IN_C, Built, adopt, is_at_hand
 from dfl_unlearn.engine.ray.fault_hook import DiesWhenSent, Faults, die
 from dfl_unlearn.engine.rounds.local import LocalData, LocalWork
 from dfl_unlearn.engine.rounds.shard import Links, Shard
@@ -93,10 +93,10 @@ class Worker:
     ) -> None:
         """Build the local work on the data that was received."""
         adopt(libraries)
-        if config.kernel == "compiled" and not is_at_hand(config.dtype):
+        if config.kernel in IN_C and not is_at_hand(config.dtype):
             raise DependencyError(
-                "kernel: 'compiled' needs a C compiler on machines that differ from "
-                f"the driver's, got none that works on {platform.node()!r}; install "
+                f"kernel: {config.kernel!r} needs a C compiler on machines that differ "
+                f"from the driver's, got none that works on {platform.node()!r}; install "
                 "one there, or begin the run with the environment variable CC=false"
             )
         inputs, labels = self._columns.pop("inputs"), self._columns.pop("labels")

@@ -21,7 +21,7 @@ from dfl_unlearn.engine.backend import EngineSetup
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.device import device_arithmetic, device_name, device_of
 from dfl_unlearn.engine.kernels.choice import resolve_kernel
-from dfl_unlearn.engine.kernels.compiler import compiler
+from dfl_unlearn.engine.kernels.compiler import IN_C, compiler
 from dfl_unlearn.engine.rounds.local import resolve_chunk
 from dfl_unlearn.engine.run import History
 from dfl_unlearn.engine.scoring.estimate import (
@@ -158,7 +158,7 @@ def describe_arithmetic(model: FlatModel, config: SimulationConfig) -> dict[str,
     kernel = resolve_kernel(model, config)
     return {
         "kernel": kernel,
-        **({"compiler": compiler()} if kernel == "compiled" else {}),
+        **({"compiler": compiler()} if kernel in IN_C else {}),
         "chunk_peers": resolve_chunk(config),
         "block_peers": config.block_peers,
         "threads": config.threads,

@@ -157,8 +157,8 @@ class Replay:
             raise ReplayDivergedError(
                 f"run: a replay must end in the run's state after round {state.round}, "
                 f"got another one at {int(wrong.sum())} peers (first {peer}, by up to "
-                f"{off:.3g}); use the versions, threads, machine type and, for the "
-                "kernel compiled, the C compiler that trained it, or train it again"
+                f"{off:.3g}); use the versions, threads, machine type and, for a "
+                "kernel in C, the compiler that trained it, or train it again"
             )
 
     def local_steps(

@@ -45,6 +45,7 @@ def with_fastest_kernel(
         "compiled",
         "vmap",
         "ghost",
+        "recurrent",
     )
     for name in others:
         try:

@@ -80,7 +80,7 @@ def kernel_of(run):
         (own(nn.Linear(64, 10), nn.Tanh()), "loop", "compiled", "stacked"),
         (own(nn.Dropout(), nn.Linear(64, 10)), "loop", "compiled", "loop"),
         (recurrent(nn.GRU), "loop", "vmap", "vmap"),
-        (recurrent(nn.LSTM), "loop", "loop", "loop"),
+        (recurrent(nn.LSTM), "loop", "recurrent", "loop"),
         (own(Between(nn.Tanh(), lambda x: x if x.any() else -x)), *["loop"] * 3),
     ],
 )

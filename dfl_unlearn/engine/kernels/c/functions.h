@@ -30,6 +30,12 @@ INLINE REAL sigmoid(REAL x)
     return (x >= 0 ? 1 : small) / (1 + small);
 }
 
+INLINE REAL hyperbolic(REAL x) /* tanh */
+{
+    const REAL less = decayed(-2 * fabs(x), 1);
+    return copysign(less / (2 + less), x);
+}
+
 /* The normal distribution function, given exp(-x^2 / 2). For float it is within 1e-7,
    by Abramowitz and Stegun (1964), Handbook of mathematical functions, 26.2.17. */
 INLINE REAL normal(REAL x, REAL bell)
@@ -63,7 +69,7 @@ APART void activate(const Operation *op, const REAL *restrict in, REAL *restrict
     case SMELU:
         EACH(x < -a ? 0 : (x + a) / (2 * a), x >= a ? x : a * t * t, x >= a ? 1 : t);
     case ELU: EACH(a * decayed(-fabs(x), 1), x > 0 ? x : t, x > 0 ? 1 : t + a);
-    case TANH: EACH(decayed(-2 * fabs(x), 1), copysign(t / (2 + t), x), 1 - y * y);
+    case TANH: EACH(hyperbolic(x), t, 1 - y * y);
     case SIGMOID: EACH(sigmoid(x), t, y * (1 - y));
     case SILU: EACH(sigmoid(x), x * t, t + y * (1 - t));
     case SOFTPLUS:
