@@ -131,3 +131,16 @@ def test_frozen_statistics_stay_while_dropout_acts():
         seen = model.predict(model.start, X)
     torch.testing.assert_close(seen, torch.where(seen != 0, 2 * still, 0.0))
     assert torch.equal(still, model.predict(model.start, X))
+
+
+def test_a_copy_for_many_calls_leaves_out_only_while_a_generator_is_given():
+    model = FlatModel(nn.Sequential(nn.Dropout(), nn.Linear(64, 3)), "cross-entropy")
+    x = torch.ones(2, 64)
+    module = model.standalone(x)
+    whole = module(x)
+    with dropping(torch.Generator()):
+        first, second = module(x), module(x)
+    assert not torch.equal(first, whole)
+    assert not torch.equal(second, whole)
+    assert not torch.equal(first, second)
+    assert torch.equal(module(x), whole)

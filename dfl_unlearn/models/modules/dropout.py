@@ -64,28 +64,36 @@ def peer_turn(peer: int) -> Iterator[None]:
 
 
 @contextmanager
-def acting(module: nn.Module, device: torch.device) -> Iterator[None]:
+def acting(
+    module: nn.Module, device: torch.device, *, own: bool = False
+) -> Iterator[None]:
     """Let a module's random layers draw, if a generator is given.
 
     Statistics of batches stay the constants that they are.
 
     - module: In evaluation mode; it is in that mode again afterwards.
+    - own: Whether it is called in no other way. Then it keeps its mode until a call
+      needs the other one, since changing it takes a tenth of a small model's step.
     """
     generator = _GENERATOR.get()
     if generator is None:
+        if own:
+            module.eval()
         yield
         return
-    module.train()
-    for part in module.modules():
-        if isinstance(part, _BatchNorm):
-            part.eval()
+    if not (own and module.training):
+        module.train()
+        for part in module.modules():
+            if isinstance(part, _BatchNorm):
+                part.eval()
     try:
         with drawing_from(generator, device):
             yield
             # What was drawn here is not drawn again.
             generator.set_state(torch.get_rng_state())
     finally:
-        module.eval()
+        if not own:
+            module.eval()
 
 
 class Dropout(nn.Module):

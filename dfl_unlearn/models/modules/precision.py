@@ -21,7 +21,7 @@ class Typed(nn.Module):
     """A module whose outputs have the type of its inputs.
 
     Attributes:
-        module: The module; its parameters may be given other memory.
+        module: A copy of the module; its parameters may be given other memory.
         only_float32: Whether it has to compute in float32.
         random: Whether it has layers that draw while ``dropout.dropping`` lets them.
     """
@@ -37,7 +37,7 @@ class Typed(nn.Module):
         """Return the outputs, type of the inputs."""
         if not self.random:
             return self._called(inputs)
-        with acting(self.module, inputs.device):
+        with acting(self.module, inputs.device, own=True):
             return self._called(inputs)
 
     def _called(self, inputs: Tensor) -> Tensor:
