@@ -20,18 +20,27 @@ from dfl_unlearn._base.arrays import as_features
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.activations import row_bytes
 from dfl_unlearn.engine.config import KernelName, SimulationConfig
-from dfl_unlearn.engine.kernels.autograd import BatchedKernel
+from dfl_unlearn.engine.kernels.autograd import BatchedKernel, ModuleGradient
 from dfl_unlearn.engine.kernels.batches import Batch
+from dfl_unlearn.engine.kernels.channels_last import ChannelsLastGradient
 from dfl_unlearn.engine.kernels.compiler import IN_C, is_at_hand, library
 from dfl_unlearn.engine.kernels.contract import StepRule
 from dfl_unlearn.engine.kernels.ghost import gains_by_ghost
 from dfl_unlearn.engine.kernels.recurrent import RecurrentGradient, lstm_layers
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.modules.dropout import dropping
 from dfl_unlearn.models.stacks.program import Kind, Program
 from dfl_unlearn.models.watching import is_steady, program_of
+from dfl_unlearn.rng import RngTree
 
 _log = logging.getLogger(__name__)
+
+LOOPS: dict[str, type[ModuleGradient]] = {
+    "recurrent": RecurrentGradient,
+    "channels-last": ChannelsLastGradient,
+}
+"""Kernels that are the loop with some of torch's calls exchanged."""
 
 # A round is large from about a millisecond on. Measured with AVX2:
 _PRODUCTS = 3_000_000  # forward, of all peers
@@ -40,6 +49,7 @@ _LARGEST = 2**19  # parameters; beyond the cache BLAS is the faster
 _VECTOR = 8  # numbers; what is left of a row takes 16 times as long each
 _OF_A_CALL = 150_000  # such single products take as long as a small step in torch
 _TOGETHER, _TOGETHER_BYTES = 8, 2**21  # least peers for vmap; most that one keeps
+_ROUNDING = 1e-3  # of a gradient's norm; more is no rounding
 
 
 def with_kernel(
@@ -92,11 +102,13 @@ def resolve_kernel(model: FlatModel, config: SimulationConfig) -> str:
         return "ghost"
     if name == "compiled" and config.device == "cpu":
         return name  # which models it takes depends on the rows: ``program_for``
-    if name == "recurrent" and config.device == "cpu":
-        if not lstm_layers(model):
+    if name in LOOPS and config.device == "cpu":
+        recurrent = name == "recurrent"
+        if not (lstm_layers(model) if recurrent else _convolves(model)):
+            layer = "nn.LSTM without projections" if recurrent else "nn.Conv2d"
             raise UnsupportedModelError(
-                "kernel: must be another one unless the model has an nn.LSTM without "
-                "projections, got 'recurrent'; use auto"
+                f"kernel: must be another one unless the model has an {layer}, got "
+                f"{name!r}; use auto"
             )
         return name
     if model.random:
@@ -109,7 +121,7 @@ def resolve_kernel(model: FlatModel, config: SimulationConfig) -> str:
     if config.device != "cpu":
         if name in ("auto", "stacked") and model.structure is not None:
             return "stacked"
-        if name in ("stacked", "convolutional", *IN_C):
+        if name in ("stacked", "convolutional", "compiled", *LOOPS):
             raise InvalidArgumentError(
                 f"kernel: must be auto, vmap or loop with device={config.device!r}, "
                 f"or stacked for linear layers with ReLU, got {name!r}; use auto"
@@ -184,8 +196,8 @@ def _faster(
         return None
     if model.perceptron is not None:
         return "stacked"
-    if _gains_by_recurrent(data, model, config):
-        return "recurrent"
+    if name := _faster_loop(data, model, config):
+        return name
     return "vmap" if _gains_by_vmap(data, model, config, float(rows.max())) else None
 
 
@@ -194,28 +206,36 @@ def _has_fast_library(config: SimulationConfig) -> bool:
     return wide and is_at_hand(config.dtype)
 
 
-def _gains_by_recurrent(
-    data: PeerData, model: FlatModel, config: SimulationConfig
-) -> bool:
-    """Tell whether a model has LSTM layers, and a step goes through those in C."""
-    if (
-        type(model) is not FlatModel
-        or not lstm_layers(model)
-        or config.clip_norm is not None
-        or (config.dtype, config.threads) != ("float32", 1)
-        or not _has_fast_library(config)
-    ):
-        return False
-    x, y = (torch.zeros_like(a[:2]) for a in (data.store.inputs, data.store.labels))
-    row, gradient = torch.zeros((2, model.size), dtype=torch.float32)
+def _faster_loop(data: PeerData, model: FlatModel, config: SimulationConfig) -> str:
+    """Return one of ``LOOPS`` that suits the model, by trying a step; or ""."""
+    plain = type(model) is FlatModel and config.clip_norm is None
+    if not plain or config.dtype != "float32":
+        return ""
+    if lstm_layers(model) and config.threads == 1 and _has_fast_library(config):
+        name = "recurrent"
+    elif _convolves(model):
+        name = "channels-last"
+    else:
+        return ""
+    x = data.store.inputs[:1]
+    x = as_features(x.new_zeros((2, *x.shape[1:])), torch.float32)
+    if x.is_floating_point():
+        x.uniform_(generator=RngTree(0).torch("init"))
+    y, row = data.store.labels.new_zeros(2), model.init(RngTree(0)).float()
+    usual, other = found = row.new_empty((2, model.size))
     try:
-        with torch.enable_grad():
-            found = RecurrentGradient(model, row)
-            found(row, as_features(x, row.dtype), y, row.new_ones(len(y)), gradient)
+        for kind, out in zip((ModuleGradient, LOOPS[name]), found, strict=True):
+            with torch.enable_grad(), dropping(torch.Generator()):
+                (step := kind(model, row))(row, x, y, row.new_ones(2), out)
     except Exception as error:  # of the user's module, which the loop will call
-        _log.debug("kernel recurrent: not for this model (%s)", error)
-        return False
-    return True
+        _log.debug("kernel %s: not for this model (%s)", name, error)
+        return ""
+    agree = (other - usual).norm() <= _ROUNDING * usual.norm()
+    return name if agree and getattr(step, "gains", True) else ""
+
+
+def _convolves(model: FlatModel) -> bool:
+    return any(isinstance(part, nn.Conv2d) for _, part in model.modules())
 
 
 def _fills_vectors(program: Program, config: SimulationConfig, spare: float) -> bool:

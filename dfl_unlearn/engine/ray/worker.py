@@ -96,8 +96,9 @@ class Worker:
         if config.kernel in IN_C and not is_at_hand(config.dtype):
             raise DependencyError(
                 f"kernel: {config.kernel!r} needs a C compiler on machines that differ "
-                f"from the driver's, got none that works on {platform.node()!r}; install "
-                "one there, or begin the run with the environment variable CC=false"
+                f"from the driver's, got none that works on {platform.node()!r}; "
+                "install one there, or begin the run with the environment variable "
+                "CC=false"
             )
         inputs, labels = self._columns.pop("inputs"), self._columns.pop("labels")
         if columns_digest(inputs, labels) != digest:

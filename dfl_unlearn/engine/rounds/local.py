@@ -21,7 +21,7 @@ from dfl_unlearn.engine.kernels.autograd import (
     ModuleGradient,
 )
 from dfl_unlearn.engine.kernels.batches import Batches, BatchPlan
-from dfl_unlearn.engine.kernels.choice import program_for, resolve_kernel
+from dfl_unlearn.engine.kernels.choice import LOOPS, program_for, resolve_kernel
 from dfl_unlearn.engine.kernels.compiled import Adam, CompiledKernel
 from dfl_unlearn.engine.kernels.contract import (
     Figures,
@@ -34,7 +34,6 @@ from dfl_unlearn.engine.kernels.contract import (
 from dfl_unlearn.engine.kernels.convolutional import ConvolutionGradient
 from dfl_unlearn.engine.kernels.ghost import GhostGradient
 from dfl_unlearn.engine.kernels.looped import LoopedKernel, PeerGradient
-from dfl_unlearn.engine.kernels.recurrent import RecurrentGradient
 from dfl_unlearn.engine.kernels.stacked import StackedKernel
 from dfl_unlearn.engine.kernels.stacked_on_device import StackedOnDevice
 from dfl_unlearn.engine.rounds.layer_optimizer import LayerOptimizer
@@ -325,8 +324,7 @@ class LocalWork:
             gradient = ConvolutionGradient(model.convolutions, dtype)
         else:
             like = torch.empty(0, dtype=dtype, device=device)
-            recurrent = self.kernel_name == "recurrent"
-            gradient = (RecurrentGradient if recurrent else ModuleGradient)(model, like)
+            gradient = LOOPS.get(self.kernel_name, ModuleGradient)(model, like)
         return LoopedKernel(gradient, rule, inputs=inputs, labels=labels, dtype=dtype)
 
     def chunks(self) -> list[list[NDArray[np.int64]]]:

@@ -46,6 +46,7 @@ def with_fastest_kernel(
         "vmap",
         "ghost",
         "recurrent",
+        "channels-last",
     )
     for name in others:
         try:

@@ -22,7 +22,8 @@ typedef struct {
 static Unrolled unrolled(const Lstm *n, Memory *memory)
 {
     const int64_t gates = 4 * n->hidden, all = n->steps * n->rows;
-    Unrolled u = {.read = n->inputs + n->hidden + 1, .held = larger(1, BLOCK / n->rows)};
+    Unrolled u = {.read = n->inputs + n->hidden + 1};
+    u.held = larger(1, BLOCK / n->rows);
     u.wide = padded(u.read, STRIP), u.apart = padded(gates, STRIP) + LANES;
     memory->used = -(uintptr_t)memory->base % 64;
     TAKE(u.reads, all * u.wide), TAKE(u.gates, all * u.apart);
@@ -130,8 +131,9 @@ void lstm_back(const Lstm *n, const REAL *of_y, REAL *of_x, REAL *of_h, REAL *of
     const Unrolled u = unrolled(n, &(Memory){n->memory});
     const int64_t rows = n->rows, hidden = n->hidden, gates = 4 * hidden;
     const int64_t inputs = of_x ? n->inputs : 0, size = inputs + hidden;
+    memset(u.below, 0, u.wide * sizeof(REAL));
     for (int64_t o = 0; o < gates; o++) {
-        copy(memset(u.below, 0, u.wide * sizeof(REAL)), n->of_input + o * inputs, inputs);
+        copy(u.below, n->of_input + o * inputs, inputs);
         copy(u.below + inputs, n->of_state + o * hidden, hidden);
         for (int64_t at = 0; at < size; at += STRIP)
             copy(u.strips + at * gates + o * STRIP, u.below + at, STRIP);
@@ -146,8 +148,8 @@ void lstm_back(const Lstm *n, const REAL *of_y, REAL *of_x, REAL *of_h, REAL *of
                        of_y + at, u.below + b * u.wide + inputs, of_c + b * hidden, z,
                        z + hidden, z + 2 * hidden, z + 3 * hidden);
         }
-        by_strips((Gathered){deltas, u.of_gates, u.counting, rows, gates}, u.strips, size,
-                  u.below, u.of_reads);
+        by_strips((Gathered){deltas, u.of_gates, u.counting, rows, gates}, u.strips,
+                  size, u.below, u.of_reads);
         for (int64_t b = 0; of_x && b < rows; b++)
             copy(of_x + (t * rows + b) * inputs, u.below + b * u.wide, inputs);
         const int64_t count = smaller(u.held, n->steps - t) * rows;
