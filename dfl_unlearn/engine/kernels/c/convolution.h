@@ -33,6 +33,8 @@ static void convolution_memory(Memory *memory, Layer *l)
         order_by_lane(memory, l);
     if (!memory->base)
         return;
+    if (pooled)
+        find_rounding(l);
     for (int64_t n = 0; n < p->count; n++)
         p->corners[n] = depth * (n / p->across * op->stride.down * p->wide +
                                  n % p->across * op->stride.across);
@@ -91,9 +93,12 @@ APART void convolution(Layer *l, const REAL *theta, int64_t b)
     for (int64_t y = 0; y < in->height; y++)
         memcpy(image + framed(l, y), l->source->out[b] + y * row, row * sizeof(REAL));
     const Gathered patches = {image, p->corners, p->inside, p->count, p->taps};
-    for (int64_t o = 0; o < filters; o += STRIP)
-        mixes(patches, p->by_tap + o * p->taps, STRIP, smaller(STRIP, filters - o),
-              sums + o, p->lines, 0);
+    if (p->rounded)
+        tiny_sums(p, image);
+    else
+        for (int64_t o = 0; o < filters; o += STRIP)
+            mixes(patches, p->by_tap + o * p->taps, STRIP, smaller(STRIP, filters - o),
+                  sums + o, p->lines, 0);
     for (int64_t y = 0, n = 0; y < op->height; y++)
         for (int64_t x = 0; x < op->width; x++, n++) {
             REAL *out = l->out[b] + n * filters;

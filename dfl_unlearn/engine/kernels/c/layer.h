@@ -42,6 +42,8 @@ typedef struct {
     REAL *by_tap;          /* weights, (filters / STRIP, taps, STRIP) */
     REAL *by_filter;       /* the same, (filters, window.down, run) */
     REAL *inputs, *sums;   /* (IMAGES, image), (count, filters) */
+    int64_t rounded;       /* products that are not fused, of a sum; see tiny.h */
+    int rounds_back;       /* whether none is, on the way back */
     /* Behind pooling the deltas are either listed, */
     int listed;
     Entry *entries, *sorted;

@@ -44,7 +44,7 @@ static void linear_back(Layer *l, int64_t first, int64_t count)
     if (l->used < STRIP) {
         memset(l->scratch, 0, count * l->wide * sizeof(REAL));
         mixes_narrow(count, l->size, deltas.at, l->size, 1, l->weights, l->used,
-                     l->scratch, l->wide, 0);
+                     l->scratch, l->wide);
     } else
         mixes(deltas, l->weights[0], l->used, l->used, l->scratch, l->of_scratch, 0);
     for (int64_t b = 0; b < count; b++)
@@ -151,7 +151,7 @@ APART double linear_gradient(Layer *l, int64_t count, int begun, const Motion *h
         if (!begun)
             memset(l->gradient, 0, l->lines * l->wide * sizeof(REAL));
         mixes_narrow(l->size, count, l->delta[0], 1, l->size, l->source->out, l->used,
-                     l->gradient, l->wide, 1);
+                     l->gradient, l->wide);
     } else
         for (int64_t at = 0; at < l->used; at += STRIP)
             square +=

@@ -31,16 +31,20 @@ APART void list_deltas(Layer *l, int64_t b)
     }
 }
 
-INLINE void spread_tile(const int vectors, const REAL *filter, const Entry *entries,
-                        int64_t count, int64_t depth, REAL *image)
+INLINE void spread_tile(const int vectors, const int rounds, const REAL *filter,
+                        const Entry *entries, int64_t count, int64_t depth, REAL *image)
 {
     vec weights[MOST];
     for (int v = 0; v < vectors; v++)
         weights[v] = AT(filter + v * LANES);
     while (count--) {
         const Entry e = entries[count];
-        for (int v = 0; v < vectors; v++)
-            AT(image + e.pixel * depth + v * LANES) += e.delta * weights[v];
+        for (int v = 0; v < vectors; v++) {
+            vec product = e.delta * weights[v];
+            if (rounds)
+                OPAQUE(product);
+            AT(image + e.pixel * depth + v * LANES) += product;
+        }
     }
 }
 
@@ -56,8 +60,12 @@ APART void spread(Layer *l, int64_t b)
         for (int64_t i = 0; i < l->op.window.down; i++)
             for (int64_t v = 0, n; (n = tile_of(vectors - v)); v += n) {
                 REAL *to = l->scratch + i * p->wide * depth + v * LANES;
-#define SPREAD(n) spread_tile(n, filter, entries, count, depth, to)
-                BY_SIZE(n, SPREAD)
+#define FUSED(n) spread_tile(n, 0, filter, entries, count, depth, to)
+#define UNFUSED(n) spread_tile(n, 1, filter, entries, count, depth, to)
+                if (p->rounds_back)
+                    BY_SIZE(n, UNFUSED)
+                else
+                    BY_SIZE(n, FUSED)
                 filter += n * LANES;
             }
     }
@@ -74,8 +82,11 @@ INLINE void collect_tile(const int vectors, const REAL *images, const int64_t *o
         for (int64_t list = q; list < lists; list += QUARTER) {
             vec sum[MOST] = {{0}};
             for (const Entry *e = begins[list]; e < ends[list]; e++)
-                for (int v = 0; v < vectors; v++)
+                for (int v = 0; v < vectors; v++) {
                     sum[v] += e->delta * AT(images + offsets[v] + e->pixel);
+                    if (vectors == 1)
+                        OPAQUE(sum[0]);
+                }
             for (int v = 0; v < vectors; v++)
                 part[v] += sum[v];
         }

@@ -20,6 +20,14 @@ typedef REAL quarter __attribute__((vector_size(16)));
 typedef REAL *const *Rows;
 #define AT(place) (*(vec *)(place))
 
+/* Hide where a vector came from. A product is then not fused with the next addition.
+   A lone running sum is, which compilers avoid for some processors. */
+#ifdef __AVX2__
+#define OPAQUE(vector) __asm__("" : "+v"(vector))
+#else
+#define OPAQUE(vector) __asm__("" : "+m"(vector))
+#endif
+
 INLINE int64_t larger(int64_t a, int64_t b) { return a > b ? a : b; }
 INLINE int64_t smaller(int64_t a, int64_t b) { return a < b ? a : b; }
 INLINE int64_t padded(int64_t n, int64_t unit) { return (n + unit - 1) / unit * unit; }
@@ -146,8 +154,11 @@ INLINE void mixes_tile(const int rows, const int vectors, Gathered a, const REAL
         sum[i][0] = sum[i][1] = (vec){0}, row[i] = a.at + a.rows[i];
     for (int64_t k = 0; k < a.wide; k++, x += stride)
         for (int i = 0; i < rows; i++)
-            for (int v = 0; v < vectors; v++)
+            for (int v = 0; v < vectors; v++) {
                 sum[i][v] += row[i][a.columns[k]] * AT(x + v * LANES);
+                if (rows * vectors == 1)
+                    OPAQUE(sum[0][0]);
+            }
 #pragma GCC unroll 6
     for (int i = 0; i < rows; i++) {
         REAL *to = out + places[i];
@@ -178,20 +189,15 @@ APART void mixes(Gathered a, const REAL *x, int64_t stride, int64_t size, REAL *
 }
 
 /* Go on with the sums of out = a x, where x has less than a strip of columns. The
-   entry (i, k) of a is at a[i down + k right]. `scalar` forbids vectors over k, with
-   which the rounding of a sum would depend on where it was interrupted. */
+   entry (i, k) of a is at a[i down + k right]. */
 INLINE void mixes_narrow(int64_t rows, int64_t count, const REAL *a, int64_t down,
-                         int64_t right, Rows x, int64_t size, REAL *out, int64_t stride,
-                         const int scalar)
+                         int64_t right, Rows x, int64_t size, REAL *out, int64_t stride)
 {
     for (int64_t i = 0; i < rows; i++)
         for (int64_t f = 0; f < size; f++) {
             REAL s = out[i * stride + f];
-            for (int64_t k = 0; k < count; k++) {
-                if (scalar)
-                    __asm__("");
+            for (int64_t k = 0; k < count; k++)
                 s += a[k * right + i * down] * x[k][f];
-            }
             out[i * stride + f] = s;
         }
 }

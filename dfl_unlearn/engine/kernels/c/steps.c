@@ -16,6 +16,7 @@ loop must keep it. BLOCK may change; IMAGES and the lanes of inner products may 
 #include "functions.h"
 #include "linear.h"
 #include "pooled.h"
+#include "tiny.h"
 #include "convolution.h"
 #include "pixels.h"
 #include "lstm.h"
