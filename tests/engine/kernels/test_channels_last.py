@@ -31,7 +31,7 @@ class Net(nn.Module):
 
 
 def model_of(*given, **named):
-    with torch.random.fork_rng():
+    with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         return FlatModel(Net(*given, **named), "cross-entropy")
 

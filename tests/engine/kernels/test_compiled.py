@@ -1,11 +1,14 @@
 """What only the compiled kernel does; its steps are checked with the others'."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 import torch
 from networks import blobs, needs_a_compiler
 from torch import nn
 
+from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.kernels import compiled, compiler
 from dfl_unlearn.engine.kernels.batches import Batch
@@ -106,3 +109,24 @@ def test_a_run_says_which_compiler_made_its_bits():
     first, again = (simulate("ring", data, "logistic", CONFIG) for _ in range(2))
     assert first.info["arithmetic"]["compiler"] == compiler.compiler() != "unknown"
     assert first.digest == again.digest
+
+
+@needs_a_compiler
+@pytest.mark.parametrize("momentum", [0.0, 0.5])
+@pytest.mark.parametrize("rows", [5, 150])
+def test_skipping_the_zeros_behind_relu_changes_neither_steps_nor_norms(rows, momentum):
+    draw = torch.Generator().manual_seed(0)
+    own = [(torch.randn(150, 141, generator=draw), torch.arange(150) % 3)] * 4
+    data = PeerData.from_tensors(own[1:], own[0])
+    local = LocalSteps(steps=2, batch_size=rows, momentum=momentum, weight_decay=0.1)
+    config = SimulationConfig(rounds=2, local=local, dtype="float64")
+    model = models.build("mlp", input_shape=(141,), num_classes=3, hidden=(70, 9))
+    ours, theirs = (
+        simulate("ring", data, model, replace(config, kernel=kernel))
+        for kernel in ("compiled", "loop")
+    )
+    torch.testing.assert_close(
+        ours.state.params, theirs.state.params, rtol=0, atol=1e-12
+    )
+    norms = ours.record.gradient_norms, theirs.record.gradient_norms
+    np.testing.assert_allclose(*norms, rtol=1e-12)

@@ -1,7 +1,8 @@
 """The compiled kernel has the bits of version 0.1.0, which made the hashes here.
 
 Bits belong to a compiler and the processor that it tunes for. The models are those
-where that shows: tiny images, narrow layers, batches of one row.
+where that shows: tiny images, narrow layers, batches of one row, and a layer wide
+enough to skip what ReLU set to zero.
 """
 
 from hashlib import sha256
@@ -29,15 +30,19 @@ MODELS = [
     (8, [(4, 3), (8, 1)], [], 7),
     (5, [], [20], 1),
     (5, [], [3, 33], 70),
+    (17, [], [20], 70),
 ]
 HASHES = {
-    ("-march=haswell", "float64"): "06a194 1aa133 9a602b 68328b c8b62e",
-    ("-march=haswell -mtune=znver2", "float32"): "b44fd2 b5a07d 69156f c98b69 554023",
-    ("-march=skylake-avx512", "float32"): "a5a306 82256f a2edc2 6918cb 129123",
+    ("-march=haswell", "float64"): "06a194 1aa133 9a602b 68328b c8b62e eda805",
+    (
+        "-march=haswell -mtune=znver2",
+        "float32",
+    ): "b44fd2 b5a07d 69156f c98b69 554023 a47987",
+    ("-march=skylake-avx512", "float32"): "a5a306 82256f a2edc2 6918cb 129123 ca82fe",
     (
         "-march=skylake-avx512 -mtune=znver3",
         "float32",
-    ): "4f7f30 66a958 5aee81 6918cb a96e0c",
+    ): "4f7f30 66a958 5aee81 6918cb a96e0c cd4491",
 }
 
 

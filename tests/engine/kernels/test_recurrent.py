@@ -56,7 +56,7 @@ class Reader(nn.Module):
 
 
 def model_of(*given, **options):
-    with torch.random.fork_rng():
+    with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         return FlatModel(Reader(*given, **options), "cross-entropy")
 
@@ -97,7 +97,7 @@ def test_in_float32_they_agree_up_to_rounding():
 def test_outputs_and_slopes_are_those_of_torch_at_the_edges_of_tiles(
     steps, rows, inputs, hidden
 ):
-    with torch.random.fork_rng():
+    with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         lstm = nn.LSTM(inputs, hidden).double()
         x = torch.randn(steps, rows, inputs, dtype=torch.float64, requires_grad=True)

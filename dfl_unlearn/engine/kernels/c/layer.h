@@ -25,7 +25,7 @@ typedef struct {
 /* A delta that is not 0, and the pixel at which its patch begins */
 typedef struct {
     REAL delta;
-    int32_t pixel;
+    int32_t pixel; /* or in a linear layer the row's offset */
 } Entry;
 
 /* A patch is what one output pixel reads. Each of its rows is a run of numbers. */
@@ -64,7 +64,9 @@ typedef struct Layer {
     REAL *kept[BLOCK]; /* for the way back: slopes, or normalized inputs */
     int32_t *places;   /* where maxima came from, (IMAGES, size) */
     REAL *scratch;
-    REAL **weights;                          /* rows of a linear layer */
+    REAL **weights;                            /* rows of a linear layer */
+    Entry *listed;                             /* its deltas but 0, (size, BLOCK) */
+    int64_t *found;                            /* how many, for each output */
     int64_t *counting, *of_delta, *of_scratch; /* offsets for `mixes` */
     /* The gradient is `lines` lines of `wide` numbers, of which `used` count, and then
        the bias's; `whole` in all. `single` is the same for one row. */

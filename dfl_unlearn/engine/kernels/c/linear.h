@@ -1,13 +1,18 @@
 /* Linear layers. A plain step moves weights while their gradient is in registers. */
 
-/* Rows that are needed next. They are fetched bit by bit, between sums. */
+#define BAND 8 /* vectors of inputs that listed deltas are multiplied by at a time */
+
+/* What is needed next. It is fetched bit by bit, between sums. */
 typedef struct {
     const char *rows[BLOCK];
     int64_t count, bytes, row, at;
+    const char *theta, *end; /* what is left of the next peer's parameters */
 } Coming;
 
 INLINE void fetch(Coming *next, int64_t lines)
 {
+    for (int i = 0; i < 2 && next->theta < next->end; i++, next->theta += 64)
+        __builtin_prefetch(next->theta, 0, 1);
     if (next->row >= next->count)
         return;
     const int64_t end = smaller(next->at + 64 * lines, next->bytes);
@@ -21,7 +26,8 @@ static void linear_memory(Memory *memory, Layer *l, REAL *theta)
 {
     const int64_t inputs = l->source->size, wide = padded(inputs, STRIP);
     take_gradient(memory, l, l->size, wide, inputs);
-    TAKE(l->scratch, BLOCK * (l->source->learns ? wide : STRIP));
+    TAKE(l->scratch, BLOCK * larger(l->source->learns * wide, BAND * LANES));
+    TAKE(l->listed, l->size * BLOCK), TAKE(l->found, l->size);
     l->counting = multiples(memory, l->size, 1);
     l->of_delta = multiples(memory, BLOCK, l->size);
     l->of_scratch = multiples(memory, BLOCK, wide);
@@ -132,6 +138,66 @@ APART REAL gradient_strip(Layer *l, int64_t at, int64_t count, int begun,
     return total(squares);
 }
 
+/* List a block's deltas that are not 0; tell whether they are few, as behind ReLU. */
+APART int list_few(Layer *l, int64_t count)
+{
+    int64_t all = 0;
+    for (int64_t i = 0; i < count * l->size; i++)
+        all += l->delta[0][i] != 0;
+    if (10 * all > 7 * count * l->size)
+        return 0;
+    for (int64_t o = 0; o < l->size; o++) {
+        Entry *const begin = l->listed + o * count, *end = begin;
+        const REAL *delta = l->delta[0] + o;
+        for (int64_t b = 0; b < count; b++, delta += l->size) {
+            *end = (Entry){*delta, b * BAND * LANES};
+            end += *delta != 0; /* no branch, which could not be predicted */
+        }
+        l->found[o] = end - begin;
+    }
+    return 1;
+}
+
+/* Do for a band of inputs what `gradient_strip` does, by the listed deltas. */
+APART REAL gradient_band(Layer *l, int64_t at, int64_t count, int begun,
+                         const Motion *how, Coming *next, int64_t lines)
+{
+    REAL *const band = l->scratch;
+    for (int64_t k = 0; k < count; k++)
+        for (int v = 0; v < BAND; v++)
+            AT(band + (k * BAND + v) * LANES) = AT(l->source->out[k] + at + v * LANES);
+    const REAL step = how ? how->step : 0, decay = how ? how->decay : 0;
+    vec squares[2] = {{0}};
+    for (int64_t o = 0; o < l->size; o++) {
+        REAL *gradient = l->gradient + o * l->wide + at, *theta = l->weights[o] + at;
+        vec sum[BAND];
+        fetch(next, lines);
+        for (int v = 0; v < BAND; v++)
+            if (begun)
+                sum[v] = AT(gradient + v * LANES);
+            else
+                sum[v] = (vec){0};
+        const Entry *e = l->listed + o * count, *end = e + l->found[o];
+        for (; e < end; e++) {
+            const REAL *x = band + e->pixel;
+            __asm__("" : "+r"(x)); /* or each vector gets an address of its own */
+            for (int v = 0; v < BAND; v++)
+                sum[v] += e->delta * AT(x + v * LANES);
+        }
+        if (how)
+#pragma GCC unroll 8
+            for (int v = 0; v < BAND; v++) {
+                REAL *to = theta + v * LANES;
+                AT(to) = AT(to) * (1 - step * decay) - step * sum[v];
+                squares[v % 2] += sum[v] * sum[v];
+            }
+        else
+            for (int v = 0; v < BAND; v++)
+                AT(gradient + v * LANES) = sum[v];
+    }
+    return total(squares[0] + squares[1]);
+}
+
 /* Add a block to the gradient. With the last one comes `how`: take the step, and
    return the gradient's square. */
 APART double linear_gradient(Layer *l, int64_t count, int begun, const Motion *how,
@@ -152,10 +218,19 @@ APART double linear_gradient(Layer *l, int64_t count, int begun, const Motion *h
             memset(l->gradient, 0, l->lines * l->wide * sizeof(REAL));
         mixes_narrow(l->size, count, l->delta[0], 1, l->size, l->source->out, l->used,
                      l->gradient, l->wide);
-    } else
-        for (int64_t at = 0; at < l->used; at += STRIP)
+    } else {
+        const int64_t band = BAND * LANES, bands = l->used / band;
+        int64_t at = 0;
+        if (bands && list_few(l, count)) {
+            const int64_t each = next->count * next->bytes / 64 / (bands * l->size) + 1;
+            for (; at < bands * band; at += band)
+                square +=
+                    gradient_band(l, at, count, begun, plain ? how : 0, next, each);
+        }
+        for (; at < l->used; at += STRIP)
             square +=
                 gradient_strip(l, at, count, begun, at < moved ? how : 0, next, lines);
+    }
     if (!how)
         return 0;
     for (int64_t o = 0; moved < l->used && o < l->size; o++)

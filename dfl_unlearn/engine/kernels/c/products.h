@@ -64,6 +64,29 @@ INLINE REAL total(vec v)
     return sum;
 }
 
+#if defined(__AVX512F__) && defined(__has_builtin)
+#if __has_builtin(__builtin_shufflevector)
+#define SIDE_BY_SIDE
+typedef float sixteen __attribute__((vector_size(64)));
+
+/* Return the `total` of four vectors of floats, at a third of the work. */
+INLINE quarter totals(vec a, vec b, vec c, vec d)
+{
+#define TAKEN(x, y, i, j, k, l)                                                        \
+    __builtin_shufflevector(x, y, i, i + 1, i + 2, i + 3, j, j + 1, j + 2, j + 3, k,   \
+                            k + 1, k + 2, k + 3, l, l + 1, l + 2, l + 3)
+    const sixteen ab = TAKEN((sixteen)a, (sixteen)b, 0, 4, 16, 20);
+    const sixteen cd = TAKEN((sixteen)c, (sixteen)d, 0, 4, 16, 20);
+    const sixteen ba = TAKEN((sixteen)a, (sixteen)b, 8, 12, 24, 28);
+    const sixteen dc = TAKEN((sixteen)c, (sixteen)d, 8, 12, 24, 28);
+    const sixteen s = TAKEN(ab, cd, 0, 8, 16, 24) + TAKEN(ab, cd, 4, 12, 20, 28) +
+                      TAKEN(ba, dc, 0, 8, 16, 24) + TAKEN(ba, dc, 4, 12, 20, 28);
+#define LANE(i) __builtin_shufflevector(s, s, i, i + 4, i + 8, i + 12)
+    return (quarter)(LANE(0) + LANE(1) + LANE(2) + LANE(3));
+}
+#endif
+#endif
+
 APART void add(REAL *restrict to, const REAL *restrict from, int64_t count)
 {
     for (int64_t i = 0; i < count; i++)
@@ -108,9 +131,18 @@ INLINE void dots_tile(const int rows, const int columns, Rows a, const REAL *b,
         }
     }
 #pragma GCC unroll 6
-    for (int j = 0; j < columns; j++)
+    for (int j = 0; j < columns; j++) {
+#ifdef SIDE_BY_SIDE
+        if (rows == 4 && QUARTER == 4) {
+            const quarter four = totals(sum[0][j], sum[1][j], sum[2][j], sum[3][j]);
+            for (int i = 0; i < rows; i++)
+                out[i][at + j] = four[i];
+            continue;
+        }
+#endif
         for (int i = 0; i < rows; i++)
             out[i][at + j] = total(sum[i][j]);
+    }
 }
 
 /* out[i][j] = <a[i], row j of b>; faster where b's rows begin with cache lines */

@@ -344,6 +344,9 @@ void train(const Model *m, Work *w, const Rule *rule, const Peers *peers,
                       .velocity = row_of(peers->velocity, i),
                       .squares = scale > 0 ? row_of(peers->squares, i) : 0};
         memcpy(w->theta, row_of(peers->theta, i), m->size * sizeof(REAL));
+        w->next.theta = w->next.end = (char *)row_of(peers->theta, i + threads);
+        if (i + threads < batches[0].peers)
+            w->next.end += m->size * sizeof(REAL);
         for (int64_t s = 0; s < count && i < batches[s].peers; s++) {
             const Batch next = s + 1 < count && i < batches[s + 1].peers
                                    ? of_peer(batches[s + 1], i)
