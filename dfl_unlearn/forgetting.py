@@ -192,7 +192,7 @@ def write_results(
     with folder.locked():
         _write_rows(folder, run, tables, refusals)
     if tables:
-        rows = ResultsTable.concat(tables)
+        rows = ResultsTable._of_checked(row for each in tables for row in each.rows)
         network = rows.filter(peer=NETWORK)
         peers = rows.filter(peer=set(range(run.topology.n)))
         folder.path("tables").mkdir(exist_ok=True)

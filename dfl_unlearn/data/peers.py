@@ -7,7 +7,7 @@ peer's forgetting changes neither batches nor indices.
 
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields, replace
 from datetime import date
 from functools import cached_property
 from hashlib import sha256
@@ -601,7 +601,10 @@ class PeerData:
         vacated = self.vacated
         if request.normalization == "fixed":
             vacated = mask if vacated is None else mask | vacated
-        return replace(self, dropped=mask | ~self.keep, vacated=vacated)
+        fewer = object.__new__(type(self))  # ``replace`` would check every row again
+        vars(fewer).update({f.name: getattr(self, f.name) for f in fields(self)})
+        vars(fewer).update(dropped=mask | ~self.keep, vacated=vacated)
+        return fewer
 
     def arranged(self, names: Sequence[str]) -> "PeerData":
         """Return the same data with its peers in the order of a network's vertices.

@@ -37,6 +37,7 @@ from dfl_unlearn.evaluation.metrics import SETS, Metric, MetricInfo, SetName, in
 from dfl_unlearn.evaluation.metrics import metrics as registry
 from dfl_unlearn.evaluation.origin import describe_origin
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.store.columns import checked
 from dfl_unlearn.store.table import COLUMNS, NETWORK, WORLDS, ResultsTable, World
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.contracts import Outcome
@@ -49,6 +50,7 @@ RETAIN_ROWS = 10_000
 
 _BLOCK_FLOATS = 2**22  # outputs of all peers on the rows of one block
 _BLOCK_ROWS = 1024
+_FEW_BYTES = 2**25  # of a set's inputs
 _LOOPED_PEERS = 1024  # above, stacks of linear layers give losses for all peers at once
 _QUIET_SECONDS = 5.0
 
@@ -76,6 +78,7 @@ class Cache:
         self.free = limit
         self._kept: dict[tuple[object, ...], Tensor] = {}
         self._common: set[tuple[object, ...]] = set()
+        self._rows: dict[SetName, TensorBatch] = {}
 
     def get(
         self,
@@ -103,6 +106,15 @@ class Cache:
             if common:
                 self._common.add(key)
         return value
+
+    def rows(self, name: SetName, store: TensorBatch, index: Tensor) -> TensorBatch:
+        """Return some rows of a store; a few are kept under their name."""
+        if name in self._rows:
+            return self._rows[name]
+        batch = TensorBatch(store.inputs.index_select(0, index), store.labels[index])
+        if batch.inputs.nbytes <= _FEW_BYTES:
+            self._rows[name] = batch
+        return batch
 
     def keep_common(self) -> None:
         """Drop what depends on the protocol, before the next one is measured."""
@@ -205,7 +217,15 @@ class EvaluationView:
         Returns:
             A view that shares this one's cache.
         """
-        return self if world == self.world else replace(self, world=world)
+        if world == self.world:
+            return self
+        if world not in self._worlds:
+            self._worlds[world] = replace(self, world=world)
+        return self._worlds[world]
+
+    @cached_property
+    def _worlds(self) -> dict[World, "EvaluationView"]:
+        return {}
 
     def only(self, peer: int) -> "EvaluationView":
         """Return the view of one peer: its model alone, measured on the same rows.
@@ -253,10 +273,7 @@ class EvaluationView:
             index = self.cache.get(
                 ("rows", name), lambda: torch.from_numpy(self._index(name)), common=True
             )
-            store = self.data.store
-            batch = TensorBatch(
-                store.inputs.index_select(0, index), store.labels[index]
-            )
+            batch = self.cache.rows(name, self.data.store, index)
         if len(batch) == 0:
             raise MissingInputError(
                 f"{name}: must have at least one row to be measured on, got none; "
@@ -568,7 +585,7 @@ def _table(
                 if name in needed:
                     raise
                 _log.info("left out: %s", reason)
-    return ResultsTable(rows=tuple(row for found in rows.values() for row in found))
+    return ResultsTable._of_checked(row for found in rows.values() for row in found)
 
 
 def _used(state: PeerState, personal: Personal) -> PeerState:
@@ -615,7 +632,7 @@ def _measured(
     else:
         values = _values(view, name)
     counted = values[view.members] if values.ndim and len(peers) < view.n else values
-    row = {
+    row: Row = {
         **common,
         "world": view.world,
         "round": view.state.round,
@@ -624,6 +641,7 @@ def _measured(
         "value": float(counted.max() if info.network == "max" else counted.mean()),
         "unit": info.unit,
     }
+    row = checked(row)  # the peers' differ from it in plain values only
     each = zip(peers, counted.tolist(), strict=True) if values.ndim else ()
     return [row, *({**row, **peer, "value": value} for peer, value in each)]
 

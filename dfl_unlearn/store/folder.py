@@ -166,7 +166,7 @@ class RunFolder:
             UnsafeFormatError: If a part of it is a symbolic link.
         """
         parts = rel.split("/")
-        if any(p in ("", ".", "..") or p != validate.clean(p) for p in parts):
+        if not {"", ".", ".."}.isdisjoint(parts) or rel != validate.clean(rel):
             raise InvalidArgumentError(
                 f"path: must lead to a place inside the run folder, got "
                 f"{validate.show(rel)}; use plain names with / between them"

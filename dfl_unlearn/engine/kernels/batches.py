@@ -55,6 +55,13 @@ class _Steps:
     def __getitem__(self, peers: slice) -> "_Steps":
         return _Steps(self.index[peers], self.weights[peers], self.length[peers])
 
+    def some(self, first: int, count: int) -> "_Steps":
+        """Return so many of the steps, from one on."""
+        size = self.index.shape[1] // self.length.shape[1]
+        slots = slice(first * size, (first + count) * size)
+        length = self.length[:, first : first + count]
+        return _Steps(self.index[:, slots], self.weights[:, slots], length)
+
 
 class Batches(Protocol):
     """Gives the batches of any peers at any of their steps."""
@@ -140,6 +147,7 @@ class BatchPlan:
         self._in_step = unit == 1 and bool((self._batches == self._batches[0]).all())
         # The peer, first step and count that are expected next; rows from that peer on.
         self._ahead: tuple[tuple[int, int, int], _Steps] | None = None
+        self._whole: tuple[int, _Steps] | None = None  # an epoch of a small network
 
     def batch(self, peers: NDArray[np.int64], steps: NDArray[np.int64]) -> Batch:
         """Return one batch for each of the given peers.
@@ -223,7 +231,14 @@ class BatchPlan:
             or peers.tolist() != list(range(begin, begin + k))
         ):
             return None
-        if not begin or found is None or len(found.index) < k:
+        if not begin and len(self._sizes) * batches * self._slots <= _AHEAD:
+            epoch, position = divmod(step, batches)
+            if self._whole is None or self._whole[0] != epoch:
+                many = np.arange(len(self._sizes))
+                starts = np.full(len(many), epoch * batches)
+                self._whole = epoch, self._look_up(many, starts, batches)
+            found = self._whole[1].some(position, most)
+        elif not begin or found is None or len(found.index) < k:
             end = begin + _AHEAD // (k * most * self._slots) * k
             many = np.arange(begin, min(end, len(self._sizes)))
             found = self._look_up(many, np.full(len(many), step), most)

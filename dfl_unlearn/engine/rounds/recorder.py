@@ -133,8 +133,7 @@ class Recorder:
 def check_finite(state: PeerState) -> PeerState:
     """Return a state all of whose parameters are finite."""
     # One pass, in a thirtieth of a mask's time; both are NaN where a number is.
-    least, largest = state.params.aminmax()
-    if not bool(least.isfinite() & largest.isfinite()):
+    if not all(map(math.isfinite, state.params.aminmax())):
         finite = state.params.isfinite().all(dim=1)
         peer = int(torch.nonzero(~finite)[0])
         raise NumericalError(

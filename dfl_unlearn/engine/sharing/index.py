@@ -9,6 +9,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 from dfl_unlearn._files.disk import lock, open_file
@@ -48,7 +49,7 @@ class TrainingIndex:
 
         Where the file system has no locks both train, with the same result.
         """
-        place = self._sweep().path(f"{INDEX}/{key}/lock")
+        place = self._sweep.path(f"{INDEX}/{key}/lock")
         with writing(place):
             place.parent.mkdir(parents=True, exist_ok=True)
             handle = open_file(place, os.O_RDWR | os.O_CREAT)
@@ -90,8 +91,9 @@ class TrainingIndex:
         return self._note_of(key, case).is_file()
 
     def _note_of(self, key: str, case: RunFolder) -> Path:
-        return self._sweep().path(f"{INDEX}/{key}/{case.name}.json")
+        return self._sweep.path(f"{INDEX}/{key}/{case.name}.json")
 
+    @cached_property
     def _sweep(self) -> RunFolder:
         return RunFolder(Path(self.cases).parent)
 

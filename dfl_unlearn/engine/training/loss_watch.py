@@ -49,6 +49,9 @@ class LossWatch:
 
         - loss: Shape ``(N,)``; NaN for a peer without a batch.
         """
+        if self._limit is not None and loss.max() <= self._limit:  # as in most rounds
+            self._above[:], self._usual = 0.0, loss.copy()
+            return
         if self._said or np.isnan(loss).all():
             return
         if self._limit is None:
