@@ -52,9 +52,7 @@ class KroneckerHessian:
         self.solve_cost = inputs + outputs
         # Where the entries of the matrix [weight, bias] lie in a flat vector, and back.
         flat, slots = torch.arange(size), (self._layer.weight, self._layer.bias)
-        self._places = torch.column_stack(
-            [s.view(flat) for s in slots if s is not None]
-        )
+        self._places = np.column_stack([s.view(flat) for s in slots if s is not None])
         self._back = self._places.flatten().argsort()
 
     def update(self, theta: Tensor) -> None:
@@ -74,16 +72,18 @@ class KroneckerHessian:
             if self._layer.bias is not None:
                 x = functional.pad(x, (0, 1), value=1.0)
             a, g = a + (x.T * traces) @ x, g + summed
-        of_a, self._inputs = torch.linalg.eigh(a / (float(g.trace()) or 1.0))
-        of_g, self._outputs = torch.linalg.eigh(g)
-        self._values = torch.outer(of_g, of_a).clamp_min(0) + model.l2
+        of_a, inputs = torch.linalg.eigh(a / (float(g.trace()) or 1.0))
+        of_g, outputs = torch.linalg.eigh(g)
+        self._inputs, self._outputs = inputs.numpy(), outputs.numpy()
+        self._values = (torch.outer(of_g, of_a).clamp_min(0) + model.l2).numpy()
 
+    @np.errstate(all="ignore")
     def solve(self, vector: Tensor) -> Tensor:
         """Return the inverse times a vector, shape ``(P,)``."""
-        matrix = vector.take(self._places)
+        matrix = vector.numpy()[self._places]
         matrix = self._outputs.T @ matrix @ self._inputs / self._values
         matrix = self._outputs @ matrix @ self._inputs.T
-        return torch.take(matrix, self._back)
+        return torch.from_numpy(matrix.take(self._back))
 
 
 def _thinned(objective: Objective, rows: int) -> Objective:

@@ -40,6 +40,29 @@ class LinearForms:
             self.collect(total, slope, x)
         return total
 
+    @np.errstate(all="ignore")
+    def gradient_by_class(
+        self, theta: Floats, chunks: Iterable[Iterable[Any]]
+    ) -> Floats:
+        """Return ``gradient`` for cross-entropy, up to rounding, in half the time.
+
+        Each class's outputs lie together, so that the softmax fills whole vectors.
+        """
+        total, weight = np.zeros(len(theta)), theta[self._weight].reshape(self._shape)
+        for x, y, w in chunks:
+            x = x.reshape(-1, self._shape[1])
+            z = weight @ x.T
+            if self._bias is not None:
+                z += theta[self._bias, None]
+            z -= z.max(axis=0)
+            np.exp(z, out=z)
+            z *= w / z.sum(axis=0)
+            z[y, np.arange(len(y))] -= w
+            total[self._weight] += (z @ x).ravel()
+            if self._bias is not None:
+                total[self._bias] += z.sum(axis=1)
+        return total
+
     def outputs(self, x: Floats, vector: Floats) -> Floats:
         """Return the layer's outputs with a vector as parameters, ``(B, out)``."""
         weight = vector[self._weight].reshape(self._shape)

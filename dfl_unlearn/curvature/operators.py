@@ -89,6 +89,15 @@ class Objective:
             total += torch.autograd.grad(loss, leaf)[0]
         return total + self.model.l2 * theta
 
+    def fast_gradient(self, theta: Tensor) -> Tensor:
+        """Return ``gradient`` up to rounding, where no stored run needs its bits."""
+        if self._forms is None or self._forms.loss != "cross-entropy":
+            return self.gradient(theta)
+        at = theta.double().numpy()
+        chunks = (map(Tensor.numpy, chunk) for chunk in self._chunks)
+        total = self._forms.gradient_by_class(at, chunks)
+        return torch.from_numpy(total).add_(theta, alpha=self.model.l2)
+
     def gradient_on(self, theta: Tensor, rows: NDArray[np.int64]) -> Tensor:
         """Return the gradient with the mean loss of some rows in place of the sum.
 

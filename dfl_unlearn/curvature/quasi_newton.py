@@ -59,7 +59,7 @@ def quasi_newton_minimize(
 
     def gradient_at(point: Tensor) -> Tensor:
         spend("gradient", len(point), objective.rows + solving)
-        return objective.gradient(point)
+        return objective.fast_gradient(point)
 
     theta = theta.double().clone()
     gradient = gradient_at(theta)

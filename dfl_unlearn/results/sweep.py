@@ -193,8 +193,10 @@ class SweepView:
     @cached_property
     def frame(self) -> "pd.DataFrame":
         """The rows of ``table`` with the sweep and a column per axis in front."""
-        texts = [c for c in self._rows if c in TEXT_COLUMNS or c == NAME]
-        rows = self._rows.astype(dict.fromkeys(texts, "str"))
+        rows = self._rows.copy()
+        for name in rows.columns.intersection([*TEXT_COLUMNS, NAME]):
+            texts = rows[name].cat  # ``astype`` would go through Python's strings
+            rows[name] = texts.categories.array.take(texts.codes.to_numpy())
         points = self._points.loc[rows["case"]].reset_index(drop=True)
         return points[["sweep", *self.axes]].join(rows)
 

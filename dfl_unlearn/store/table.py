@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from itertools import repeat
 from operator import itemgetter
 from pathlib import Path
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from dfl_unlearn._base import validate
@@ -235,16 +236,11 @@ class ResultsTable:
         Returns:
             The path.
         """
-        buffer = io.StringIO()
-        writer = csv.writer(buffer, lineterminator="\n")
         cells = self._cells(self.columns)
-        for name in cells.keys() & {*TEXT_COLUMNS, *MORE_COLUMNS}:
-            safe = {text: harmless(text) for text in set(cells[name])}
-            cells[name] = list(map(safe.__getitem__, cells[name]))
-        writer.writerow(cells)
-        writer.writerows(zip(*cells.values(), strict=True))
+        written = [_in_csv(name, column) for name, column in cells.items()]
+        lines = map(",".join, [cells, *zip(*written, strict=True), ()])
         path = Path(path)
-        write_file(path, buffer.getvalue().encode())
+        write_file(path, "\n".join(lines).encode())
         return path
 
     def to_parquet(self, path: str | Path) -> Path:
@@ -329,6 +325,19 @@ def harmless(text: str) -> str:
     """Return text that no spreadsheet runs as a formula, without control letters."""
     text = validate.clean(text)
     return f"'{text}" if text.startswith(_FORMULA) else text
+
+
+def _in_csv(name: str, column: list[Any]) -> Iterable[str]:
+    """Return a column's cells as they are written; equal ones are written once."""
+    if name == "value":
+        return map(repr, column)
+    cells = list(set(column))
+    texts = [harmless(cell) if isinstance(cell, str) else cell for cell in cells]
+    lines: list[str] = []
+    writer = csv.writer(SimpleNamespace(write=lines.append), lineterminator="\n")
+    writer.writerows((text, "") for text in texts)  # alone, an empty one is quoted
+    written = {cell: line[:-2] for cell, line in zip(cells, lines, strict=True)}
+    return map(written.__getitem__, column)
 
 
 def _names(columns: str | Sequence[str]) -> tuple[str, ...]:

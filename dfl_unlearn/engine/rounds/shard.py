@@ -84,7 +84,7 @@ def link(weights: sp.csr_array, shards: Sequence[Index]) -> list[Links]:
     owner = np.empty(weights.shape[0], dtype=np.int64)
     for s, own in enumerate(shards):
         owner[own] = s
-    parts = [weights[own] for own in shards]
+    parts = [weights if len(own) == len(owner) else weights[own] for own in shards]
     held = [
         np.union1d(own, part.indices).astype(np.int64)
         for own, part in zip(shards, parts, strict=True)

@@ -123,7 +123,11 @@ def _share(view: EvaluationView, metric: str, *, forgotten: bool) -> Tensor:
 
 def _accuracy(view: EvaluationView, rows: SetName, metric: str) -> Tensor:
     view.check_task(metric, classes=True)
-    return view.average(rows, lambda logits, labels: logits.argmax(-1) == labels)
+    return view.cache.get(
+        ("accuracy", view.world, rows),
+        lambda: view.average(rows, lambda logits, labels: logits.argmax(-1) == labels),
+        common=view.world != "after",
+    ).clone()
 
 
 def _loss(view: EvaluationView, rows: SetName, metric: str) -> Tensor:
