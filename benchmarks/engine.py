@@ -99,10 +99,31 @@ class Rows(nn.Module):
         return self.last(self.rows(x.view(-1, 28, 28))[0][:, -1])
 
 
+class Attending(nn.Module):
+    """One layer of a transformer over the rows of an image."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.first, self.last = nn.Linear(28, 32), nn.Linear(32, 10)
+        self.layer = nn.TransformerEncoderLayer(32, 2, 64, 0.0, batch_first=True)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return self.last(self.layer(self.first(x.view(-1, 28, 28))).mean(1))
+
+
 def module_of(job: str) -> nn.Module:
     """Return the module of a job, of torch's own layers."""
     if job in ("gru", "lstm"):
         return Rows(nn.GRU if job == "gru" else nn.LSTM)
+    if job == "transformer":
+        return Attending()
+    if job == "separable":
+        return nn.Sequential(
+            nn.Unflatten(1, (1, 28, 28)),
+            *(nn.Conv2d(1, 16, 3, stride=2, padding=1), nn.ReLU()),
+            *(nn.Conv2d(16, 16, 3, padding=1, groups=16), nn.Conv2d(16, 32, 1)),
+            *(nn.ReLU(), nn.MaxPool2d(2), nn.Flatten(), nn.Linear(1568, 10)),
+        )
     if job == "resnet8":
         return model_of(job).standalone(torch.zeros(1))
     if job == "lenet":

@@ -4,8 +4,9 @@ Each side is a fresh process in an empty folder, timed after two cases that load
 libraries. With several jobs, this checkout with one job is a further side. Sides take
 turns, and ratios are medians over the turns. It is checked that digests, the models of
 all attempts and all rows but measured times are the same wherever the recorded kernels
-are. ``epsilons`` is four values of epsilon with three protocols and training that
-converges; ``small`` is that of ``sweep.py``, two cases a seed, which share nothing.
+are; with ``--other-solvers`` the digests alone. ``epsilons`` is four values of epsilon
+with three protocols and training that converges; ``small`` is that of ``sweep.py``, two
+cases a seed, which share nothing.
 
     python benchmarks/sweep_cost.py epsilons --seeds 3 --against ../other
     python benchmarks/sweep_cost.py small --seeds 100 --jobs 2 --against ../other
@@ -21,6 +22,8 @@ import tempfile
 import time
 from hashlib import sha256
 from pathlib import Path
+
+RESULTS = ("digests", "models", "rows")
 
 
 def sweep_for(args):
@@ -67,7 +70,7 @@ def measure(args) -> dict:
         rows = [row for row in table.rows if row["metric"] != "cost-wall-seconds"]
         done = sorted(folder.glob("cases/*/done.json"))
         states = sorted(folder.glob("cases/*/outcomes/*/state.safetensors"))
-        models = b"".join(file.read_bytes() for file in (*done, *states))
+        digests, models = (b"".join(map(Path.read_bytes, f)) for f in (done, states))
         manifests = map(Path.read_bytes, folder.glob("cases/*/manifest.json"))
         kernels = {json.loads(m)["info"]["arithmetic"]["kernel"] for m in manifests}
     return {
@@ -76,6 +79,7 @@ def measure(args) -> dict:
         "start": start,
         "cpu": cpu,
         "wall": wall,
+        "digests": sha256(digests).hexdigest(),
         "models": sha256(models).hexdigest(),
         "rows": sha256(repr(rows).encode()).hexdigest(),
     }
@@ -95,12 +99,14 @@ def measured_in(checkout: Path, jobs: int) -> dict:
     return found
 
 
-def compared(title: str, above: list[dict], below: list[dict]) -> bool:
+def compared(title: str, above: list[dict], below: list[dict], parts=RESULTS) -> bool:
     """Print the ratios of two sides; return whether results differ that must not."""
     pairs = list(zip(above, below, strict=True))
     cpu, wall = ([a[part] / b[part] for a, b in pairs] for part in ("cpu", "wall"))
-    differing = [p for p in ("models", "rows") if any(a[p] != b[p] for a, b in pairs)]
-    results = f"{' and '.join(differing)} DIFFER" if differing else "same results"
+    differing = [p for p in parts if any(a[p] != b[p] for a, b in pairs)]
+    results = f"same {', '.join(parts)}"
+    if differing:
+        results = f"{' and '.join(differing)} DIFFER"
     kernels = above[0]["kernels"], below[0]["kernels"]
     if kernels[0] != kernels[1]:
         differing, results = [], f"results of {' and '.join(kernels)} are not compared"
@@ -116,6 +122,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("sweep", choices=["epsilons", "small"])
     parser.add_argument("--against", type=Path, help="the root of another checkout")
+    parser.add_argument(
+        "--other-solvers", action="store_true", help="it forgets with other defaults"
+    )
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--jobs", type=int, default=1)
     parser.add_argument("--turns", type=int, default=1, help="sweeps of each side")
@@ -141,7 +150,8 @@ def main() -> int:
     if alone:
         differing |= compared(f"one job against {args.jobs}", alone, ours)
     if theirs:
-        differing |= compared("this checkout against the other", ours, theirs)
+        parts = ("digests",) if args.other_solvers else RESULTS
+        differing |= compared("this checkout against the other", ours, theirs, parts)
     return differing
 
 

@@ -186,7 +186,7 @@ class SweepView:
         a protocol several times, e.g. ``newton-fisher scope=view``. ``run`` is the
         case's point, so that pivots average its seeds and nothing else.
         """
-        columns = {column: self._rows[column].tolist() for column in self._rows}
+        columns = {name: _listed(column) for name, column in self._rows.items()}
         columns["run"] = [self._point_lines[case] for case in columns["case"]]
         return ResultsTable.from_columns(columns)
 
@@ -361,3 +361,13 @@ class SweepView:
         texts = ["case", "protocol", "request", "claim"]
         frame = pd.DataFrame(found, columns=[*texts, "epsilon"])
         return frame.astype({**dict.fromkeys(texts, "str"), "epsilon": "float64"})
+
+
+def _listed(column: "pd.Series[Any]") -> list[Any]:
+    """Return a column's plain values; equal texts are one object."""
+    values: list[Any]
+    if column.dtype == "category":
+        values = column.cat.categories.to_numpy(object)[column.cat.codes].tolist()
+    else:
+        values = column.tolist()
+    return values
