@@ -76,9 +76,9 @@ def set_aside(folder: Path) -> Path | None:
     aside, number = None, 1
     with writing(folder):
         if folder.exists():
-            while (aside := Path(f"{folder}.cut-off-{number}")).exists():
+            while (free := Path(f"{folder}.cut-off-{number}")).exists():
                 number += 1
-            folder.rename(aside)
+            aside = folder.rename(free)
             sync_folder(folder.parent)
         _marker(folder).unlink(missing_ok=True)
     return aside

@@ -199,3 +199,16 @@ def test_the_gradient_on_some_rows_has_the_bits_of_their_own_objective(
     )
     theta = model.init(RngTree(0)).double()
     assert torch.equal(whole.gradient_on(theta, rows), own.gradient(theta))
+
+
+@pytest.mark.parametrize("kind", ["softmax", "no-bias", "mlp"])
+@pytest.mark.parametrize("scale", [1.0, 1e4])  # where a plain exponential overflows
+def test_the_fast_gradient_is_the_gradient(kind, scale):
+    objective = objective_of(model_of(kind), weighted())
+    theta = scale * objective.model.init(RngTree(0)).double()
+    torch.testing.assert_close(
+        objective.fast_gradient(theta),
+        objective.gradient(theta),
+        rtol=1e-12,
+        atol=1e-14,
+    )

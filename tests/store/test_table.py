@@ -276,3 +276,13 @@ def test_html_escapes_names():
     page = table(row(case="<script>alert(1)</script>"))._repr_html_()
     assert "<script>" not in page
     assert "&lt;script&gt;" in page
+
+
+def test_csv_quotes_the_texts_that_need_it_and_no_others(tmp_path):
+    rows = row(case='a,"b"', set=""), row(case="c d", peer=3)
+    assert table(*rows).to_csv(tmp_path / "t.csv").read_text().split("\n")[1:] == [
+        '"a,""b""",after,newton-fisher,r0,200,-1,-1,,test-accuracy,0.5,fraction,0',
+        "c d,after,newton-fisher,r0,200,3,-1,test,test-accuracy,0.5,fraction,0",
+        "",
+    ]
+    assert table().to_csv(tmp_path / "t.csv").read_text() == ",".join(COLUMNS) + "\n"

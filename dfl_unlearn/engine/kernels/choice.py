@@ -223,8 +223,9 @@ def _faster_loop(data: PeerData, model: FlatModel, config: SimulationConfig) -> 
         x.uniform_(generator=RngTree(0).torch("init"))
     y, row = data.store.labels.new_zeros(2), model.init(RngTree(0)).float()
     usual, other = found = row.new_empty((2, model.size))
+    kinds: list[type[ModuleGradient]] = [ModuleGradient, LOOPS[name]]
     try:
-        for kind, out in zip((ModuleGradient, LOOPS[name]), found, strict=True):
+        for kind, out in zip(kinds, found, strict=True):
             with torch.enable_grad(), dropping(torch.Generator()):
                 (step := kind(model, row))(row, x, y, row.new_ones(2), out)
     except Exception as error:  # of the user's module, which the loop will call

@@ -48,7 +48,7 @@ def _command() -> list[str]:
         command = [named]
     if shutil.which(command[0]) is None:
         raise DependencyError(
-            f"kernel: needs a C compiler for 'compiled', got none at {command[0]!r}; "
+            f"kernel: needs a C compiler, got none at {command[0]!r}; "
             "install one, name it in the environment variable CC, or use auto"
         )
     return command
@@ -66,7 +66,7 @@ def _told(command: list[str], **surroundings: str) -> subprocess.CompletedProces
         )
     except OSError as error:
         raise DependencyError(
-            f"kernel: needs a C compiler for 'compiled', got {error.strerror} from "
+            f"kernel: needs a C compiler, got {error.strerror} from "
             f"{command[0]!r}; name another one in the environment variable CC, or use "
             "auto"
         ) from error

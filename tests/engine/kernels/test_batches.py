@@ -189,10 +189,11 @@ def test_several_steps_are_the_same_as_one_by_one(first, counts, kept):
 
 @pytest.mark.parametrize(("size", "count"), [(4, 1), (4, 2), (4, 3), (32, 1)])
 @pytest.mark.parametrize("cuts", [range(4, 23, 4), [3, 4, 7, 8, 12, 16, 18, 20]])
+@pytest.mark.parametrize("slots", [150, 2**15])  # some chunks; a whole epoch
 def test_batches_that_are_looked_up_ahead_are_those_of_single_calls(
-    monkeypatch, size, count, cuts
+    monkeypatch, size, count, cuts, slots
 ):
-    monkeypatch.setattr("dfl_unlearn.engine.kernels.batches._AHEAD", 150)
+    monkeypatch.setattr("dfl_unlearn.engine.kernels.batches._AHEAD", slots)
     offsets = np.cumsum([0, *(9 + i // 6 for i in range(23))])
     keep = np.arange(offsets[-1]) % 5 > 0
     given = {"offsets": offsets, "keep": keep, "counted": keep, "rng": RngTree(3)}
