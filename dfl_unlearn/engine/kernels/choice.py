@@ -22,11 +22,11 @@ from dfl_unlearn.engine.activations import row_bytes
 from dfl_unlearn.engine.config import KernelName, SimulationConfig
 from dfl_unlearn.engine.kernels.autograd import BatchedKernel, ModuleGradient
 from dfl_unlearn.engine.kernels.batches import Batch
-from dfl_unlearn.engine.kernels.channels_last import ChannelsLastGradient
 from dfl_unlearn.engine.kernels.compiler import IN_C, is_at_hand, library
 from dfl_unlearn.engine.kernels.contract import StepRule
 from dfl_unlearn.engine.kernels.ghost import gains_by_ghost
-from dfl_unlearn.engine.kernels.recurrent import RecurrentGradient, lstm_layers
+from dfl_unlearn.engine.kernels.loops.channels_last import ChannelsLastGradient
+from dfl_unlearn.engine.kernels.loops.recurrent import RecurrentGradient, lstm_layers
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.modules.dropout import dropping

@@ -8,7 +8,8 @@ from torch import nn
 from torch.nn import functional
 
 from dfl_unlearn import LocalSteps, PeerData, SimulationConfig, resume, simulate
-from dfl_unlearn.engine.kernels import channels_last, choice
+from dfl_unlearn.engine.kernels import choice
+from dfl_unlearn.engine.kernels.loops import channels_last
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 

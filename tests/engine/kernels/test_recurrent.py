@@ -17,7 +17,7 @@ from dfl_unlearn import (
     simulate,
 )
 from dfl_unlearn.engine.kernels import choice
-from dfl_unlearn.engine.kernels.recurrent import _OwnLstm
+from dfl_unlearn.engine.kernels.loops.recurrent import _OwnLstm
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 

@@ -1,4 +1,4 @@
-/* One LSTM layer in one direction, forth and back, for recurrent.py.
+/* One LSTM layer in one direction, forth and back, for loops/recurrent.py.
 
 A time step reads a row's input, its last state and a 1, whose weight is the bias. Gates
 are in torch's order: input, forget, cell, output. Sequences are (steps, rows, ...). */
