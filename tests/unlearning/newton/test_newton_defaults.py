@@ -64,13 +64,17 @@ def poisoned():
 @pytest.mark.long
 def test_a_certificate_costs_less_than_short_training_with_all_counted(monkeypatch):
     run = simulate("ring", digits(), "logistic", training(200))
-    gradient, passes = Objective.gradient, []
+    passes = []
 
-    def counted(self, theta):
-        passes.append(self.rows)
-        return gradient(self, theta)
+    def counted(gradient):
+        def counting(self, theta):
+            passes.append(self.rows)
+            return gradient(self, theta)
 
-    monkeypatch.setattr(Objective, "gradient", counted)
+        return counting
+
+    for name in ("gradient", "fast_gradient"):
+        monkeypatch.setattr(Objective, name, counted(getattr(Objective, name)))
     outcome = unlearn(run, REQUEST, NewtonFisher(recovery_rounds=0))
     assert outcome.certificate.status == "certified"
     spent = outcome.cost.gradient_evaluations
