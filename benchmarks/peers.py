@@ -87,7 +87,7 @@ RACES = {
     "gru": Race("gru", 16, {LOOP: 1.2}),
     "lstm": Race("lstm", 16, {LOOP: 1.2}),
     "prelu": Race("prelu", 16, {LOOP: 1.2}, 8),
-    "separable": Race("separable", 16, {LOOP: 1.2}),
+    "separable": Race("separable", 16, {LOOP: 1.2}, 8),
     "transformer": Race("transformer", 16, {LOOP: 1.2}),
     "resnet8": Race("resnet8", 16, {LOOP: 1.2}, rows=32),
     "softmax-100": Race("softmax", 100, {"flower": 100}, 6, cores=2),

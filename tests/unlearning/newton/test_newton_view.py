@@ -500,17 +500,22 @@ def test_no_sum_from_zero_depends_on_forgotten_rows(run, protocol, same, monkeyp
     store = replace(DATA.store, inputs=DATA.store.inputs.clone())
     store.inputs[REQUEST.resolve(DATA).mask(DATA)] *= -5
     other = simulate("ring", replace(DATA, store=store), MODEL, run.config)
-    gradient, views = Objective.gradient, []
+    views = []
 
-    def watched(self, theta):
-        found = gradient(self, theta)
-        views[-1] += [theta.tolist(), found.tolist()]
-        return found
+    def watched(gradient):
+        def watching(self, theta):
+            found = gradient(self, theta)
+            views[-1] += [theta.tolist(), found.tolist()]
+            return found
 
-    monkeypatch.setattr(Objective, "gradient", watched)
+        return watching
+
+    for name in ("gradient", "fast_gradient"):
+        monkeypatch.setattr(Objective, name, watched(getattr(Objective, name)))
     for world in (run, other):
         views.append([])
         outcome = unlearn(world, REQUEST, protocol)
+        assert views[-1]
         views[-1] += [*outcome.messages, outcome.state.params.tolist()]
     assert (views[0] == views[1]) == same
     assert ("mean model" not in {m.kind for m in outcome.messages}) == same
