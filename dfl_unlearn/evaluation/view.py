@@ -50,7 +50,6 @@ RETAIN_ROWS = 10_000
 
 _BLOCK_FLOATS = 2**22  # outputs of all peers on the rows of one block
 _BLOCK_ROWS = 1024
-_FEW_BYTES = 2**25  # of a set's inputs
 _LOOPED_PEERS = 1024  # above, stacks of linear layers give losses for all peers at once
 _QUIET_SECONDS = 5.0
 
@@ -78,7 +77,6 @@ class Cache:
         self.free = limit
         self._kept: dict[tuple[object, ...], Tensor] = {}
         self._common: set[tuple[object, ...]] = set()
-        self._rows: dict[SetName, TensorBatch] = {}
 
     def get(
         self,
@@ -106,15 +104,6 @@ class Cache:
             if common:
                 self._common.add(key)
         return value
-
-    def rows(self, name: SetName, store: TensorBatch, index: Tensor) -> TensorBatch:
-        """Return some rows of a store; a few are kept under their name."""
-        if name in self._rows:
-            return self._rows[name]
-        batch = TensorBatch(store.inputs.index_select(0, index), store.labels[index])
-        if batch.inputs.nbytes <= _FEW_BYTES:
-            self._rows[name] = batch
-        return batch
 
     def keep_common(self) -> None:
         """Drop what depends on the protocol, before the next one is measured."""
@@ -273,7 +262,10 @@ class EvaluationView:
             index = self.cache.get(
                 ("rows", name), lambda: torch.from_numpy(self._index(name)), common=True
             )
-            batch = self.cache.rows(name, self.data.store, index)
+            store = self.data.store
+            batch = TensorBatch(
+                store.inputs.index_select(0, index), store.labels[index]
+            )
         if len(batch) == 0:
             raise MissingInputError(
                 f"{name}: must have at least one row to be measured on, got none; "
