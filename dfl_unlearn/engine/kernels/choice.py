@@ -67,6 +67,8 @@ def with_kernel(
     name = resolve_kernel(model, config)
     if name == "compiled":
         program_for(model, data.store.inputs)
+    elif name == "channels-last":
+        _tried(name, data, model)
     if name in IN_C:
         library(config.dtype)
     elif config.kernel in ("auto", "probe"):
@@ -217,22 +219,38 @@ def _faster_loop(data: PeerData, model: FlatModel, config: SimulationConfig) -> 
         name = "channels-last"
     else:
         return ""
+    try:
+        step = _tried(name, data, model)
+    except UnsupportedModelError as error:
+        _log.debug("kernel %s: not for this model (%s)", name, error)
+        return ""
+    return name if getattr(step, "gains", True) else ""
+
+
+def _tried(name: str, data: PeerData, model: FlatModel) -> ModuleGradient:
+    """Return one of ``LOOPS`` after a trial step that agreed with the loop."""
     x = data.store.inputs[:1]
     x = as_features(x.new_zeros((2, *x.shape[1:])), torch.float32)
     if x.is_floating_point():
         x.uniform_(generator=RngTree(0).torch("init"))
     y, row = data.store.labels.new_zeros(2), model.init(RngTree(0)).float()
     usual, other = found = row.new_empty((2, model.size))
-    kinds: list[type[ModuleGradient]] = [ModuleGradient, LOOPS[name]]
+    steps = [ModuleGradient(model, row), LOOPS[name](model, row)]
     try:
-        for kind, out in zip(kinds, found, strict=True):
+        for step, out in zip(steps, found, strict=True):
             with torch.enable_grad(), dropping(torch.Generator()):
-                (step := kind(model, row))(row, x, y, row.new_ones(2), out)
-    except Exception as error:  # of the user's module, which the loop will call
-        _log.debug("kernel %s: not for this model (%s)", name, error)
-        return ""
-    agree = (other - usual).norm() <= _ROUNDING * usual.norm()
-    return name if agree and getattr(step, "gains", True) else ""
+                step(row, x, y, row.new_ones(2), out)
+    except Exception as error:  # of the user's module, which may need real rows
+        raise UnsupportedModelError(
+            f"kernel: must pass a step on made-up rows, got {name!r}, with which the "
+            f"module raises {validate.show(error)}; use auto"
+        ) from error
+    if not (other - usual).norm() <= _ROUNDING * usual.norm():
+        raise UnsupportedModelError(
+            f"kernel: must give the gradient that 'loop' gives, got {name!r}, which "
+            "does not, as with a module that writes into a view of an image; use auto"
+        )
+    return steps[1]
 
 
 def _convolves(model: FlatModel) -> bool:

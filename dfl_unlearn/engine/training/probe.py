@@ -15,6 +15,7 @@ import torch
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import KernelName, SimulationConfig
 from dfl_unlearn.engine.device import device_arithmetic, device_of, wait_for
+from dfl_unlearn.engine.kernels.choice import with_kernel
 from dfl_unlearn.engine.rounds.local import LocalData, LocalWork
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.engine.training.loop import initial_params
@@ -50,7 +51,8 @@ def with_fastest_kernel(
     )
     for name in others:
         try:
-            seconds[name] = _seconds(data, model, replace(config, kernel=name))
+            named = with_kernel(data, model, replace(config, kernel=name))
+            seconds[name] = _seconds(data, model, named)
         except (DflUnlearnError, RuntimeError) as error:
             _log.debug("kernel %s: not for this run (%s)", name, error)
     fastest = min(seconds, key=lambda name: seconds[name])

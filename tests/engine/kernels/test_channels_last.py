@@ -10,6 +10,7 @@ from torch.nn import functional
 from dfl_unlearn import LocalSteps, PeerData, SimulationConfig, resume, simulate
 from dfl_unlearn.engine.kernels import choice
 from dfl_unlearn.engine.kernels.loops import channels_last
+from dfl_unlearn.engine.training import probe
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 
@@ -93,3 +94,37 @@ def test_a_run_that_auto_began_goes_on_with_the_digest_of_a_named_one(tmp_path):
 def test_a_model_without_convolutions_is_refused():
     with pytest.raises(UnsupportedModelError, match=r"Conv2d, got 'channels-last'"):
         simulate("ring", DATA, "mlp", replace(LARGE, kernel="channels-last"))
+
+
+def test_a_module_that_would_notice_is_refused_by_name_and_left_out_by_probe(
+    monkeypatch,
+):
+    with pytest.raises(UnsupportedModelError, match="writes into a view"):
+        simulate(
+            "ring",
+            DATA,
+            model_of(through_a_view),
+            replace(LARGE, kernel="channels-last"),
+        )
+    monkeypatch.setattr(
+        probe, "_seconds", lambda *given: given[-1].kernel != "channels-last"
+    )
+    config = replace(LARGE, kernel="probe")
+    assert probe.with_fastest_kernel(DATA, model_of(), config).kernel == "channels-last"
+    assert (
+        probe.with_fastest_kernel(DATA, model_of(through_a_view), config).kernel
+        == "loop"
+    )
+
+
+def test_a_module_that_fails_in_the_trial_stays_in_the_loop():
+    def between(x):
+        if not x.is_contiguous():
+            raise ValueError("another order")
+        return x
+
+    assert choice.with_kernel(DATA, model_of(between), LARGE).kernel == "loop"
+    with pytest.raises(UnsupportedModelError, match="another order"):
+        choice.with_kernel(
+            DATA, model_of(between), replace(LARGE, kernel="channels-last")
+        )

@@ -15,11 +15,8 @@ from torch.overrides import TorchFunctionMode
 from dfl_unlearn.engine.kernels.autograd import ModuleGradient
 
 _POOLS = {functional.max_pool2d, functional.max_pool2d_with_indices, torch.max_pool2d}
-_DRAWS = {
-    functional.dropout,
-    functional.alpha_dropout,
-    torch.dropout,
-}  # by memory order
+# These draw in the order of memory.
+_DRAWS = {functional.dropout, functional.alpha_dropout, torch.dropout}
 
 
 class ChannelsLastGradient(ModuleGradient):
