@@ -93,6 +93,12 @@ def read_attempts(case: Case) -> tuple[Attempt, ...]:
         )
 
 
+def are_renamed(attempts: Sequence[Attempt]) -> bool:
+    """Tell whether ``row_names`` gives anything but the rows' own labels."""
+    different = {(attempt.label, attempt.request) for attempt in attempts}
+    return len(different) < len(attempts) or any(a.name != a.label for a in attempts)
+
+
 def row_names(
     rows: Sequence[Mapping[str, Any]], attempts: Sequence[Attempt]
 ) -> list[str]:
@@ -114,8 +120,6 @@ def row_names(
     named: dict[tuple[str, str], list[str]] = {}
     for attempt in attempts:
         named.setdefault((attempt.label, attempt.request), []).append(attempt.name)
-    if all(names == [label] for (label, _), names in named.items()):
-        return [row["protocol"] for row in rows]
     seen: dict[tuple[Any, ...], int] = {}
     result = []
     for row in rows:

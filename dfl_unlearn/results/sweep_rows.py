@@ -5,11 +5,9 @@ become mappings only where a ``ResultsTable`` is asked for.
 """
 
 import json
-import math
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,18 +18,21 @@ from dfl_unlearn._base import validate
 from dfl_unlearn._files.damage import understood
 from dfl_unlearn.errors import StoreCorruptError
 from dfl_unlearn.results.sweep_cases import Case
-from dfl_unlearn.results.sweep_protocols import Attempt, row_names
+from dfl_unlearn.results.sweep_protocols import Attempt, are_renamed, row_names
 from dfl_unlearn.store.folder import RunFolder
 from dfl_unlearn.store.table import COLUMNS, INTEGER_COLUMNS, TEXT_COLUMNS, WORLDS
 
 if TYPE_CHECKING:
     import pandas as pd
+    import pyarrow as pa
 
 RESULTS = "results.jsonl"
 NAME = "name"
 """Column that rows of peers have in networks with names of their own."""
 KEY = ("case", "protocol", "request", "world", "set", "metric", "peer")
 """Columns that name a row: no two rows have the same values in all of them."""
+
+_BLOCK_BYTES = 2**20  # that Arrow parses at a time; a line must fit
 
 
 @dataclass(frozen=True, eq=False)
@@ -51,14 +52,27 @@ class CaseRows:
     @classmethod
     def read(cls, case: Case, attempts: Sequence[Attempt]) -> "CaseRows":
         """Read and check the rows of a complete case."""
-        columns, texts = {}, {}
-        for column, values in _columns(case, attempts).items():
-            if column in TEXT_COLUMNS or column == NAME:
-                places = {text: k for k, text in enumerate(dict.fromkeys(values))}
-                texts[column] = list(places)
-                values = list(map(places.__getitem__, values))
-            kind = np.float64 if column == "value" else np.int64
-            columns[column] = np.array(values, dtype=kind)
+        import pyarrow as pa
+
+        place = RunFolder(case.folder).root / RESULTS  # refuses links
+        with understood(place):
+            rows = _metric_rows(place)
+            columns = {c: _complete(rows, c).to_numpy() for c in INTEGER_COLUMNS}
+            columns["value"] = _values(rows)
+            columns["seed"] = np.full(len(rows), case.seed, dtype=np.int64)
+            words = {c: _complete(rows, c) for c in TEXT_COLUMNS}
+            words["case"] = pa.repeat(case.name, len(rows))
+            words[NAME] = rows[NAME].combine_chunks().fill_null("")
+            if are_renamed(attempts):
+                names = row_names(rows.to_pylist(), attempts)
+                words["protocol"] = pa.array(names, pa.string())
+            texts = {}
+            for column, values in words.items():
+                coded = values.dictionary_encode()
+                columns[column] = coded.indices.to_numpy()
+                texts[column] = coded.dictionary.to_pylist()
+            if not set(texts["world"]) <= set(WORLDS):
+                raise ValueError(f"the worlds {sorted(texts['world'])}")
         return cls(tuple(attempts), columns, texts)
 
 
@@ -111,30 +125,35 @@ def read_rows(
     return frame
 
 
-def _columns(case: Case, attempts: Sequence[Attempt]) -> dict[str, list[Any]]:
-    """Return a case's metric rows by column, each value of its kind."""
-    root = RunFolder(case.folder).root  # refuses links
-    with understood(root / RESULTS):
-        rows = [row for row in _lines(root / RESULTS) if row["type"] == "metric"]
-        columns = {c: list(map(itemgetter(c), rows)) for c in COLUMNS}
-        columns[NAME] = [row.get(NAME, "") for row in rows]
-        columns["value"] = [_value(row) for row in rows]
-        for names, kind in (((*TEXT_COLUMNS, NAME), str), (INTEGER_COLUMNS, int)):
-            for name in names:
-                _check_types(kind, name, columns[name])
-        if not set(columns["world"]) <= set(WORLDS):
-            raise ValueError(f"the worlds {sorted(set(columns['world']))}")
-        columns["protocol"] = row_names(rows, attempts)
-    columns["case"] = [case.name] * len(rows)
-    columns["seed"] = [case.seed] * len(rows)
-    return columns
+def _metric_rows(place: Path) -> "pa.Table":
+    """Return a file's metric rows; Arrow refuses a value of another kind."""
+    import pyarrow as pa
+    from pyarrow.json import ParseOptions, ReadOptions, read_json
+
+    kinds = dict.fromkeys((*TEXT_COLUMNS, NAME, "note"), pa.string())
+    kinds |= dict.fromkeys(INTEGER_COLUMNS, pa.int64()) | {"value": pa.float64()}
+    schema = pa.schema(kinds)
+    bodies = [body for body in _lines(place) if _is_metric(body)]
+    if not bodies:
+        return schema.empty_table()
+    block = max(_BLOCK_BYTES, 2 * max(map(len, bodies)))
+    return read_json(
+        pa.BufferReader(b"\n".join(bodies)),
+        ReadOptions(use_threads=False, block_size=block),
+        ParseOptions(explicit_schema=schema, unexpected_field_behavior="ignore"),
+    )
 
 
-def _lines(place: Path) -> list[dict[str, Any]]:
-    """Return the records of a file of checked lines that nobody writes any more.
+def _is_metric(body: bytes) -> bool:
+    """Tell whether a record is a metric row; the usual one needs no parser."""
+    plain = b'"type":"metric"' in body and body.rfind(b"{") == 0
+    return plain or json.loads(body)["type"] == "metric"
 
-    As ``LineFile.records``, but the lines are parsed together, which is three times as
-    fast, and a line cut short is damage: the case was complete.
+
+def _lines(place: Path) -> list[bytes]:
+    """Return the JSON of each of a file's checked lines, which nobody writes any more.
+
+    Unlike in ``LineFile.records``, a line cut short is damage: the case was complete.
 
     Raises:
         StoreCorruptError: If the file is gone, or a line does not match its checksum.
@@ -158,32 +177,24 @@ def _lines(place: Path) -> list[dict[str, Any]]:
                 "that case alone"
             )
         bodies.append(body)
-    records: list[dict[str, Any]] = json.loads(b"[" + b",".join(bodies) + b"]")
-    return records
+    return bodies
 
 
-def _value(row: Mapping[str, Any]) -> float:
-    """Return a row's value; what JSON has no number for stands in its note."""
-    value = row["value"]
-    if type(value) is float:
-        return value
-    if value is None:
-        note = row.get("note")
-        return float(note) if note in ("inf", "-inf") else math.nan
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise TypeError(f"value is {validate.show(value)}, not a number")
-    return float(value)
+def _complete(rows: "pa.Table", column: str) -> "pa.Array":
+    """Return a column in which every row must have a value."""
+    values = rows[column].combine_chunks()
+    if values.null_count:
+        raise KeyError(column)
+    return values
 
 
-def _check_types(kind: type, name: str, values: Sequence[object]) -> None:
-    """Check a column's kind."""
-    wrong = (
-        [v for v in values if type(v) is not kind]
-        if set(map(type, values)) - {kind}
-        else []
-    )
-    if wrong:
-        raise TypeError(f"{name} is {validate.show(wrong[0])}, not a {kind.__name__}")
+def _values(rows: "pa.Table") -> NDArray[np.float64]:
+    """Return the rows' values; what JSON has no number for stands in its note."""
+    values = np.array(rows["value"], dtype=np.float64)
+    for k in np.flatnonzero(np.isnan(values)).tolist():
+        if (note := rows["note"][k].as_py()) in ("inf", "-inf"):
+            values[k] = float(note)
+    return values
 
 
 def _refuse_repeated(frame: "pd.DataFrame") -> None:

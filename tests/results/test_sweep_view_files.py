@@ -219,3 +219,24 @@ def test_damaged_failures_name_a_remedy_that_is_a_sweeps(root):
     (root / "failures.jsonl").write_text("damaged\nand more\n")
     with pytest.raises(StoreCorruptError, match="delete it, and the cases that failed"):
         SweepView.open(root)
+
+
+@pytest.mark.parametrize("column", ["peer", "metric", "type"])
+def test_a_row_without_a_column_is_named_with_it(tmp_path, column):
+    lacking = {k: v for k, v in row("cost-rounds", 1.0).items() if k != column}
+    root = make_sweep(tmp_path / "made", {"training.rounds": [5]}, lambda *_: [lacking])
+    with pytest.raises(StoreCorruptError, match=f"none for '{column}'"):
+        SweepView.open(root).summary()
+
+
+def test_metric_rows_alone_are_read_whatever_they_and_other_records_hold(tmp_path):
+    values = [0.1 + 0.2, 5e-324, -1.7976931348623157e308, 7]
+    names = ['{"type":"metric"}', "é\u2028\n", "x" * 3_000_000, "1"]
+    records = [
+        {"type": "event", "peer": "all", "detail": row("inside", 1.0)},
+        *(row(name, value) for name, value in zip(names, values, strict=True)),
+    ]
+    axes = {"training.rounds": [5]}
+    root = make_sweep(tmp_path / "made", axes, lambda *_: records, seeds=(0,))
+    found = [(one["metric"], one["value"]) for one in SweepView.open(root).table.rows]
+    assert found == list(zip(names, values, strict=True))
