@@ -12,11 +12,11 @@ target.
 """
 
 import math
-from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn.curvature.blocks import MAX_DENSE
@@ -113,37 +113,50 @@ def _search(
     return None
 
 
-@dataclass(frozen=True, eq=False)
-class _Pair:
-    """A step, the change of the gradient along it, and their inner product."""
-
-    step: Tensor
-    change: Tensor
-    curvature: float
-
-
 class _Inverse:
-    """An inverse Hessian: a first guess, scaled and mended by the last steps."""
+    """An inverse Hessian: a first guess, scaled and mended by the last steps.
+
+    Both loops over the pairs are products with the inverse of the triangle that holds
+    ``step[i] @ change[j]`` for i no later than j (Byrd, Nocedal and Schnabel 1994,
+    *Representations of quasi-Newton matrices and their use in limited memory methods*).
+    """
 
     def __init__(self, size: int) -> None:
         pairs = min(_MOST_PAIRS, max(5, _MEMORY_FLOATS // (2 * size)))
-        self._pairs: deque[_Pair] = deque(maxlen=pairs)
+        self._steps, self._changes = np.empty((2, pairs, size))
+        self._curvatures, self._undone = np.empty(pairs), np.zeros((pairs, pairs))
+        self._learnt = 0
         self.first_guess: Callable[[Tensor], Tensor] = torch.clone
 
+    @np.errstate(all="ignore")
     def learn(self, step: Tensor, change: Tensor) -> None:
-        if (curvature := float(step @ change)) > 0:
-            self._pairs.append(_Pair(step, change, curvature))
+        """Take a pair in, in the place of the oldest one if all are taken."""
+        if not (curvature := float(step @ change)) > 0:
+            return
+        new = self._learnt % len(self._steps)
+        self._learnt += 1
+        self._steps[new], self._changes[new] = step.numpy(), change.numpy()
+        self._curvatures[new] = curvature
+        undone = self._undone[: self._learnt, : self._learnt]
+        undone[new] = undone[:, new] = 0
+        products = self._steps[: self._learnt] @ self._changes[new]
+        undone[:, new] = undone @ products / -curvature
+        undone[new, new] = 1 / curvature
 
+    @np.errstate(all="ignore")
     def __matmul__(self, vector: Tensor) -> Tensor:
-        rest, shares = vector.clone(), []
-        for pair in reversed(self._pairs):
-            shares.append(float(pair.step.dot(rest)) / pair.curvature)
-            rest.sub_(pair.change, alpha=shares[-1])
-        result = self.first_guess(rest)
-        if self._pairs:
-            last = self._pairs[-1]
-            result *= last.curvature / (last.change @ self.first_guess(last.change))
-        for pair, share in zip(self._pairs, reversed(shares), strict=True):
-            known = float(pair.change.dot(result)) / pair.curvature
-            result.add_(pair.step, alpha=share - known)
-        return result
+        def guess(part: NDArray[np.float64]) -> NDArray[np.float64]:
+            return self.first_guess(torch.from_numpy(part)).numpy()
+
+        if not (k := self._learnt):
+            return self.first_guess(vector)
+        steps, changes, undone = (
+            self._steps[:k],
+            self._changes[:k],
+            self._undone[:k, :k],
+        )
+        shares = undone @ (steps @ vector.numpy())
+        result, last = guess(vector.numpy() - shares @ changes), (k - 1) % len(steps)
+        result *= self._curvatures[last] / (changes[last] @ guess(changes[last]))
+        result += (self._curvatures[:k] * shares - changes @ result) @ undone @ steps
+        return torch.from_numpy(result)
