@@ -6,6 +6,8 @@ are from each other is what the line ``retrain-2`` of a comparison says.
 """
 
 import math
+from functools import partial
+from itertools import count
 
 import torch
 from torch import Tensor
@@ -14,7 +16,8 @@ from dfl_unlearn.evaluation.attacks import jensen_shannon, softmax
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.view import EvaluationView
 
-_FLOOR = 1e-12  # of every probability, so that one zero does not make KL infinite
+_LOG_FLOOR = math.log(1e-12)  # so that one probability of 0 does not make KL infinite
+_KEPT_LOGITS = 2**16  # the logarithms of more would push predictions out of the cache
 _PEERS = 64  # rows converted to float64 at a time
 
 
@@ -71,7 +74,16 @@ def prediction_kl(view: EvaluationView) -> Tensor:
         One value per peer, shape ``(N,)``, in nats.
     """
     view.check_task("prediction-kl", classes=True)
-    return view.average("test", _divergence, "reference", view.world)
+    blocks = count()
+
+    def divergence(theirs: Tensor, ours: Tensor, labels: Tensor) -> Tensor:
+        key = ("reference", "test", "probabilities", next(blocks))
+        find, small = partial(_with_logs, theirs), theirs.numel() <= _KEPT_LOGITS
+        p, log_p = view.cache.get(key, find, common=True) if small else find()
+        log_q = ours.double().log_softmax(-1).clamp_(min=_LOG_FLOOR)
+        return (p * (log_p - log_q)).sum(-1)
+
+    return view.average("test", divergence, "reference", view.world)
 
 
 @metrics.register("agreement")
@@ -161,8 +173,7 @@ def _activation(theirs: Tensor, ours: Tensor, labels: Tensor) -> Tensor:
     return distance
 
 
-def _divergence(theirs: Tensor, ours: Tensor, labels: Tensor) -> Tensor:
-    """Return KL(theirs || ours) of the softmax over the last axis, float64."""
-    log_p, log_q = (x.double().log_softmax(-1) for x in (theirs, ours))
-    floor = math.log(_FLOOR)
-    return (log_p.exp() * (log_p.clamp(min=floor) - log_q.clamp(min=floor))).sum(-1)
+def _with_logs(logits: Tensor) -> Tensor:
+    """Return the softmax and its floored logarithm, stacked, in float64."""
+    logs = logits.double().log_softmax(-1)
+    return torch.stack([logs.exp(), logs.clamp(min=_LOG_FLOOR)])
