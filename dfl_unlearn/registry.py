@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable, Hashable, Iterator
 from functools import lru_cache
 from importlib.metadata import entry_points
+from types import FunctionType
 from typing import Any, Generic, TypeVar, overload
 
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError, UnknownNameError
@@ -249,10 +250,8 @@ def field_names(entry: type) -> tuple[str, ...] | None: ...
 def field_names(entry: Callable[..., Any]) -> tuple[str, ...] | None: ...
 def field_names(entry: Any) -> tuple[str, ...] | None:
     """Return the keyword names a registered entry takes; None if it takes any."""
-    import inspect
-
     names = []
-    for parameter in inspect.signature(entry).parameters.values():
+    for parameter in _parameters(entry):
         if parameter.kind is parameter.VAR_KEYWORD:
             return None
         names.append(parameter.name)
@@ -261,11 +260,22 @@ def field_names(entry: Any) -> tuple[str, ...] | None:
 
 def required_names(entry: Callable[..., Any]) -> tuple[str, ...]:
     """Return the keyword names that a registered entry cannot do without."""
-    import inspect
-
     return tuple(
         parameter.name
-        for parameter in inspect.signature(entry).parameters.values()
+        for parameter in _parameters(entry)
         if parameter.default is parameter.empty
         and parameter.kind not in {parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL}
     )
+
+
+def _parameters(entry: Callable[..., Any]) -> tuple[Any, ...]:
+    """Return those of an entry's signature; a class's or function's are kept."""
+    kept = isinstance(entry, type | FunctionType)
+    return _signature(entry) if kept else _signature.__wrapped__(entry)
+
+
+@lru_cache(maxsize=512)
+def _signature(entry: Callable[..., Any]) -> tuple[Any, ...]:
+    import inspect
+
+    return tuple(inspect.signature(entry).parameters.values())

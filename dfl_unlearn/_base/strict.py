@@ -53,38 +53,34 @@ def declared_settings(entry: Any, *, positional: bool = True) -> dict[str, Setti
     - positional: Whether a function's arguments before ``*`` count; where they are
       supplied by the package they do not.
     """
-    if dataclasses.is_dataclass(entry):
-        hints = _hints(typing.cast(Any, entry))
-        empty = inspect.Parameter.empty
-        found = {}
-        for f in dataclasses.fields(entry):
-            if f.init:
-                default = empty if f.default is dataclasses.MISSING else f.default
-                if f.default_factory is not dataclasses.MISSING:
-                    default = f.default_factory()
-                found[f.name] = Setting(annotation=hints[f.name], default=default)
-        return found
-    kinds: list[Any] = [inspect.Parameter.KEYWORD_ONLY]
-    if positional:
-        kinds.append(inspect.Parameter.POSITIONAL_OR_KEYWORD)
     return {
-        name: Setting(
-            annotation=Any if p.annotation is p.empty else p.annotation,
-            default=p.default,
-        )
-        for name, p in _signature(entry).parameters.items()
-        if p.kind in kinds
+        name: setting if made is None else Setting(annotation=setting, default=made())
+        for name, setting, made in _declared(entry, positional)
     }
 
 
 @lru_cache(maxsize=512)
-def _hints(entry: Any) -> dict[str, Any]:
-    return typing.get_type_hints(entry)
-
-
-@lru_cache(maxsize=512)
-def _signature(entry: Any) -> inspect.Signature:
-    return inspect.signature(entry, eval_str=True)
+def _declared(entry: Any, positional: bool) -> list[tuple[str, Any, Any]]:
+    """Return each name with its setting, or with its type and what makes a default."""
+    empty, missing = inspect.Parameter.empty, dataclasses.MISSING
+    found: list[tuple[str, Any, Any]] = []
+    if dataclasses.is_dataclass(entry):
+        hints = typing.get_type_hints(entry)
+        for f in dataclasses.fields(entry):
+            if f.init and f.default_factory is not missing:
+                found.append((f.name, hints[f.name], f.default_factory))
+            elif f.init:
+                default = empty if f.default is missing else f.default
+                setting = Setting(annotation=hints[f.name], default=default)
+                found.append((f.name, setting, None))
+        return found
+    for name, p in inspect.signature(entry, eval_str=True).parameters.items():
+        if p.kind is p.KEYWORD_ONLY or (
+            positional and p.kind is p.POSITIONAL_OR_KEYWORD
+        ):
+            kind = Any if p.annotation is empty else p.annotation
+            found.append((name, Setting(annotation=kind, default=p.default), None))
+    return found
 
 
 def read_strict(
@@ -304,10 +300,11 @@ class _Reader:
 def _huge(fields: Mapping[str, Any]) -> Iterator[tuple[str, int]]:
     """Yield the fields, or entries of them, that no library counts with."""
     for key, value in fields.items():
-        if isinstance(value, Mapping):
+        if isinstance(value, int):
+            if abs(value) >= 2**64:
+                yield key, value
+        elif isinstance(value, Mapping):
             yield from _huge(value)
-        elif isinstance(value, int) and abs(value) >= 2**64:
-            yield key, value
         elif isinstance(value, tuple | list | set | frozenset):
             yield from _huge({f"{key}.{i}": each for i, each in enumerate(value)})
 

@@ -20,6 +20,8 @@ _CONTROL = re.compile(
     r"[\x00-\x1f\x7f-\x9f\xad\u061c\u180e\u200b-\u200f\u2028-\u202e\u2060-\u206f"
     r"\ufeff\ufff9-\ufffb\U000e0000-\U000e007f\ud800-\udfff]"
 )
+# The plain types come first, since an abstract one takes ten times as long to ask.
+_REAL, _INTEGRAL = (float, int, numbers.Real), (int, numbers.Integral)
 
 
 def show(value: object) -> str:
@@ -53,17 +55,15 @@ def number(
 
     - error: The class to raise; types are always ``InvalidTypeError``.
     """
-    parts = [
-        f"{sign} {bound:g}"
-        for sign, bound in ((">", above), (">=", at_least), ("<", below))
-        if bound is not None
-    ] + ([f"<= {at_most:g}"] if at_most is not None else [])
-    needed = "a finite number" + (" " + " and ".join(parts) if parts else "")
+
+    def refusal(name: str, value: object) -> str:
+        bounds = (">", above), (">=", at_least), ("<", below), ("<=", at_most)
+        parts = [f"{sign} {bound:g}" for sign, bound in bounds if bound is not None]
+        return _refusal(name, value, "a finite number", parts, why)
+
     for name, value in named.items():
-        if isinstance(value, bool) or not isinstance(value, numbers.Real):
-            raise InvalidTypeError(
-                f"{name}: must be {needed}, got {show(value)}{_remedy(why)}"
-            )
+        if isinstance(value, bool) or not isinstance(value, _REAL):
+            raise InvalidTypeError(refusal(name, value))
         x = float(value)
         fits = (
             math.isfinite(x)
@@ -73,7 +73,7 @@ def number(
             and (at_most is None or x <= at_most)
         )
         if not fits:
-            raise error(f"{name}: must be {needed}, got {show(value)}{_remedy(why)}")
+            raise error(refusal(name, value))
 
 
 def integer(
@@ -85,19 +85,24 @@ def integer(
     **named: Any,
 ) -> None:
     """Check that each named value is an integer inside the bounds; bools are not."""
-    parts = ([f">= {show(at_least)}"] if at_least is not None else []) + (
-        [f"<= {show(at_most)}"] if at_most is not None else []
-    )
-    needed = "an integer" + (" " + " and ".join(parts) if parts else "")
+
+    def refusal(name: str, value: object) -> str:
+        bounds = (">=", at_least), ("<=", at_most)
+        parts = [f"{sign} {show(bound)}" for sign, bound in bounds if bound is not None]
+        return _refusal(name, value, "an integer", parts, why)
+
     for name, value in named.items():
-        if isinstance(value, bool) or not isinstance(value, numbers.Integral):
-            raise InvalidTypeError(
-                f"{name}: must be {needed}, got {show(value)}{_remedy(why)}"
-            )
+        if isinstance(value, bool) or not isinstance(value, _INTEGRAL):
+            raise InvalidTypeError(refusal(name, value))
         if (at_least is not None and int(value) < at_least) or (
             at_most is not None and int(value) > at_most
         ):
-            raise error(f"{name}: must be {needed}, got {show(value)}{_remedy(why)}")
+            raise error(refusal(name, value))
+
+
+def _refusal(name: str, value: object, kind: str, bounds: list[str], why: str) -> str:
+    needed = f"{kind} {' and '.join(bounds)}".rstrip()
+    return f"{name}: must be {needed}, got {show(value)}{_remedy(why)}"
 
 
 def one_of(allowed: tuple[Any, ...], **named: Any) -> None:
