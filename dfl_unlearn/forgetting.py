@@ -192,14 +192,14 @@ def write_results(
     with folder.locked():
         _write_rows(folder, run, tables, refusals)
     if tables:
-        rows = ResultsTable._of_checked(row for each in tables for row in each.rows)
-        network = rows.filter(peer=NETWORK)
-        peers = rows.filter(peer=set(range(run.topology.n)))
+        rows = [row for each in tables for row in each.rows]
+        network = [row for row in rows if row["peer"] == NETWORK]
+        peers = [row for row in rows if 0 <= row["peer"] < run.topology.n]
         folder.path("tables").mkdir(exist_ok=True)
         with together():
             for name, part in (("metrics", network), ("peers", peers)):
-                part.to_csv(folder.path(f"tables/{name}.csv"))
-                part.to_parquet(folder.path(f"tables/{name}.parquet"))
+                places = (folder.path(f"tables/{name}.{e}") for e in ("csv", "parquet"))
+                ResultsTable._of_checked(part)._to_both(*places)
     source: Any = list(outcomes) if outcomes else run
     view = ResultsView.of(source, list(tables) if outcomes else None)
     if report.tensorboard:

@@ -115,8 +115,12 @@ def replace_file(
 ) -> None:
     """Do what ``write_file`` does for callers with a message of their own."""
     temporary = path.with_name(f".{path.name}.tmp-{os.getpid()}")
-    temporary.unlink(missing_ok=True)
-    new_file(temporary, data, private=private, durable=_WAITING.get() is None)
+    durable = _WAITING.get() is None
+    try:
+        new_file(temporary, data, private=private, durable=durable)
+    except FileExistsError:
+        temporary.unlink()
+        new_file(temporary, data, private=private, durable=durable)
     _put_in_place(temporary, path)
 
 

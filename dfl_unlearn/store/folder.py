@@ -17,7 +17,13 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._base import validate
-from dfl_unlearn._files.disk import lock, open_file, say_unguarded, sync_folder
+from dfl_unlearn._files.disk import (
+    is_put_off,
+    lock,
+    open_file,
+    say_unguarded,
+    sync_folder,
+)
 from dfl_unlearn._files.files import (
     cause,
     from_json,
@@ -144,7 +150,8 @@ class RunFolder:
                     number += 1
                     continue
                 write_file(path / _LOCK, b"")
-                sync_folder(base)
+                if not is_put_off(path):
+                    sync_folder(base)
             return cls(path)
 
     @property

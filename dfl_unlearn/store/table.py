@@ -7,7 +7,6 @@ imported when a frame is asked for.
 
 import csv
 import html
-import io
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import repeat
@@ -236,11 +235,8 @@ class ResultsTable:
         Returns:
             The path.
         """
-        cells = self._cells(self.columns)
-        written = [_in_csv(name, column) for name, column in cells.items()]
-        lines = map(",".join, [cells, *zip(*written, strict=True), ()])
         path = Path(path)
-        write_file(path, "\n".join(lines).encode())
+        write_file(path, _csv(self._cells(self.columns)))
         return path
 
     def to_parquet(self, path: str | Path) -> Path:
@@ -252,19 +248,15 @@ class ResultsTable:
         Returns:
             The path.
         """
-        import pyarrow as pa
-        from pyarrow.parquet import write_table
-
-        kinds = dict.fromkeys(INTEGER_COLUMNS, pa.int64()) | {"value": pa.float64()}
-        arrays = {
-            name: pa.array(cells, kinds.get(name, pa.large_string()), from_pandas=True)
-            for name, cells in self._cells(self.columns).items()
-        }
-        buffer = io.BytesIO()
-        write_table(pa.table(arrays), buffer)
         path = Path(path)
-        write_file(path, buffer.getvalue())
+        write_file(path, _parquet(self._cells(self.columns)))
         return path
+
+    def _to_both(self, csv: Path, parquet: Path) -> None:
+        """Do ``to_csv`` and ``to_parquet``, looking through the rows once."""
+        cells = self._cells(self.columns)
+        write_file(csv, _csv(cells))
+        write_file(parquet, _parquet(cells))
 
     def summary(self) -> tuple[Summary, ...]:
         """Return one line per metric and set of every case, protocol and request.
@@ -325,6 +317,25 @@ def harmless(text: str) -> str:
     """Return text that no spreadsheet runs as a formula, without control letters."""
     text = validate.clean(text)
     return f"'{text}" if text.startswith(_FORMULA) else text
+
+
+def _csv(cells: Mapping[str, list[Any]]) -> bytes:
+    written = [_in_csv(name, column) for name, column in cells.items()]
+    return "\n".join(map(",".join, [cells, *zip(*written, strict=True), ()])).encode()
+
+
+def _parquet(cells: Mapping[str, list[Any]]) -> bytes:
+    import pyarrow as pa
+    from pyarrow.parquet import write_table
+
+    kinds = dict.fromkeys(INTEGER_COLUMNS, pa.int64()) | {"value": pa.float64()}
+    arrays = {
+        name: pa.array(column, kinds.get(name, pa.large_string()), from_pandas=True)
+        for name, column in cells.items()
+    }
+    buffer = pa.BufferOutputStream()
+    write_table(pa.table(arrays), buffer)
+    return bytes(buffer.getvalue())
 
 
 def _in_csv(name: str, column: list[Any]) -> Iterable[str]:

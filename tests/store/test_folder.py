@@ -433,3 +433,14 @@ def test_many_records_have_the_lines_of_each_alone():
     assert encode_lines("f", rows) == b"".join(encode_line("f", row) for row in rows)
     with pytest.raises(InvalidArgumentError, match="f: must hold finite numbers"):
         encode_lines("f", [{"x": float("inf")}] * 40)
+
+
+def test_a_leftover_of_an_earlier_process_of_this_number_is_no_obstacle(
+    folder, tmp_path
+):
+    outside = tmp_path / "outside"
+    outside.write_text("mine")
+    (folder.root / f".a.txt.tmp-{os.getpid()}").symlink_to(outside)
+    folder.write_text("a.txt", "new")
+    assert (folder.read_text("a.txt"), outside.read_text()) == ("new", "mine")
+    assert not list(folder.root.rglob(".*.tmp-*"))
