@@ -81,7 +81,7 @@ def prediction_kl(view: EvaluationView) -> Tensor:
         find, small = partial(_with_logs, theirs), theirs.numel() <= _KEPT_LOGITS
         p, log_p = view.cache.get(key, find, common=True) if small else find()
         log_q = ours.double().log_softmax(-1).clamp_(min=_LOG_FLOOR)
-        return (p * (log_p - log_q)).sum(-1)
+        return torch.sum(p * (log_p - log_q), dim=-1)
 
     return view.average("test", divergence, "reference", view.world)
 
