@@ -25,6 +25,7 @@ from dfl_unlearn.curvature.linear import LinearCurvature, LinearForms
 from dfl_unlearn.curvature.samples import PART_ROWS, Labels, PerSample, row_parts
 from dfl_unlearn.errors import InvalidArgumentError, NonPositiveCurvatureError
 from dfl_unlearn.models.flat import FlatModel, LinearLayer
+from dfl_unlearn.models.modules.jacobian_products import plain_operations
 from dfl_unlearn.rng import RngTree
 
 _CACHE_BYTES = 2**29  # inputs are kept as float64 where they fit into this
@@ -255,7 +256,8 @@ class HessianOperator:
         """Yield every chunk's gradient and the point that it can be derived by."""
         for x, y, w in self.objective._chunks:
             leaf = self.theta.detach().requires_grad_()
-            loss = self.objective.model.sample_losses(leaf, (x, y)) @ w
+            with plain_operations():
+                loss = self.objective.model.sample_losses(leaf, (x, y)) @ w
             yield torch.autograd.grad(loss, leaf, create_graph=True)[0], leaf
 
     @cached_property
@@ -315,7 +317,8 @@ class EmpiricalFisher:
         total = (model.l2 + self.damping) * vector
         for x, y, w in self.objective._chunks:
             leaf = self.theta.detach().requires_grad_()
-            losses = model.sample_losses(leaf, (x, y))
+            with plain_operations():
+                losses = model.sample_losses(leaf, (x, y))
             u = torch.ones_like(losses, requires_grad=True)
             (summed,) = torch.autograd.grad(losses, leaf, u, create_graph=True)
             (along,) = torch.autograd.grad(summed @ vector, u, retain_graph=True)

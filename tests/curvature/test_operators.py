@@ -5,7 +5,7 @@ from networks import blobs
 from torch import nn
 
 from dfl_unlearn.curvature.constants import largest_eigenvalue
-from dfl_unlearn.curvature.operators import DiagonalFisher, Objective
+from dfl_unlearn.curvature.operators import DiagonalFisher, EmpiricalFisher, Objective
 from dfl_unlearn.curvature.solve import conjugate_gradient
 from dfl_unlearn.errors import (
     InvalidArgumentError,
@@ -212,3 +212,22 @@ def test_the_fast_gradient_is_the_gradient(kind, scale):
         rtol=1e-12,
         atol=1e-14,
     )
+
+
+def test_attention_is_differentiated_twice():
+    layer = nn.TransformerEncoderLayer(2, 1, 4, 0.0, "gelu", batch_first=True)
+    module = nn.Sequential(
+        nn.Unflatten(1, (3, 2)), layer, nn.Flatten(), nn.Linear(6, 3)
+    )
+    model = FlatModel.from_module(module, "cross-entropy", start="fresh")
+    theta, along = (model.init(RngTree(seed)).double() for seed in (0, 1))
+    x, y, w = DATA.store.inputs[:5], DATA.store.labels[:5], np.full(5, 0.2)
+    objective = Objective(model=model, inputs=x, labels=y, weights=w)
+    ahead, behind = (objective.gradient(theta + h * along) for h in (1e-7, -1e-7))
+    product = objective.hessian(theta) @ along
+    assert (product - (ahead - behind) / 2e-7).norm() <= 1e-5 * product.norm()
+    each = torch.autograd.functional.jacobian(
+        lambda at: model.sample_losses(at, (x, y)), theta
+    )
+    fisher = EmpiricalFisher(objective=objective, theta=theta)
+    torch.testing.assert_close(fisher @ along, each.T @ (each @ along) / 5)

@@ -24,6 +24,7 @@ from dfl_unlearn._base.arrays import as_features
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel, LinearLayer
+from dfl_unlearn.models.modules.jacobian_products import plain_operations
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -84,9 +85,9 @@ class BatchLoss:
         if self._layer is not None:
             x = x.reshape(k, slots, -1)
             return self._linear(self._layer, params, direction, x, y, w, c)
-        return Derivatives(
-            **vmap(self._one, randomness="error")(params, direction, x, y, w, c)
-        )
+        with plain_operations():
+            found = vmap(self._one, randomness="error")(params, direction, x, y, w, c)
+        return Derivatives(**found)
 
     def _one(
         self, row: Tensor, v: Tensor, x: Tensor, y: Tensor, w: Tensor, c: Tensor

@@ -69,7 +69,7 @@ def outputs_at(
 
 @contextmanager
 def plain_operations() -> Iterator[None]:
-    """Keep torch from fused attention, which it cannot differentiate forwards."""
+    """Avoid fused attention, which torch cannot differentiate forwards or twice."""
     fused = torch.backends.mha.get_fastpath_enabled()
     torch.backends.mha.set_fastpath_enabled(False)
     try:

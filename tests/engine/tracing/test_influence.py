@@ -223,7 +223,15 @@ def test_exact_influence_is_the_derivative_of_training(model, form, fields):
     assert np.linalg.norm(exact - numeric) <= 1e-6 * np.linalg.norm(numeric)
 
 
-@pytest.mark.parametrize("model", ["mlp", "small-cnn"])
+def transformer():
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        layer = torch.nn.TransformerEncoderLayer(4, 2, 8, 0.0, batch_first=True)
+        ends = torch.nn.Unflatten(1, (4, 4)), torch.nn.Flatten(), torch.nn.Linear(16, 3)
+    return torch.nn.Sequential(ends[0], layer, *ends[1:])
+
+
+@pytest.mark.parametrize("model", ["mlp", "small-cnn", transformer()], ids=range(3))
 def test_networks_with_kinks_are_differentiated_piece_by_piece(model):
     data = blobs([4, 5, 3], features=16, dtype=np.float64)
     local = LocalSteps(batch_size=3, learning_rate=0.1, steps=2)
