@@ -270,6 +270,10 @@ class Calls:
         """Take x sigmoid(x)."""
         return self._each(Kind.SILU, x)
 
+    def mish(self, x: Value) -> Value:
+        """Mish."""
+        return self._each(Kind.MISH, x)
+
     def softplus(self, x: Value, beta: float = 1, threshold: float = 20) -> Value:
         """Take log(1 + exp(beta x)) / beta."""
         return self._each(Kind.SOFTPLUS, x, beta, threshold)

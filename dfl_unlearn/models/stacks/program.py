@@ -38,6 +38,7 @@ class Kind(IntEnum):
     SOFTPLUS = auto()
     GELU = auto()
     GELU_TANH = auto()
+    MISH = auto()
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -27,6 +27,7 @@ SHAPE = (2, 11, 9)
 ACTIVATIONS = [
     *(nn.ReLU(), nn.LeakyReLU(0.2), nn.ReLU6(), nn.Hardtanh(-0.3, 0.5), SmeLU(0.3)),
     *(nn.ELU(0.7), nn.Tanh(), nn.Sigmoid(), nn.SiLU(inplace=True), nn.Softplus(2, 5)),
+    nn.Mish(),
     *(nn.GELU(), nn.GELU("tanh")),
 ]
 

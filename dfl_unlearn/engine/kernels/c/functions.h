@@ -36,6 +36,13 @@ INLINE REAL hyperbolic(REAL x) /* tanh */
     return copysign(less / (2 + less), x);
 }
 
+INLINE REAL soft_hyperbolic(REAL x) /* tanh(log(1 + exp(x))) */
+{
+    const REAL small = decayed(-fabs(x), 0);
+    const REAL above = x >= 0 ? 1 + 2 * small : small * (small + 2);
+    return above / (above + (x >= 0 ? 2 * small * small : 2));
+}
+
 /* The normal distribution function, given exp(-x^2 / 2). For float it is within 1e-7,
    by Abramowitz and Stegun (1964), Handbook of mathematical functions, 26.2.17. */
 INLINE REAL normal(REAL x, REAL bell)
@@ -79,6 +86,7 @@ APART void activate(const Operation *op, const REAL *restrict in, REAL *restrict
     case GELU_TANH:
         EACH(sigmoid(4 * density * x * (1 + cubic * x * x)), x * t,
              t + y * (1 - t) * 4 * density * (1 + 3 * cubic * x * x));
+    case MISH: EACH(soft_hyperbolic(x), x * t, t + x * (1 - t * t) * sigmoid(x));
     }
 }
 
