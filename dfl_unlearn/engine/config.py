@@ -37,6 +37,7 @@ KernelName = Literal[
     "loop",
     "ghost",
     "recurrent",
+    "attention",
     "channels-last",
 ]
 
@@ -257,10 +258,10 @@ class SimulationConfig:
         kernel: What computes local steps; ``auto`` chooses by the model and the size of
             a round, never by timing. ``compiled`` is the fastest for most perceptrons
             and convolutional networks, and needs a C compiler. ``stacked``,
-            ``convolutional``, ``vmap``, ``recurrent``, ``channels-last``, ``ghost`` and
-            ``loop``: see docs/kernels.md. ``probe`` times all that suit the model
-            before the first round and puts the fastest one's name here, so that two
-            such runs may differ in the last bits.
+            ``convolutional``, ``vmap``, ``recurrent``, ``attention``,
+            ``channels-last``, ``ghost`` and ``loop``: see docs/kernels.md. ``probe``
+            times all that suit the model before the first round and puts the fastest
+            one's name here, so that two such runs may differ in the last bits.
         evaluate_every: Rounds between evaluations; 0 evaluates only at the end.
         evaluate_rows: Most test rows of these evaluations, >= 1, evenly spaced by
             label; or ``all``. None takes all up to 20 million answers (peers times

@@ -1,5 +1,7 @@
 """Gradients of any model, through automatic differentiation."""
 
+from contextlib import nullcontext
+
 import numpy as np
 import torch
 from numpy.typing import NDArray
@@ -12,6 +14,11 @@ from dfl_unlearn.engine.kernels.batches import Batch
 from dfl_unlearn.engine.kernels.contract import Descent, Figures, Kernel, StepRule
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.modules.dropout_of_peers import (
+    DropoutOfPeers,
+    training_together,
+)
+from dfl_unlearn.models.modules.precision import Typed
 
 Named = dict[str, Tensor]  # parameters by name
 
@@ -110,9 +117,15 @@ class BatchedKernel(Kernel):
 
         # Constants of the module lie where the rows do, once and for all.
         module = model.standalone(torch.empty(0, dtype=dtype, device=inputs.device))
+        self._inner, inside = module, ""
+        if isinstance(module, Typed):  # its draws are made outside of vmap
+            self._inner, inside, module.random = module.module, "module.", False
 
         def losses(named: Named, x: Tensor, y: Tensor) -> Tensor:
-            return model.module_losses(functional_call(module, named, x), y)
+            own = {inside + name: part for name, part in named.items()}
+            with DropoutOfPeers() if model.random else nullcontext():
+                outputs = functional_call(module, own, x)
+            return model.module_losses(outputs, y)
 
         def loss(named: Named, x: Tensor, y: Tensor, w: Tensor) -> Tensor:
             return losses(named, x, y) @ w
@@ -139,7 +152,7 @@ class BatchedKernel(Kernel):
         x = x.reshape(k, slots, *x.shape[1:])
         y = self._labels[rows].reshape(k, slots)
         weights = to_device(batch.weights, device).to(self._dtype)
-        gradient, losses = self._found(params, x, y, weights)
+        gradient, losses = self.gradients(params, x, y, weights)
         descent = Descent.of(self._rule, rates, scale, params)
         norms = descent.move(params, gradient, velocity).double()
         losses = losses.double()
@@ -147,7 +160,7 @@ class BatchedKernel(Kernel):
             return losses, norms
         return losses.numpy(), norms.numpy()
 
-    def _found(
+    def gradients(
         self, params: Tensor, x: Tensor, y: Tensor, weights: Tensor
     ) -> tuple[Tensor, Tensor]:
         """Return the gradients and the losses of the batches.
@@ -162,7 +175,10 @@ class BatchedKernel(Kernel):
             if self._rule.clip_norm is not None:
                 return self._clipped(params, x, y, weights)
             named = self._model.named(params)
-            found, losses = self._gradients(named, x, y, weights)
+            with (
+                training_together(self._inner) if self._model.random else nullcontext()
+            ):
+                found, losses = self._gradients(named, x, y, weights)
         except RuntimeError as error:
             if not str(error).startswith("vmap"):
                 raise

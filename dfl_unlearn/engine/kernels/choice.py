@@ -16,31 +16,22 @@ import torch
 from torch import Tensor, nn
 
 from dfl_unlearn._base import validate
-from dfl_unlearn._base.arrays import as_features
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.activations import row_bytes
 from dfl_unlearn.engine.config import KernelName, SimulationConfig
-from dfl_unlearn.engine.kernels.autograd import BatchedKernel, ModuleGradient
+from dfl_unlearn.engine.kernels.autograd import BatchedKernel
 from dfl_unlearn.engine.kernels.batches import Batch
 from dfl_unlearn.engine.kernels.compiler import IN_C, is_at_hand, library
 from dfl_unlearn.engine.kernels.contract import StepRule
 from dfl_unlearn.engine.kernels.ghost import gains_by_ghost
-from dfl_unlearn.engine.kernels.loops.channels_last import ChannelsLastGradient
-from dfl_unlearn.engine.kernels.loops.recurrent import RecurrentGradient, lstm_layers
+from dfl_unlearn.engine.kernels.loops.recurrent import lstm_layers
+from dfl_unlearn.engine.kernels.loops.trial import LOOPS, tried
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.modules.dropout import dropping
 from dfl_unlearn.models.stacks.program import Kind, Program
 from dfl_unlearn.models.watching import is_steady, program_of
-from dfl_unlearn.rng import RngTree
 
 _log = logging.getLogger(__name__)
-
-LOOPS: dict[str, type[ModuleGradient]] = {
-    "recurrent": RecurrentGradient,
-    "channels-last": ChannelsLastGradient,
-}
-"""Kernels that are the loop with some of torch's calls exchanged."""
 
 # A round is large from about a millisecond on. Measured with AVX2:
 _PRODUCTS = 3_000_000  # forward, of all peers
@@ -49,7 +40,6 @@ _LARGEST = 2**19  # parameters; beyond the cache BLAS is the faster
 _VECTOR = 8  # numbers; what is left of a row takes 16 times as long each
 _OF_A_CALL = 150_000  # such single products take as long as a small step in torch
 _TOGETHER, _TOGETHER_BYTES = 8, 2**21  # least peers for vmap; most that one keeps
-_ROUNDING = 1e-3  # of a gradient's norm; more is no rounding
 
 
 def with_kernel(
@@ -67,21 +57,21 @@ def with_kernel(
     name = resolve_kernel(model, config)
     if name == "compiled":
         program_for(model, data.store.inputs)
-    elif name == "channels-last":
-        _tried(name, data, model)
     if name in IN_C:
         library(config.dtype)
-    elif config.kernel in ("auto", "probe"):
+    if name in ("attention", "channels-last") or (name == "vmap" and model.random):
+        tried(name, data, model)
+    if config.kernel in ("auto", "probe"):
         if recorded is None:
             name = _faster(data, model, config, name) or name
-        elif _runs_here(recorded, config):
+        elif _runs_here(recorded, model, config):
             name = recorded
     return replace(config, kernel=cast(KernelName, name))
 
 
-def _runs_here(name: str, config: SimulationConfig) -> bool:
-    if config.device != "cpu":
-        return name in ("vmap", "loop")  # or it is the usual one there
+def _runs_here(name: str, model: FlatModel, config: SimulationConfig) -> bool:
+    if config.device != "cpu":  # other names give way to the usual one there
+        return name == "loop" or (name == "vmap" and not model.random)
     return name not in IN_C or is_at_hand(config.dtype)
 
 
@@ -104,6 +94,8 @@ def resolve_kernel(model: FlatModel, config: SimulationConfig) -> str:
         return "ghost"
     if name == "compiled" and config.device == "cpu":
         return name  # which models it takes depends on the rows: ``program_for``
+    if name == "attention" and config.device == "cpu":
+        return name  # only a call tells whether a module attends: ``with_kernel``
     if name in LOOPS and config.device == "cpu":
         recurrent = name == "recurrent"
         if not (lstm_layers(model) if recurrent else _convolves(model)):
@@ -114,9 +106,12 @@ def resolve_kernel(model: FlatModel, config: SimulationConfig) -> str:
             )
         return name
     if model.random:
+        if name == "vmap" and config.device == "cpu":
+            return name
         if name not in ("auto", "loop"):
+            known = "loop, vmap or compiled" if config.device == "cpu" else "or loop"
             raise UnsupportedModelError(
-                f"kernel: must be auto, loop or compiled for a model with dropout, got "
+                f"kernel: must be auto, {known} for a model with dropout, got "
                 f"{name!r}; use auto"
             )
         return "loop"
@@ -213,44 +208,25 @@ def _faster_loop(data: PeerData, model: FlatModel, config: SimulationConfig) -> 
     plain = type(model) is FlatModel and config.clip_norm is None
     if not plain or config.dtype != "float32":
         return ""
-    if lstm_layers(model) and config.threads == 1 and _has_fast_library(config):
-        name = "recurrent"
-    elif _convolves(model):
-        name = "channels-last"
-    else:
-        return ""
+    worth_a_trial = {
+        "recurrent": lstm_layers(model) and config.threads == 1,
+        "attention": config.threads == 1,
+        "channels-last": _convolves(model),
+    }
+    for name in filter(worth_a_trial.get, LOOPS):
+        if _passes(name, data, model) and (
+            name not in IN_C or _has_fast_library(config)
+        ):
+            return name
+    return ""
+
+
+def _passes(name: str, data: PeerData, model: FlatModel) -> bool:
     try:
-        step = _tried(name, data, model)
+        return tried(name, data, model)
     except UnsupportedModelError as error:
         _log.debug("kernel %s: not for this model (%s)", name, error)
-        return ""
-    return name if getattr(step, "gains", True) else ""
-
-
-def _tried(name: str, data: PeerData, model: FlatModel) -> ModuleGradient:
-    """Return one of ``LOOPS`` after a trial step that agreed with the loop."""
-    x = data.store.inputs[:1]
-    x = as_features(x.new_zeros((2, *x.shape[1:])), torch.float32)
-    if x.is_floating_point():
-        x.uniform_(generator=RngTree(0).torch("init"))
-    y, row = data.store.labels.new_zeros(2), model.init(RngTree(0)).float()
-    usual, other = found = row.new_empty((2, model.size))
-    steps = [ModuleGradient(model, row), LOOPS[name](model, row)]
-    try:
-        for step, out in zip(steps, found, strict=True):
-            with torch.enable_grad(), dropping(torch.Generator()):
-                step(row, x, y, row.new_ones(2), out)
-    except Exception as error:  # of the user's module, which may need real rows
-        raise UnsupportedModelError(
-            f"kernel: must pass a step on made-up rows, got {name!r}, with which the "
-            f"module raises {validate.show(error)}; use auto"
-        ) from error
-    if not (other - usual).norm() <= _ROUNDING * usual.norm():
-        raise UnsupportedModelError(
-            f"kernel: must give the gradient that 'loop' gives, got {name!r}, which "
-            "does not, as with a module that writes into a view of an image; use auto"
-        )
-    return steps[1]
+        return False
 
 
 def _convolves(model: FlatModel) -> bool:
@@ -282,7 +258,6 @@ def _gains_by_vmap(
     """
     if (
         type(model) is not FlatModel
-        or model.random
         or config.clip_norm is not None
         or min(data.n, config.block_peers) < _TOGETHER
         or hasattr(config.trainer, "react")  # to events: a few peers step at a time
@@ -308,7 +283,7 @@ def _gains_by_vmap(
     except Exception as error:  # of the user's module, which the loop will call
         _log.debug("kernel vmap: not for this model (%s)", error)
         return False
-    return True
+    return not model.random or _passes("vmap", data, model)
 
 
 def _is_looped(part: nn.Module) -> bool:

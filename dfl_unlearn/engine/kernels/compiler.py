@@ -22,7 +22,7 @@ from dfl_unlearn.errors import DependencyError
 
 _log = logging.getLogger(__name__)
 
-IN_C = ("compiled", "recurrent")
+IN_C = ("compiled", "recurrent", "attention")
 """The kernels that need the library."""
 
 _SOURCE = Path(__file__).with_name("c") / "steps.c"

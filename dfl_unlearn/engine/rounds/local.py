@@ -21,7 +21,7 @@ from dfl_unlearn.engine.kernels.autograd import (
     ModuleGradient,
 )
 from dfl_unlearn.engine.kernels.batches import Batches, BatchPlan
-from dfl_unlearn.engine.kernels.choice import LOOPS, program_for, resolve_kernel
+from dfl_unlearn.engine.kernels.choice import program_for, resolve_kernel
 from dfl_unlearn.engine.kernels.compiled import Adam, CompiledKernel
 from dfl_unlearn.engine.kernels.contract import (
     Figures,
@@ -34,6 +34,7 @@ from dfl_unlearn.engine.kernels.contract import (
 from dfl_unlearn.engine.kernels.convolutional import ConvolutionGradient
 from dfl_unlearn.engine.kernels.ghost import GhostGradient
 from dfl_unlearn.engine.kernels.looped import LoopedKernel, PeerGradient
+from dfl_unlearn.engine.kernels.loops.trial import LOOPS
 from dfl_unlearn.engine.kernels.stacked import StackedKernel
 from dfl_unlearn.engine.kernels.stacked_on_device import StackedOnDevice
 from dfl_unlearn.engine.rounds.layer_optimizer import LayerOptimizer

@@ -47,6 +47,7 @@ def with_fastest_kernel(
         "vmap",
         "ghost",
         "recurrent",
+        "attention",
         "channels-last",
     )
     for name in others:

@@ -78,7 +78,7 @@ def kernel_of(run):
         (zoo("resnet8", width=8), "loop", "compiled", "loop"),
         (zoo("mlp", smooth=True), "loop", "compiled", "vmap"),
         (own(nn.Linear(64, 10), nn.Tanh()), "loop", "compiled", "stacked"),
-        (own(nn.Dropout(), nn.Linear(64, 10)), "loop", "compiled", "loop"),
+        (own(nn.Dropout(), nn.Linear(64, 10)), "loop", "compiled", "vmap"),
         (recurrent(nn.GRU), "loop", "vmap", "vmap"),
         (recurrent(nn.LSTM), "loop", "recurrent", "loop"),
         (own(Between(nn.Tanh(), lambda x: x if x.any() else -x)), *["loop"] * 3),
@@ -190,3 +190,30 @@ def test_a_named_kernel_that_does_not_fit_leaves_no_folder(tmp_path):
     with pytest.raises(UnsupportedModelError, match="with prelu, got 'compiled'; use"):
         simulate("ring", DATA, model, config, folder=tmp_path / "run")
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float64"])
+@pytest.mark.parametrize("casts", ["inputs", "outputs"])
+def test_vmap_takes_a_module_that_casts(casts, dtype):
+    class Casting(nn.Linear):
+        def forward(self, x):
+            return super().forward(x.float() if casts == "inputs" else x).float()
+
+    model = FlatModel.from_module(Casting(64, 10), "cross-entropy")
+    ours, theirs = (
+        simulate("ring", DATA, model, replace(LARGE, kernel=name, dtype=dtype))
+        for name in ("vmap", "loop")
+    )
+    torch.testing.assert_close(
+        ours.state.params, theirs.state.params, rtol=0, atol=1e-5
+    )
+
+
+def test_a_run_with_dropout_that_vmap_began_goes_on_in_the_loop_on_a_gpu():
+    model = own(nn.Dropout(), nn.Linear(64, 10))
+    model.check_data(DATA.store.inputs, 10)
+    found = [
+        choice.with_kernel(DATA, model, replace(LARGE, device=device), "vmap").kernel
+        for device in ("cpu", "cuda")
+    ]
+    assert found == ["vmap", "loop"]

@@ -20,6 +20,9 @@ loop must keep it. BLOCK may change; IMAGES and the lanes of inner products may 
 #include "convolution.h"
 #include "pixels.h"
 #include "lstm.h"
+#include "attention.h"
+#include "tokens.h"
+#include "masks.h"
 
 /* Layers and all rows; an input has 8 `bytes`, 4, or in images 1, where 255 is 1. */
 typedef struct {

@@ -1,0 +1,59 @@
+"""Dropout under ``vmap``: every peer leaves out what it would if it were alone.
+
+The masks come from the generators of ``dropping_by_turns``. ``vmap`` refuses every
+other draw, so a module that makes any stays with the loop.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
+
+from dfl_unlearn.models.modules.dropout import acting, dropping, peer_draws
+
+
+@contextmanager
+def training_together(module: nn.Module) -> Iterator[None]:
+    """Put a module that is called in no other way into the mode of the peers' steps."""
+    unused = dropping(torch.Generator()) if peer_draws() else nullcontext()
+    with unused, acting(module, torch.device("cpu"), own=True):
+        yield
+
+
+class DropoutOfPeers(TorchFunctionMode):
+    """Takes the call that ``nn.Dropout`` makes, inside one ``vmap`` over peers."""
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        """Return what the function does."""
+        if func is functional.dropout and kwargs["training"] and 0 < kwargs["p"] < 1:
+            (x,) = args
+            mask = _Mask.apply(x.detach(), 1 - kwargs["p"])
+            return x.mul_(mask) if kwargs["inplace"] else x * mask
+        return func(*args, **(kwargs or {}))
+
+
+class _Mask(torch.autograd.Function):
+    """Gives 0, or one over the share that is kept; it is there for its ``vmap``."""
+
+    @staticmethod
+    def forward(x: Tensor, kept: float) -> Tensor:
+        raise RuntimeError("vmap: dropout on numbers that all peers have in common")
+
+    @staticmethod
+    def setup_context(ctx: Any, inputs: Any, output: Tensor) -> None:
+        ctx.mark_non_differentiable(output)
+
+    @staticmethod
+    def vmap(info: Any, axes: Any, x: Tensor, kept: float) -> tuple[Tensor, int]:
+        peers = x.movedim(axes[0], 0)
+        one = torch.empty_like(peers[0])  # torch draws in the order of its memory
+        masks = x.new_empty_strided(peers.shape, (one.numel(), *one.stride()))
+        for mask, generator in zip(masks, peer_draws()[: len(masks)], strict=True):
+            mask.bernoulli_(kept, generator=generator)
+        return masks.div_(kept), 0
