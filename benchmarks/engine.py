@@ -102,10 +102,10 @@ class Rows(nn.Module):
 class Attending(nn.Module):
     """One layer of a transformer over the rows of an image."""
 
-    def __init__(self) -> None:
+    def __init__(self, dropout: float) -> None:
         super().__init__()
         self.first, self.last = nn.Linear(28, 32), nn.Linear(32, 10)
-        self.layer = nn.TransformerEncoderLayer(32, 2, 64, 0.0, batch_first=True)
+        self.layer = nn.TransformerEncoderLayer(32, 2, 64, dropout, batch_first=True)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         return self.last(self.layer(self.first(x.view(-1, 28, 28))).mean(1))
@@ -115,8 +115,11 @@ def module_of(job: str) -> nn.Module:
     """Return the module of a job, of torch's own layers."""
     if job in ("gru", "lstm"):
         return Rows(nn.GRU if job == "gru" else nn.LSTM)
-    if job == "transformer":
-        return Attending()
+    if job in ("transformer", "transformer-drop"):
+        return Attending(0.0 if job == "transformer" else 0.1)
+    if job == "prelu-drop":
+        *front, last = module_of("prelu").children()
+        return nn.Sequential(*front, nn.Dropout(0.1), last)
     if job == "separable":
         return nn.Sequential(
             nn.Unflatten(1, (1, 28, 28)),
