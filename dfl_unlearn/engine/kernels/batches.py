@@ -143,7 +143,10 @@ class BatchPlan:
         self._batches = local.batches(self._sizes)
         self._order = np.arange(offsets[-1], dtype=np.int64)
         self._epoch = np.full(len(self._sizes), -1, dtype=np.int64)
-        self._slots = min(self._batch_size, int(self._sizes.max()))
+        # The last bit of BLAS's inner product depends on whether weights begin at an
+        # even place. So slots are left out in pairs, and each chunk gets its own array.
+        spare = max(0, self._batch_size - int(self._sizes.max()))
+        self._slots = self._batch_size - spare // 2 * 2
         self._in_step = unit == 1 and bool((self._batches == self._batches[0]).all())
         # The peer, first step and count that are expected next; rows from that peer on.
         self._ahead: tuple[tuple[int, int, int], _Steps] | None = None
@@ -243,7 +246,7 @@ class BatchPlan:
             many = np.arange(begin, min(end, len(self._sizes)))
             found = self._look_up(many, np.full(len(many), step), most)
         self._ahead = (begin + k, step, most), found[k:]
-        return found[:k]
+        return _Steps(found.index[:k], found.weights[:k].copy(), found.length[:k])
 
     def _look_up(
         self, peers: NDArray[np.int64], first: NDArray[np.int64], most: int

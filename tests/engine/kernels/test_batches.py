@@ -207,3 +207,27 @@ def test_batches_that_are_looked_up_ahead_are_those_of_single_calls(
                 wanted = single.batch(peers, t * counts + s)
                 np.testing.assert_array_equal(batch.index, wanted.index)
                 np.testing.assert_array_equal(batch.weights, wanted.weights)
+
+
+@pytest.mark.parametrize(
+    ("batch_size", "most"), [(3, 1), (5, 1), (3, 3), (32, 1), (33, 1)]
+)
+@pytest.mark.parametrize("rows_each", [14, 15])
+def test_a_chunks_weights_lie_alike_whatever_was_looked_up_with_them(
+    batch_size, most, rows_each
+):
+    """Inner products, and so losses, have other last bits at odd places in memory."""
+    keep = np.ones(9 * rows_each, dtype=bool)
+    it = BatchPlan(
+        offsets=np.arange(10) * rows_each,
+        keep=keep,
+        counted=keep,
+        local=LocalSteps(batch_size=batch_size),
+        rng=RngTree(5),
+        block_peers=3,
+    )
+    for step in range(0, 4 - most, most):
+        for peers in np.arange(9).reshape(3, 3):
+            first = next(it.several(peers, np.full(3, step), np.full(3, most)))
+            places = [row.ctypes.data // 8 % 2 for row in first.weights]
+            assert places == [i * most * batch_size % 2 for i in range(3)]
