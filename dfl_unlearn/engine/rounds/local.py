@@ -13,7 +13,7 @@ from torch import Tensor
 
 from dfl_unlearn._base.arrays import as_features, contiguous
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.config import SimulationConfig, trainers
 from dfl_unlearn.engine.device import device_of, to_device
 from dfl_unlearn.engine.kernels.autograd import (
     BatchedKernel,
@@ -47,6 +47,7 @@ from dfl_unlearn.topology.graph import Topology, TopologySchedule
 
 _CHUNK_PEERS = 16  # measured: 8 to 16 peers are best for linear models and MLPs
 _DEVICE_PEERS = 1024  # a GPU has no such cache; more peers fill it
+_JOINED_SLOTS = 2**15  # of all batches of a round of joined chunks; these stay in cache
 _MOST_BLOCKS, _LEAST_UNITS = 16, 4  # of a unit; of a network with larger ones
 
 
@@ -348,6 +349,34 @@ class LocalWork:
                 ]
             )
         return units
+
+    def joined_chunks(self) -> list[NDArray[np.int64]]:
+        """Return all chunks, with neighbours as one where that changes no bit.
+
+        The compiled kernel takes peer after peer, and plain gossip does nothing to a
+        chunk but call it. Fewer calls spare a tenth of a small model's round.
+        """
+        config, chunks = self.config, list(chain.from_iterable(self.chunks()))
+        if (
+            type(self) is not LocalWork
+            or self.kernel_name != "compiled"
+            or trainers.find(config.trainer) != "d-sgd"
+            or config.local.optimizer != "sgd"
+            or self.model.random
+            or self.weighs_updates
+            or self._data.unit > 1
+            or (self.steps != self.steps[0]).any()
+        ):
+            return chunks
+        slots = self.steps[0] * (config.local.batch_size or self._sizes.max())
+        joined = chunks[:1]
+        for chunk in chunks[1:]:
+            both = np.concatenate([joined[-1], chunk])
+            if len(both) * slots <= _JOINED_SLOTS and contiguous(self.numbers(both)):
+                joined[-1] = both
+            else:
+                joined.append(chunk)
+        return joined
 
     def _step_scale(self, peers: NDArray[np.int64]) -> NDArray[np.float64]:
         """Return the factors on the peers' gradients; 0 for one that only relays."""

@@ -128,6 +128,7 @@ class Shard:
             [(chunk, WorkOfChunk(work, chunk)) for chunk in block]
             for block in work.chunks()
         ]
+        self._everyone = [(c, WorkOfChunk(work, c)) for c in work.joined_chunks()]
         self._peers = [_block_peers(block) for block in self._blocks]
         self._slots = slot_names(config)
         self._stays = local_parts(work.model, config)
@@ -180,7 +181,7 @@ class Shard:
             self._kept[OWN_CHECKPOINT] = given.to(dtype, copy=True)
         self._follow(links)
         if any(name not in slots for name in self._trainer.slots):
-            for chunk, work in self._everyone():
+            for chunk, work in self._everyone:
                 rows = self._rows(self._state, chunk)
                 self._trainer.start(rows, work, t)
                 rows.write_back()
@@ -198,7 +199,7 @@ class Shard:
         self._told: Told = []
         # Values that are not finite are found by the backend.
         with np.errstate(over="ignore", invalid="ignore"):
-            for chunk, work in self._everyone():
+            for chunk, work in self._everyone:
                 rows = self._rows(self._state, chunk)
                 with self._at_work(rows, work) as now:
                     self._note(chunk, self._trainer.before(rows, now, t))
@@ -442,10 +443,6 @@ class Shard:
 
     def _zeros(self, shape: tuple[int, ...], dtype: torch.dtype) -> Tensor:
         return empty_rows(shape, dtype, self._device).zero_()
-
-    def _everyone(self) -> Iterator[tuple[Index, WorkOfChunk]]:
-        for block in self._blocks:
-            yield from block
 
     def _rows(self, state: dict[str, Tensor], chunk: Index) -> ChunkRows:
         return ChunkRows(state, self._kept, self._places, chunk)
