@@ -18,14 +18,14 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.summary import training_lines
 
 
-def scored_blocks(monkeypatch):
-    blocks, means = [], rows.RowScores.means
+def scored_blocks(monkeypatch, method="means"):
+    blocks, means = [], getattr(rows.RowScores, method)
 
     def counted(self, params):
         blocks.append(len(params))
         return means(self, params)
 
-    monkeypatch.setattr(rows.RowScores, "means", counted)
+    monkeypatch.setattr(rows.RowScores, method, counted)
     return blocks
 
 
@@ -100,7 +100,7 @@ def test_the_estimate_of_peers_that_agree_is_their_score(monkeypatch, name):
     params = model.init(RngTree(1)).repeat(30, 1)
     params[:10] = 100.0  # of peers that have left
     true = history.peer_scores(model, params, data)
-    blocks = scored_blocks(monkeypatch)
+    blocks = scored_blocks(monkeypatch, "rough_means")
     found = estimate.estimated_scores(
         model, params, data, rng=RngTree(0), left=range(10)
     )
@@ -146,3 +146,14 @@ def test_a_run_goes_on_scoring_as_it_began(monkeypatch, tmp_path, caplog, estima
     assert resume(tmp_path, rounds=4).digest == whole.digest
     assert ("estimated from 128" in str(load_run(tmp_path))) == estimated
     assert "other libraries" not in caplog.text
+
+
+@pytest.mark.parametrize("name", ["logistic", "mlp"])
+def test_rough_means_are_the_means_also_where_classes_tie(name):
+    data = PeerData.load("digits", peers=2, seed=0)
+    model = as_model(name, data)
+    draws = torch.Generator().manual_seed(0)
+    params = torch.randint(-1, 2, (6, model.size), generator=draws).double()
+    params[0], params[1, :-10] = 0, 0
+    scoring = rows.RowScores(model, data.test, classes=10, like=params)
+    np.testing.assert_array_equal(scoring.rough_means(params), scoring.means(params))

@@ -79,7 +79,7 @@ def estimated_scores(
     scores, distinct = np.empty(len(params)), np.unique(same)
     for begin in range(0, len(distinct), block):
         peers = distinct[begin : begin + block]
-        scores[peers] = scoring.means(_models(params, peers))
+        scores[peers] = scoring.rough_means(_models(params, peers))
     scores, whole, part = scores[same], float(ease.mean()), float(ease[chosen].mean())
     if part != 0 and math.isfinite(whole / part):
         scores *= whole / part

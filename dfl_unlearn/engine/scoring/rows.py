@@ -1,5 +1,7 @@
 """What many models score on each of the same rows, block of peers by block."""
 
+from functools import cached_property
+
 import numpy as np
 import torch
 from numpy.typing import NDArray
@@ -56,6 +58,30 @@ class RowScores:
     def means(self, params: Tensor) -> NDArray[np.float64]:
         """Return the mean score of each of ``(n, P)`` models, shape ``(n,)``."""
         return self(params).mean(dim=1).cpu().numpy()
+
+    def rough_means(self, params: Tensor) -> NDArray[np.float64]:
+        """Return ``means``, but rounding may decide a near tie the other way.
+
+        For estimates. Each class's logits lie together, so all passes fill vectors.
+        """
+        layer, labels = self._layer, self._labels
+        if layer is None:
+            return self.means(params)
+        params, rows, classes = params.detach(), len(labels), layer.weight.shape[0]
+        weights = layer.weight.view(params).flatten(0, 1).numpy()
+        logits = (weights @ self._turned).reshape(len(params), classes, rows)
+        if layer.bias is not None:
+            logits += layer.bias.view(params).numpy()[:, :, None]
+        own = logits[:, labels.numpy(), np.arange(rows)][:, None]
+        later = (
+            np.arange(classes)[:, None] >= labels.numpy()
+        )  # the first of equals wins
+        right = ((logits < own) | ((logits == own) & later)).all(axis=1)
+        return np.asarray(np.count_nonzero(right, axis=1) / rows)
+
+    @cached_property
+    def _turned(self) -> NDArray[np.floating]:
+        return self._inputs.reshape(len(self._inputs), -1).numpy().T.copy()
 
     def _answers(self, layer: LinearLayer, params: Tensor) -> Tensor:
         """Return the classes that softmax regressions choose, shape ``(n, B)``.
