@@ -13,7 +13,7 @@ from dfl_unlearn.engine.kernels.autograd import BatchedKernel, clipping_factors
 class StackedOnDevice(BatchedKernel):
     """Local steps of linear layers with ReLU between them."""
 
-    def _found(
+    def gradients(
         self, params: Tensor, x: Tensor, y: Tensor, weights: Tensor
     ) -> tuple[Tensor, Tensor]:
         """Return the gradients and the losses of the batches; see the base class."""
