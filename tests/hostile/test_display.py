@@ -4,10 +4,11 @@ import csv
 import io
 import logging
 import re
+from unicodedata import normalize
 
 import matplotlib.text
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from matplotlib.cbook import is_math_text
 from matplotlib.figure import Figure
@@ -84,16 +85,17 @@ def test_peers_keep_their_names_through_files(tmp_path):
         ),
         min_size=3,
         max_size=8,
-        unique=True,
+        unique_by=lambda name: normalize("NFC", name),
     )
 )
+@example(names=["", "0", "\U0002f800"])  # another way to type U+4E3D
 def test_any_names_come_back_from_a_file(tmp_path_factory, names):
     folder = tmp_path_factory.mktemp("names")
     ring = load_topology("ring", n=len(names))
     named = type(ring)(graph=ring.graph, weights=ring.weights, labels=tuple(names))
     save_graph(named, folder / "g.graphml")
     again = load_topology(folder / "g.graphml")
-    assert again.labels == tuple(names)
+    assert again.labels == tuple(normalize("NFC", name) for name in names)
     assert again.fingerprint() == ring.fingerprint()
 
 
