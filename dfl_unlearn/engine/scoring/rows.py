@@ -73,9 +73,8 @@ class RowScores:
         if layer.bias is not None:
             logits += layer.bias.view(params).numpy()[:, :, None]
         own = logits[:, labels.numpy(), np.arange(rows)][:, None]
-        later = (
-            np.arange(classes)[:, None] >= labels.numpy()
-        )  # the first of equals wins
+        # Of equal logits the first one wins.
+        later = np.arange(classes)[:, None] >= labels.numpy()
         right = ((logits < own) | ((logits == own) & later)).all(axis=1)
         return np.asarray(np.count_nonzero(right, axis=1) / rows)
 
