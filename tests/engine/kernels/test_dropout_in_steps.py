@@ -127,3 +127,8 @@ def test_training_again_is_exact_with_dropout_and_nothing_about_single_steps():
     assert torch.equal(outcome.state.params, outcome.reference.state.params)
     rewound = unlearn(trained(), request, "rr-du", reference=False)
     assert rewound.certificate.status == "heuristic"
+
+
+def test_vmap_says_which_random_layers_it_takes():
+    with pytest.raises(UnsupportedModelError, match=r"other than nn\.Dropout, got"):
+        stepped(lambda x, on: nn.functional.dropout1d(x, 0.5, on), "vmap")

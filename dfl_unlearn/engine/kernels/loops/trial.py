@@ -51,6 +51,11 @@ def tried(name: str, data: PeerData, model: FlatModel) -> bool:
         idle = name == "attention" and not gains
         usual = other if idle else _gradient(ModuleGradient(model, row), row, x, y)
     except Exception as error:  # of the user's module, which may need real rows
+        if name == "vmap" and "random operation" in str(error):
+            raise UnsupportedModelError(
+                "kernel: must be another one for a model with random layers other than "
+                "nn.Dropout, got 'vmap'; use auto"
+            ) from error
         raise UnsupportedModelError(
             f"kernel: must pass a step on made-up rows, got {name!r}, with which the "
             f"module raises {validate.show(error)}; use auto"
