@@ -53,6 +53,22 @@ from dfl_unlearn.unlearning.rr_du.variants import Variant, choose_variant
 from dfl_unlearn.unlearning.rr_du.walk import Route
 
 _VIEW: Literal["view_joint"] = "view_joint"
+_AFTER_THE_STEP = (
+    Assumption(
+        name="sensitivity of the optimizer step",
+        value="no bound",
+        source="set",
+        state="violated",
+        note="the noise is calibrated to the clipped ascent, which Adam rescales",
+    ),
+    Assumption(
+        name="noise on the optimizer state",
+        value=0.0,
+        source="set",
+        state="violated",
+        note="Adam's moments travel with the token and reveal the ascent",
+    ),
+)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -131,6 +147,8 @@ class Claim:
                     note="they read forgotten rows",
                 )
             )
+        if protocol.noise_enters == "step":
+            assumptions += _AFTER_THE_STEP
         assumptions += variant.noise_assumptions(visit.noise_std)
         return cls(
             protocol=protocol,
@@ -161,9 +179,18 @@ class Claim:
         return self.visit.noise_std
 
     @property
+    def unnoised(self) -> GaussianRelease | None:
+        """What a visit releases if the optimizer sees the forget set without noise."""
+        sensitivity = self.visit.sensitivity
+        if self.protocol.noise_enters == "step" and sensitivity > 0 and self.visits:
+            return GaussianRelease(sensitivity=sensitivity, noise_std=0.0)
+        return None
+
+    @property
     def charges(self) -> bool:
-        """Whether any noise is drawn."""
-        return self.start_noise > 0 or (self.visit_noise > 0 and self.visits > 0)
+        """Whether the ledger gets any entry."""
+        visits = self.visit_noise > 0 or self.unnoised is not None
+        return self.start_noise > 0 or (visits and self.visits > 0)
 
     @property
     def mu(self) -> float:
@@ -195,7 +222,10 @@ class Claim:
 
     def check_budget(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Refuse a walk that the ledger has no room for; nothing is written."""
-        if 0 < self.mu < math.inf:
+        if self.unnoised is not None:
+            unbounded = self.unnoised.mechanism(self.coordinates)
+            check_budget(run, request, [unbounded], self.scope)
+        elif 0 < self.mu < math.inf:
             check_budget(run, request, self._together(), self.scope)
 
     def _together(self) -> list[Mechanism]:

@@ -5,6 +5,7 @@ from typing import Literal, get_args
 
 from dfl_unlearn._base import validate
 from dfl_unlearn.accounting.books.entries import NoiseMode
+from dfl_unlearn.accounting.bounds.network import CYFFERS_KAPPA
 from dfl_unlearn.engine.messages.transport import Dissemination
 from dfl_unlearn.errors import InvalidHyperparameterError, InvalidPrivacyParameterError
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
@@ -45,6 +46,8 @@ class RrDuFields(UnlearningProtocol):
     noise_mode: NoiseMode = "simulated"
     disclose_m: bool = False
     relearning: Literal["fitted", "plain"] = "fitted"
+    noise_enters: Literal["gradient", "step"] = "gradient"
+    noise_constant: float = CYFFERS_KAPPA
 
     def __post_init__(self) -> None:
         """Check the fields.
@@ -70,6 +73,7 @@ class RrDuFields(UnlearningProtocol):
         validate.one_of(get_args(Dissemination), dissemination=self.dissemination)
         validate.one_of(get_args(NoiseMode), noise_mode=self.noise_mode)
         validate.one_of(("fitted", "plain"), relearning=self.relearning)
+        validate.one_of(("gradient", "step"), noise_enters=self.noise_enters)
         validate.of_type(bool, disclose_m=self.disclose_m)
         if self.restart_probability is not None:
             validate.number(
@@ -90,7 +94,7 @@ class RrDuFields(UnlearningProtocol):
                     **{name: getattr(self, name)},
                 )
         validate.number(lazy=self.lazy, at_least=0, below=1, error=wrong)
-        for name in ("max_visit_weight", "learning_rate"):
+        for name in ("max_visit_weight", "learning_rate", "noise_constant"):
             validate.number(above=0, error=wrong, **{name: getattr(self, name)})
         for name in ("clip_norm", "radius", "public_radius", "residual_cap"):
             if getattr(self, name) is not None:
@@ -137,4 +141,9 @@ class RrDuFields(UnlearningProtocol):
                 "noise_mode: must be 'simulated' with segment_subsampling, whose coin "
                 "the seed gives away, and with calibration='lamri_view', got 'secure'; "
                 "leave those out"
+            )
+        if self.noise_mode == "secure" and self.noise_enters == "step":
+            raise InvalidHyperparameterError(
+                "noise_mode: must be 'simulated' with noise_enters='step', which has "
+                "no guarantee, got 'secure'; set noise_enters='gradient'"
             )

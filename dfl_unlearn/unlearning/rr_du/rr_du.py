@@ -115,6 +115,12 @@ class RrDu(RrDuFields):
             more noise there is. While ``learning_rate`` and ``optimizer`` are at their
             defaults, steps and batches are fitted to the run too. ``plain``: the token
             starts at the noised model, and every field holds as it stands.
+        noise_enters: Where a visit's noise is added. ``gradient``: before the optimizer
+            sees it. ``step``: to the model after the optimizer step, times
+            ``learning_rate``. That is always heuristic, and the ledger records visits
+            that read the forget set as releases without noise, at infinite epsilon.
+        noise_constant: The factor kappa of the ``lamri_view`` noise, which the source
+            leaves open; see ``accounting.bounds.network.lamri_noise_std``.
     """
 
     needs: ClassVar[frozenset[RecordPart]] = frozenset({"training_residual"})
@@ -136,7 +142,8 @@ class RrDu(RrDuFields):
 
         Args:
             name: ``rigorous`` (the defaults), or ``lamri2026``: the source's 100 hops,
-                rate, clipping, radius and noise, which gives a heuristic result.
+                optimizer, clipping and radius for MNIST, and its noise with kappa = 1,
+                added after the optimizer step. The result is heuristic.
 
         Returns:
             The protocol.
@@ -146,12 +153,15 @@ class RrDu(RrDuFields):
             return cls()
         return cls(
             hops=100,
-            learning_rate=0.01,
-            clip_norm=1.0,
-            radius=10.0,
+            optimizer="adam",
+            learning_rate=0.005,
+            clip_norm=0.5,
+            radius=10.82,
             public_radius=None,
             alignment="lightweight",
             calibration="lamri_view",
+            noise_enters="step",
+            noise_constant=1.0,
         )
 
     def held(self, run: TrainedRun, request: ForgetRequest) -> frozenset[RecordPart]:

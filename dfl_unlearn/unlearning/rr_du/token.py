@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from copy import deepcopy
+from dataclasses import replace
 
 import numpy as np
 import torch
@@ -93,7 +94,7 @@ class Token:
                 pass
             elif holder == route.source:
                 visit += 1
-                theta = self._moved(theta, self._at_source(theta, hop, visit), hop)
+                theta = self._visited(theta, hop, visit)
                 if protocol.radius is not None:
                     before = float((theta - centre).norm())
                     project_ball_(theta, protocol.radius, centre)
@@ -140,8 +141,25 @@ class Token:
         gradient = self._clip(gradient * float(self._scale[holder]))
         return gradient * float(self._route.weights[holder])
 
-    def _at_source(self, theta: Tensor, hop: int, visit: int) -> Tensor:
-        """Return the noised direction of a visit, to be subtracted."""
+    def _visited(self, theta: Tensor, hop: int, visit: int) -> Tensor:
+        """Return the model after a noised step at the requester."""
+        claim, direction = self._claim, self._at_source(theta, hop)
+        if self._protocol.noise_enters == "gradient":
+            if claim.visit_noise > 0:
+                direction = self._released(direction, claim.visit, visit=visit)
+            return self._moved(theta, direction, hop)
+        if claim.unnoised is not None:
+            self._released(direction, claim.unnoised, visit=visit)
+        theta = self._moved(theta, direction, hop)
+        if claim.visit_noise == 0:
+            return theta
+        # The direction is charged in full above; noise after it is post-processing.
+        after = replace(claim.visit, sensitivity=0.0)
+        noise = self._released(torch.zeros_like(theta), after, visit=visit)
+        return theta - self._protocol.learning_rate * noise
+
+    def _at_source(self, theta: Tensor, hop: int) -> Tensor:
+        """Return the direction of a visit before its noise, to be subtracted."""
         protocol, source = self._protocol, self._route.source
         stored = int(self._run.data.retained[source])
         zero = torch.zeros_like(theta)
@@ -162,10 +180,7 @@ class Token:
         direction = direction * float(self._scale[source])
         if protocol.alignment != "lightweight":
             direction = self._clip(direction)
-        direction = direction * float(self._route.weights[source])
-        if self._claim.visit_noise > 0:
-            direction = self._released(direction, self._claim.visit, visit=visit)
-        return direction
+        return direction * float(self._route.weights[source])
 
     def _takes_part(self, hop: int) -> bool:
         """Toss the hidden coin of a visit."""

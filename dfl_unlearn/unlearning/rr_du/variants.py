@@ -317,6 +317,7 @@ class PublishedNoise(Variant):
             restart=protocol.restart_probability or 1 / n,
             hops=len(route.holders),
             peers=n,
+            kappa=protocol.noise_constant,
         )
 
     def noise_assumptions(self, visit_noise: float) -> list[Assumption]:

@@ -12,6 +12,7 @@ from scipy import stats
 from dfl_unlearn.accounting.books.budget import PrivacyBudget
 from dfl_unlearn.accounting.bounds.network import walk_rdp
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
+from dfl_unlearn.accounting.ledger import PrivacyLedger
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.accounting.noise.release import GaussianRelease
 from dfl_unlearn.accounting.rdp import rdp_to_epsilon
@@ -36,6 +37,7 @@ from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.certificates.shift import Removal
+from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
 from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
 from dfl_unlearn.unlearning.rr_du.walk import draw_route
 
@@ -256,7 +258,59 @@ def test_the_published_calibration_is_heuristic_and_says_why(run):
     assert (certificate.epsilon, certificate.nominal_epsilon) == (None, 1.0)
     assert any("noise of the start" in reason for reason in certificate.reasons)
     assert any("published noise" in reason for reason in certificate.reasons)
+    assert any("optimizer step" in reason for reason in certificate.reasons)
+    assert any("optimizer state" in reason for reason in certificate.reasons)
     assert outcome.cost.hops == 100
+    # kappa L / epsilon sqrt(restarts ln(1 / delta) ln(N) / N) with kappa = 1
+    published = 0.5 * np.sqrt(20 * np.log(1e5) * np.log(5) / 5)
+    assert outcome.info["visit_noise_std"] == pytest.approx(published)
+
+
+ASCENT = RrDu(hops=40, alignment="lightweight", clip_norm=1.0, optimizer="adam")
+
+
+@pytest.mark.parametrize("walk", [RrDu(hops=40), ASCENT])
+def test_noise_after_the_step_is_never_certified(run, walk):
+    assert unlearn(run, REQUEST, walk).certificate.status == "certified"
+    outcome = unlearn(run, REQUEST, replace(walk, noise_enters="step"))
+    certificate = outcome.certificate
+    assert (certificate.status, certificate.epsilon) == ("heuristic", None)
+    assert {entry.status for entry in outcome.ledger.entries} == {"heuristic"}
+
+
+@pytest.mark.parametrize("noise", [None, 0.0])
+def test_an_ascent_without_noise_on_it_costs_infinite_epsilon(run, noise):
+    walk = replace(RrDu.preset("lamri2026"), visit_noise_std=noise)
+    ledger = unlearn(run, REQUEST, walk).ledger
+    assert ledger.epsilon("peer:2", "public", 1e-5) == np.inf
+    assert {entry.state for entry in ledger.entries} == {"committed"}
+    assert "inf" in str(ledger)
+    capped = run.replaced(ledger=PrivacyLedger(PrivacyBudget(epsilon_max=1e6)))
+    with pytest.raises(PrivacyBudgetExceededError):
+        walk.check(capped, replace(REQUEST, request_id="r0").resolve(DATA))
+
+
+def test_noise_after_the_step_moves_the_model_and_bypasses_the_optimizer(run):
+    request = replace(REQUEST, request_id="r0").resolve(DATA)
+
+    def first_visit(**fields):
+        walk = replace(RrDu.preset("lamri2026"), radius=None, **fields)
+        models, own = [], run.replaced(ledger=run.ledger.fork())
+        walk.unlearn(own, request, run.rng, watch=lambda _, x: models.append(x.clone()))
+        return models[walk.route(run, request).visits[1]]
+
+    quiet = first_visit(visit_noise_std=0.0)
+    small, large = (first_visit(visit_noise_std=s) - quiet for s in (2.0, 200.0))
+    np.testing.assert_allclose(large, 100 * small, rtol=1e-8)
+    assert 0.5 < float(large.std()) / (0.005 * 200) < 1.5
+    normalized = first_visit(visit_noise_std=200.0, noise_enters="gradient") - quiet
+    assert normalized.abs().max() < 0.02
+
+
+def test_the_default_is_stored_and_keyed_without_the_later_fields():
+    assert not {"noise_enters", "noise_constant"} & set(form_of(RrDu()))
+    preset = RrDu.preset("lamri2026")
+    assert protocol_of(form_of(preset)) == preset
 
 
 def test_realized_messages_are_what_the_transport_counted(run):
@@ -496,6 +550,8 @@ def test_the_trust_region_holds_the_token_and_says_so(run):
     ("fields", "message"),
     [
         ({"alignment": "lightweight"}, "clip_norm: must be given with alignment"),
+        ({"noise_enters": "step", "noise_mode": "secure"}, "set noise_enters="),
+        ({"noise_constant": 0.0}, "noise_constant: must"),
         ({"calibration": "lamri_view"}, "clip_norm: must be given with calibration"),
         ({"delta0": "assumed"}, "residual_cap: must be given with delta0"),
         ({"restart_probability": 0.0}, "restart_probability: must be .* got 0"),
