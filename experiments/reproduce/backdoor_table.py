@@ -6,12 +6,16 @@ from pathlib import Path
 
 import pandas as pd
 
+PRESET, IN_GRADIENT = "rr-du, published", "rr-du, noise in gradient"
+AT = ", nominal ε = "
+"""Joins a method's name to another epsilon than the table's."""
+
 # Attack success and clean accuracy in per cent, read in summaries of the paper, by the
 # method here that comes nearest. Its 10 % of a retrained network suggest that images
 # of the target class are counted there; here they are left out, and 0 is no success.
 PAPER = {
     "retrain": (10.0, 99.5),
-    "rr-du, published": (10.0, 99.15),
+    PRESET: (10.0, 99.15),
     "fine-tune": (18.0, 99.0),
     "dp-gossip, all rows": (35.0, 96.7),
     "dp-gossip, one row": (60.0, math.nan),
@@ -58,6 +62,17 @@ def summary(table: pd.DataFrame) -> pd.DataFrame:
     return pd.DataFrame(rows).round(2)
 
 
+def curves(table: pd.DataFrame) -> pd.DataFrame:
+    """Return the rows of the two noised walks at every nominal epsilon."""
+    named = table.assign(method=table.method.str.split(AT).str[0])
+    return named[named.method.isin((PRESET, IN_GRADIENT))]
+
+
+def headline(table: pd.DataFrame) -> pd.DataFrame:
+    """Return the rows of all methods at the table's one epsilon."""
+    return table[~table.method.str.contains(AT)]
+
+
 def markdown(table: pd.DataFrame) -> str:
     """Return the tables of all arms and what must hold, for a page.
 
@@ -76,7 +91,7 @@ def markdown(table: pd.DataFrame) -> str:
         return text + ("" if math.isnan(paper) else f" ({paper:g})")
 
     lines = []
-    for arm, part in summary(table).groupby("arm", sort=False):
+    for arm, part in summary(headline(table)).groupby("arm", sort=False):
         seeds = table[table.arm == arm].seed.nunique()
         lines += [
             f"### {arm}, mean ± standard deviation of {seeds} seeds, in per cent",
@@ -100,7 +115,20 @@ def markdown(table: pd.DataFrame) -> str:
             ]
             lines.append(f"| {' | '.join(cells)} |")
         lines.append("")
-    lines += ["### What must hold", "", *(f"- {line}" for line in shape(table)), ""]
+    means = curves(table).pivot_table(
+        ["attack", "accuracy"], ["arm", "method"], "nominal_epsilon", sort=False
+    )
+    epsilons = sorted(means["attack"].columns)
+    lines += [
+        "### Attack success / clean accuracy by nominal ε, means in per cent",
+        "",
+        f"| model | method | {' | '.join(f'ε = {e:g}' for e in epsilons)} |",
+        "| --- " * (2 + len(epsilons)) + "|",
+    ]
+    for (arm, method), at in (100 * means).iterrows():
+        cells = [f"{at['attack', e]:.1f} / {at['accuracy', e]:.1f}" for e in epsilons]
+        lines.append(f"| {arm} | `{method}` | {' | '.join(cells)} |")
+    lines += ["", "### What must hold", "", *(f"- {line}" for line in shape(table)), ""]
     return "\n".join(lines)
 
 
@@ -116,8 +144,8 @@ def shape(table: pd.DataFrame) -> Iterator[str]:
     for arm, part in table.groupby("arm", sort=False):
         means = 100 * part.groupby("method")[["attack", "accuracy"]].mean()
         attack, accuracy = means.attack, means.accuracy
-        walk, tuned = "rr-du, published", "fine-tune"
-        private = "dp-gossip, all rows"
+        walk, tuned = PRESET, "fine-tune"
+        private = accuracy[["dp-gossip, one row", "dp-gossip, all rows"]].max()
         expected = (
             ("the attack works first", attack["original"] >= 90, attack["original"]),
             ("retraining removes it", attack["retrain"] <= 5, attack["retrain"]),
@@ -127,9 +155,9 @@ def shape(table: pd.DataFrame) -> Iterator[str]:
                 accuracy["original"] - accuracy["retrain"],
             ),
             (
-                "published RR-DU is within 5 points of retraining's attack",
-                attack[walk] - attack["retrain"] <= 5,
-                attack[walk] - attack["retrain"],
+                "published RR-DU has attack success under 5 %",
+                attack[walk] < 5,
+                attack[walk],
             ),
             (
                 "published RR-DU is within a point of retraining's accuracy",
@@ -142,9 +170,9 @@ def shape(table: pd.DataFrame) -> Iterator[str]:
                 attack[tuned] - attack[walk],
             ),
             (
-                "privacy for all rows costs more accuracy than published RR-DU",
-                accuracy[private] < accuracy[walk],
-                accuracy[walk] - accuracy[private],
+                "published RR-DU is more accurate than both dp-gossip baselines",
+                private < accuracy[walk],
+                accuracy[walk] - private,
             ),
         )
         for what, holds, figure in expected:
@@ -153,7 +181,7 @@ def shape(table: pd.DataFrame) -> Iterator[str]:
 
 
 def draw(table: pd.DataFrame, path: Path) -> None:
-    """Draw attack success and accuracy of every method, one panel per arm.
+    """Draw attack success and accuracy by method and by nominal epsilon, per arm.
 
     Args:
         table: One row per arm, seed and method.
@@ -164,16 +192,19 @@ def draw(table: pd.DataFrame, path: Path) -> None:
 
     from dfl_unlearn.plots._style import BLUE, GREY, PALE, RED, STYLE
 
+    walks, table = curves(table), headline(table)
     methods = list(dict.fromkeys(table.method))[::-1]
     place = {method: k for k, method in enumerate(methods)}
     arms = list(dict.fromkeys(table.arm))
     with rc_context(STYLE):
         figure = Figure(
-            figsize=(2.6 + 2.6 * len(arms), 0.9 + 0.36 * len(methods)),
+            figsize=(2.6 + 2.6 * len(arms), 3.2 + 0.36 * len(methods)),
             layout="constrained",
             dpi=150,
         )
-        panels = figure.subplots(1, len(arms), sharey=True, squeeze=False)[0]
+        panels, lower = figure.subplots(
+            2, len(arms), sharey="row", squeeze=False, height_ratios=(3, 2)
+        )
         for axes, arm in zip(panels, arms, strict=True):
             axes.hlines(range(len(methods)), 0, 100, color=PALE, lw=0.8, zorder=0)
             for method, part in table[table.arm == arm].groupby("method"):
@@ -207,6 +238,19 @@ def draw(table: pd.DataFrame, path: Path) -> None:
             axes.set_yticks(range(len(methods)), methods)
             axes.tick_params(axis="y", length=0)
             axes.spines["left"].set_visible(False)
+        for axes, arm in zip(lower, arms, strict=True):
+            for method, line in ((PRESET, "-"), (IN_GRADIENT, ":")):
+                part = walks[(walks.arm == arm) & (walks.method == method)]
+                for name, colour, mark in (
+                    ("accuracy", BLUE, "s"),
+                    ("attack", RED, "o"),
+                ):
+                    means = 100 * part.groupby("nominal_epsilon")[name].mean()
+                    axes.plot(means, mark + line, color=colour, mfc="white", ms=5)
+            axes.set(xscale="log", xlabel="nominal ε (no guarantee)", ylim=(-4, 104))
+            axes.set_xticks(means.index, [f"{e:g}" for e in means.index])
+            axes.minorticks_off()
+        lower[0].set_ylabel("per cent")
         key = {
             "attack success": {"color": RED, "marker": "o", "ls": ""},
             "clean accuracy": {"color": BLUE, "marker": "s", "ls": ""},
@@ -217,9 +261,11 @@ def draw(table: pd.DataFrame, path: Path) -> None:
                 "ls": "",
             },
             "the paper's": {"color": GREY, "marker": "|", "ls": ""},
+            f"{PRESET}: noise after the step": {"color": GREY, "ls": "-"},
+            IN_GRADIENT: {"color": GREY, "ls": ":"},
         }
         handles = [panels[0].plot([], [], label=k, **v)[0] for k, v in key.items()]
         figure.legend(
-            handles=handles, loc="outside lower right", ncols=4 if len(arms) > 1 else 2
+            handles=handles, loc="outside lower right", ncols=3 if len(arms) > 1 else 2
         )
         figure.savefig(path)

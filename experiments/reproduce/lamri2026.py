@@ -9,7 +9,8 @@ After Lamri and Maniatakos, *Fully Decentralized Certified Unlearning* (arXiv
 are all labelled 0 (BadNets), a sixth of its rows as in the paper. Then it asks the
 network to forget them. Per method: what it claims, the share of other test images with
 the patch that are taken for 0 (attack success, to fall), clean accuracy (to stay), and
-the cost.
+the cost. The preset ``lamri2026`` adds its noise after the optimizer step; it runs at
+several nominal epsilons, as does the same walk with the noise in the gradient.
 
 What must hold, and whether it does, is printed at the end; ``README.md`` has the
 paper's numbers, our deviations, and what the FULL run showed.
@@ -29,7 +30,7 @@ from typing import Any
 sys.path.append(str(Path(__file__).parents[1]))  # what all scripts share
 
 import pandas as pd
-from backdoor_table import draw, markdown, shape, summary
+from backdoor_table import AT, IN_GRADIENT, PRESET, draw, markdown, shape, summary
 from cases import run_cases
 from fewer_rows import fewer_rows
 from settings import check_names, choose, folder_of
@@ -44,7 +45,6 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn.accounting.bounds.network import lamri_noise_std
 from dfl_unlearn.accounting.calibrate import noise_multiplier_for
 from dfl_unlearn.accounting.groups import group_curve
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
@@ -74,11 +74,9 @@ class Arm:
     Attributes:
         model: Registered name.
         hidden: Width of an MLP's hidden layer.
-        l2: lambda; above 0 a logistic model carries certificates.
+        l2: lambda; above 0 ``newton-fisher`` certifies a logistic model.
         rate: Learning rate.
         patch: Side of the patch on images of 28 pixels.
-        start_cap: ``RrDu.residual_cap``; None is the public worst case, which a
-            network does not have.
     """
 
     model: str
@@ -86,18 +84,17 @@ class Arm:
     l2: float = 0.0
     rate: float = 0.1
     patch: int = 3
-    start_cap: float | None = 1.0
 
     @property
     def convex(self) -> bool:
-        """Whether certificates are possible."""
+        """Whether ``newton-fisher`` can certify it."""
         return self.model == "logistic"
 
 
 ARMS = {
     "small-cnn": Arm(model="small-cnn"),
     "mlp": Arm(model="mlp", hidden=64, rate=0.2),
-    "logistic": Arm(model="logistic", l2=0.01, rate=0.3, patch=6, start_cap=None),
+    "logistic": Arm(model="logistic", l2=0.01, rate=0.3, patch=6),
 }
 
 
@@ -118,12 +115,13 @@ class Settings:
     batch_size: int = 32
     fine_tune_rounds: int = 100
     epsilon: float = 1.0
+    nominal_epsilons: tuple[float, ...] = (0.1, 0.3, 1.0, 4.0)
     delta: float = 1e-5
     dp_rounds: int = 300
     dp_share: float = 0.1
     dp_clip: float = 1.0
     dp_rate: float = 0.1
-    seeds: tuple[int, ...] = (0, 1, 2)
+    seeds: tuple[int, ...] = (10, 11, 12)
     workers: int = 0
 
     def __post_init__(self) -> None:
@@ -139,6 +137,7 @@ QUICK = Settings(
     test_rows=300,
     rounds=400,
     fine_tune_rounds=20,
+    nominal_epsilons=(0.1, 1.0),
     dp_rounds=30,
     dp_share=0.2,
     seeds=(0,),
@@ -228,54 +227,38 @@ def group_noise(settings: Settings, size: int, epsilon: float) -> float:
 
 
 def tried(case: Case) -> dict[str, UnlearningProtocol]:
-    """Return the methods, none of them tuned; the published ones as far as known."""
-    settings, arm = case.settings, case.arm
+    """Return the methods; the published ones as far as known."""
+    settings = case.settings
     guarantee = {"epsilon": settings.epsilon, "delta": settings.delta}
-    # Adam at 0.005 with L = 0.5 and a radius of 10.82 is the paper's choice for MNIST.
-    published = replace(
-        RrDu.preset("lamri2026"),
-        **guarantee,
-        optimizer="adam",
-        learning_rate=0.005,
-        clip_norm=0.5,
-        radius=10.82,
-        residual_cap=arm.start_cap,
-    )
-    assert published.clip_norm is not None
-    assert published.hops is not None
-    least = lamri_noise_std(
-        published.clip_norm,
-        settings.epsilon,
-        settings.delta,
-        restart=1 / settings.peers,
-        hops=published.hops,
-        peers=settings.peers,
-        kappa=1.0,
-    )
-    diagonal = NewtonFisher(**guarantee, curvature="diag_fisher", damping=0.1)
+    preset = replace(RrDu.preset("lamri2026"), **guarantee)
+    walks = {PRESET: preset, IN_GRADIENT: replace(preset, noise_enters="gradient")}
     found: dict[str, UnlearningProtocol] = {
-        "rr-du, published": published,
-        "rr-du, published, kappa 1": replace(published, visit_noise_std=least),
-        "rr-du, published, no noise": replace(published, visit_noise_std=0.0),
-        "rr-du, noised start": RrDu(**guarantee, residual_cap=arm.start_cap),
+        **walks,
+        "rr-du, no noise": replace(preset, visit_noise_std=0.0),
+        "rr-du, default": RrDu(**guarantee),
         "newton-fisher, published": replace(NewtonFisher.preset("wu2026"), **guarantee),
-        "newton-fisher, diagonal": diagonal,
-        "newton-fisher, diagonal, damping 1": replace(diagonal, damping=1.0),
         "fine-tune": FineTune(rounds=settings.fine_tune_rounds),
     }
-    if arm.convex:
-        found["newton-fisher, exact"] = NewtonFisher(**guarantee)
-    return found
+    if case.arm.convex:
+        found["newton-fisher, default"] = NewtonFisher(**guarantee)
+    return found | {
+        f"{name}{AT}{epsilon:g}": replace(walk, epsilon=epsilon)
+        for name, walk in walks.items()
+        for epsilon in settings.nominal_epsilons
+        if epsilon != settings.epsilon
+    }
 
 
 def row(name: str, outcome: Outcome, world: World = "after") -> dict[str, Any]:
     """Return what a method leaves and costs; ``before`` is what it started from."""
     certificate, cost = outcome.certificate, outcome.cost
     before = world == "before"
+    certificate = None if before else certificate
     return {
         "method": name,
-        "status": "none" if before or certificate is None else certificate.status,
-        "epsilon": None if before or certificate is None else certificate.epsilon,
+        "status": "none" if certificate is None else certificate.status,
+        "epsilon": None if certificate is None else certificate.epsilon,
+        "nominal_epsilon": None if certificate is None else certificate.nominal_epsilon,
         **figures(outcome, world),
         "gradients": 0 if before else cost.gradient_evaluations,
         "bytes": 0 if before else cost.payload_bytes,

@@ -64,10 +64,9 @@ def test_the_backdoor_table_is_made_once_and_says_what_is_claimed(ran_once):
     table = pd.read_csv(BytesIO(written["table.csv"])).set_index(["arm", "method"])
     status = table.status
     assert set(status[:, "retrain"]) == {"exact"}
-    # A network has no certificate; the convex model has those that can be proven.
     assert set(status["mlp"]) == {"none", "exact", "heuristic", "certified"}
-    assert status["logistic", "rr-du, noised start"] == "certified"
-    assert status["logistic", "newton-fisher, exact"] == "certified"
+    assert set(status[:, "rr-du, default"]) == {"certified"}
+    assert status["logistic", "newton-fisher, default"] == "certified"
     assert status["logistic", "rr-du, published"] == "heuristic"
     # Noise for one row is not a claim at epsilon 1 about all of them.
     epsilon = table.epsilon["mlp"]
@@ -77,6 +76,9 @@ def test_the_backdoor_table_is_made_once_and_says_what_is_claimed(ran_once):
     attack = table.attack
     for arm in ("mlp", "logistic"):
         assert attack[arm, "retrain"] < attack[arm, "original"] - 0.2
+        assert attack[arm, "rr-du, published"] < 0.05
+        assert attack[arm, "rr-du, noise in gradient"] > 0.2
+    assert attack["mlp", "rr-du, published, nominal ε = 0.1"] > 0.2
     found = table[table.status != "refused"]
     assert (found.attack_worst >= found.attack - 1e-5).all()
     assert (found.accuracy_worst <= found.accuracy + 1e-5).all()
@@ -158,7 +160,9 @@ METHODS = {
     "retrain": (0.0, 0.99),
     "rr-du, published": (0.01, 0.985),
     "fine-tune": (0.2, 0.99),
+    "dp-gossip, one row": (0.6, 0.92),
     "dp-gossip, all rows": (0.3, 0.9),
+    "rr-du, published, nominal ε = 0.1": (0.7, 0.8),
 }
 
 
@@ -170,6 +174,7 @@ def backdoor(**changed):
             "method": method,
             "status": "none",
             "epsilon": None,
+            "nominal_epsilon": 0.1 if "0.1" in method else 1.0,
             "attack": attack,
             "attack_worst": attack + 0.01 * seed,
             "accuracy": accuracy,
@@ -190,12 +195,12 @@ def backdoor(**changed):
         ({}, set()),
         ({"original": (0.5, 0.99)}, {"the attack works first"}),
         (
-            {"rr-du, published": (0.5, 0.9)},
+            {"rr-du, published": (0.5, 0.91)},
             {
-                "published RR-DU is within 5 points of retraining's attack",
+                "published RR-DU has attack success under 5 %",
                 "published RR-DU is within a point of retraining's accuracy",
                 "fine-tuning leaves more of the attack than published RR-DU",
-                "privacy for all rows costs more accuracy than published RR-DU",
+                "published RR-DU is more accurate than both dp-gossip baselines",
             },
         ),
     ],
@@ -218,6 +223,7 @@ def test_the_summary_has_the_worst_peer_and_the_papers_numbers(script):
     page = script("backdoor_table").markdown(backdoor())
     assert "| `fine-tune` | none | 20.0 ± 0.0 (18) | 99.0 ± 0.0 (99) | 50.0 |" in page
     assert "- holds          small-cnn  the attack works first (95.0)" in page
+    assert "| small-cnn | `rr-du, published` | 70.0 / 80.0 | 1.0 / 98.5 |" in page
 
 
 def measured(power):
