@@ -16,15 +16,12 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.data.requests.coalesce import coalesce as put_together
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.messages.clock import protocol_seconds
+from dfl_unlearn.engine.folder.personal import without_statistics
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.sharing.references import (
-    retrain_once,
-    reusing_references,
-    work_clock,
-)
+from dfl_unlearn.engine.sharing.references import retrain_once, reusing_references
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.engine.training.memory import retraining_memory
+from dfl_unlearn.engine.training.timing import work_clock
 from dfl_unlearn.errors import (
     DflUnlearnError,
     InvalidForgetSetError,
@@ -51,6 +48,7 @@ from dfl_unlearn.unlearning.contracts import (
     label_of,
     unlearners,
 )
+from dfl_unlearn.unlearning.cost import with_traffic
 from dfl_unlearn.unlearning.identity import identify_attempt, settings
 from dfl_unlearn.unlearning.no_requests import nothing_asked
 from dfl_unlearn.unlearning.requests.departure import (
@@ -351,6 +349,9 @@ def _carried_out(
     Raises:
         NumericalError: If the new state is not finite.
     """
+    if "curvature" not in getattr(protocol, "needs", ()):
+        # They contain the forget set, and this protocol would not reduce them.
+        attempt = replace(attempt, personal=without_statistics(attempt.personal))
     began = work_clock()
     with limited_threads(run.config.threads):
         outcome = protocol.unlearn(attempt, request, run.rng)
@@ -367,24 +368,11 @@ def _carried_out(
     check_averaging(outcome, name)
     outcome = without_old_slots(replace(outcome, run=run))
     outcome = with_departures(with_pending(outcome))
-    log = outcome.messages
+    cost = with_traffic(outcome.cost, outcome.messages, run, request.requester)
     return replace(
         outcome,
         certificate=_noted(outcome.certificate, run, request),
-        cost=replace(
-            outcome.cost,
-            messages=len(log),
-            payload_bytes=log.nbytes,
-            max_edge_bytes=log.max_edge_bytes(),
-            wall_seconds=seconds,
-            simulated_seconds=protocol_seconds(
-                log,
-                run.config.clock.pace(run.topology.n, run.rng),
-                samples=outcome.cost.gradient_evaluations,
-                requester=request.requester,
-                rounding=outcome.cost.rounds / 2,
-            ),
-        ),
+        cost=replace(cost, wall_seconds=seconds),
     )
 
 

@@ -1,7 +1,13 @@
 """What forgetting took, in messages, gradients, bytes and seconds."""
 
-from dataclasses import dataclass, fields
-from typing import ClassVar
+from dataclasses import dataclass, fields, replace
+from typing import TYPE_CHECKING, ClassVar
+
+from dfl_unlearn.engine.messages.clock import protocol_seconds, unplaced_work
+
+if TYPE_CHECKING:
+    from dfl_unlearn.engine.messages.log import MessageLog
+    from dfl_unlearn.engine.run import TrainedRun
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -17,7 +23,7 @@ class Cost:
         sample_gradients: Per-sample gradients, preprocessing included.
         hvps: Per-sample Hessian-vector products.
         solver_iterations: Iterations of linear solvers.
-        wall_seconds: Elapsed time.
+        wall_seconds: Elapsed time, without evaluation on test data.
         simulated_seconds: From the request until the last peer is done, on the clock
             of ``engine.messages.clock``: what the network would take, not this program.
         record_bytes: Bytes of the training record that was read.
@@ -25,6 +31,8 @@ class Cost:
         steps_retain: Its steps on retained rows.
         optimizer_floats: Most numbers that its optimizers held beside the parameters.
         trainable_parameters: Most parameters that it could change.
+        computing_peers: Peers that compute on their data; a peer that only relays,
+            averages or receives a model does not count. None where it is unknown.
     """
 
     rounds: int = 0
@@ -42,6 +50,7 @@ class Cost:
     steps_retain: int = 0
     optimizer_floats: int = 0
     trainable_parameters: int = 0
+    computing_peers: int | None = None
 
     _PEAKS: ClassVar[frozenset[str]] = frozenset(
         {
@@ -49,6 +58,7 @@ class Cost:
             "record_bytes",
             "optimizer_floats",
             "trainable_parameters",
+            "computing_peers",
         }
     )
 
@@ -62,5 +72,37 @@ class Cost:
         values = {}
         for f in fields(self):
             a, b = getattr(self, f.name), getattr(other, f.name)
-            values[f.name] = max(a, b) if f.name in self._PEAKS else a + b
+            if a is None or b is None:
+                values[f.name] = b if a is None else a
+            else:
+                values[f.name] = max(a, b) if f.name in self._PEAKS else a + b
         return Cost(**values)
+
+
+def with_traffic(
+    cost: Cost, log: "MessageLog", run: "TrainedRun", requester: int
+) -> Cost:
+    """Return a cost with the messages, bytes, peers and simulated time of a log.
+
+    Gradients that the log gives to no peer are the requester's. After rounds of
+    training that cannot be assumed, and the number of peers is then unknown.
+    """
+    n, samples, rounding = run.topology.n, cost.gradient_evaluations, cost.rounds / 2
+    each = log.computed(n)
+    rest = unplaced_work(log, n, samples, rounding)
+    unknown = rest > 0 and cost.rounds > 0 and not each.any()
+    each[requester] += rest
+    return replace(
+        cost,
+        messages=len(log),
+        payload_bytes=log.nbytes,
+        max_edge_bytes=log.max_edge_bytes(),
+        computing_peers=None if unknown else int((each > 0).sum()),
+        simulated_seconds=protocol_seconds(
+            log,
+            run.config.clock.pace(n, run.rng),
+            samples=samples,
+            requester=requester,
+            rounding=rounding,
+        ),
+    )

@@ -333,6 +333,12 @@ def split_over_peers(samples: float, data: PeerData) -> Floats:
     return parts
 
 
+def unplaced_work(log: MessageLog, n: int, samples: float, rounding: float) -> float:
+    """Return the per-sample gradients that the log gives to none of ``n`` peers."""
+    rest = samples - float(log.computed(n).sum())
+    return rest if rest > rounding + 1e-9 * samples else 0.0
+
+
 def protocol_seconds(
     log: MessageLog,
     pace: Pace,
@@ -356,10 +362,8 @@ def protocol_seconds(
     """
     clocks = PeerClocks(pace)
     n = len(clocks.now)
-    placed = sum(float(done.sum()) for _, done in log.works)
-    rest = samples - placed - sum(part.samples for part in log.paced)
     paced = {row for part in log.paced for row in part.transfers}
-    if rest > rounding + 1e-9 * samples:
+    if rest := unplaced_work(log, n, samples, rounding):
         clocks.work(np.array([rest]), np.array([requester]))
     # A token passes the same few links many times, and equal sums follow each other.
     timed: dict[object, tuple[object, list[tuple[Step, Floats]]]] = {}

@@ -104,18 +104,18 @@ class Transfer:
         return tuple((s[came], t[came]) for s, t in self.pattern.steps)
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Paced:
     """Event-driven rounds in a log: they last their periods, whatever is sent in them.
 
     Attributes:
         transfers: Their rows of the log.
-        samples: Their per-sample gradients.
+        samples: Per-sample gradients of every peer in them, shape ``(N,)``.
         seconds: Their length on the simulated clock.
     """
 
     transfers: tuple[Transfer, ...]
-    samples: float
+    samples: NDArray[np.float64]
     seconds: float
 
 
@@ -175,6 +175,15 @@ class MessageLog:
     def works(self) -> list[tuple[NDArray[np.int64], NDArray[np.float64]]]:
         """What was computed: peers and their per-sample gradients, in order."""
         return [(peers, samples) for _, peers, samples in self._works]
+
+    def computed(self, n: int) -> NDArray[np.float64]:
+        """Return the per-sample gradients of each of ``n`` peers, shape ``(n,)``."""
+        each = np.zeros(n)
+        for _, peers, samples in self._works:
+            each[peers] += samples
+        for part in self.paced:
+            each += part.samples
+        return each
 
     def timeline(
         self,

@@ -7,11 +7,10 @@ sweep. A reader of format 1 finds in format 2 what it looks for.
 """
 
 import logging
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -29,6 +28,7 @@ from dfl_unlearn.engine.sharing.index import TrainingIndex
 from dfl_unlearn.engine.sharing.key import new_occasion, training_key
 from dfl_unlearn.engine.sharing.runs import charged_ledger, has_digest
 from dfl_unlearn.engine.simulator import retrain
+from dfl_unlearn.engine.training.timing import count_seconds, untimed, work_clock
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.rng import RngTree
@@ -39,17 +39,7 @@ _log = logging.getLogger(__name__)
 FORMAT = 2
 _KEY = "training_key"  # in a retrained run's info
 _SECONDS = "history.seconds"  # in the manifest, so that equal runs have equal tensors
-
-
-@dataclass
-class _Reuse:
-    """A block of ``reusing_references``, and the seconds that it has saved."""
-
-    occasion: str
-    saved: float = 0.0
-
-
-_REUSE: ContextVar[_Reuse | None] = ContextVar("_REUSE", default=None)
+_OCCASION: ContextVar[str | None] = ContextVar("_OCCASION", default=None)
 
 
 @contextmanager
@@ -58,17 +48,11 @@ def reusing_references(occasion: str | None = None) -> Iterator[None]:
 
     Carrying an attempt out again in order to check it is therefore a real check.
     """
-    token = _REUSE.set(_REUSE.get() or _Reuse(occasion or new_occasion()))
+    token = _OCCASION.set(_OCCASION.get() or occasion or new_occasion())
     try:
         yield
     finally:
-        _REUSE.reset(token)
-
-
-def work_clock() -> float:
-    """Return seconds on a clock that counts a retraining that was read as if it ran."""
-    reuse = _REUSE.get()
-    return time.perf_counter() + (0.0 if reuse is None else reuse.saved)
+        _OCCASION.reset(token)
 
 
 def retrain_once(
@@ -78,11 +62,19 @@ def retrain_once(
     seed_offset: int = 0,
     execution: ExecutionConfig | None = None,
 ) -> TrainedRun:
-    """Return what ``retrain`` does, from the run's folder where that has it."""
+    """Return what ``retrain`` does, from the run's folder where that has it.
+
+    On ``work_clock`` a retraining that was read takes as long as it did when it ran.
+    """
     key = None if seed_offset else _key(run, data)
     if key is None or run.folder is None:
         return retrain(run, data, seed_offset=seed_offset, execution=execution)
-    return _found(run.folder, key, run, data) or _retrained(key, run, data, execution)
+    with untimed():
+        found = _found(run.folder, key, run, data)
+    if found is None:
+        return _retrained(key, run, data, execution)
+    count_seconds(float(found.info["seconds"]))
+    return found
 
 
 def reference_of(
@@ -156,8 +148,8 @@ def write_reference(
 
 def _key(run: TrainedRun, data: PeerData) -> str | None:
     """Return the key of retraining; None where nothing is to be reused."""
-    reuse = _REUSE.get()
-    if reuse is None or run.folder is None or run.rng != RngTree(run.config.seed):
+    occasion = _OCCASION.get()
+    if occasion is None or run.folder is None or run.rng != RngTree(run.config.seed):
         return None
     kernel = run.info.get("arithmetic", {}).get("kernel")  # which retraining takes too
     return training_key(
@@ -166,15 +158,17 @@ def _key(run: TrainedRun, data: PeerData) -> str | None:
         run.model,
         run.config,
         kernel=kernel,
-        occasion=reuse.occasion,
+        occasion=occasion,
     )
 
 
 def _retrained(
     key: str, run: TrainedRun, data: PeerData, execution: ExecutionConfig | None
 ) -> TrainedRun:
+    began = work_clock()
     reference = retrain(run, data, execution=execution)
-    return replace(reference, info={**reference.info, _KEY: key})
+    seconds = work_clock() - began
+    return replace(reference, info={**reference.info, "seconds": seconds, _KEY: key})
 
 
 def _found(root: Path, key: str, run: TrainedRun, data: PeerData) -> TrainedRun | None:
@@ -183,9 +177,7 @@ def _found(root: Path, key: str, run: TrainedRun, data: PeerData) -> TrainedRun 
         try:
             with understood(place):
                 at = f"reference/{place.parent.name}"
-                reference = _read(RunFolder(root), at, key, run, data)
-                if reference is not None and (reuse := _REUSE.get()) is not None:
-                    reuse.saved += float(reference.info["seconds"])
+                if reference := _read(RunFolder(root), at, key, run, data):
                     return reference
         except DflUnlearnError as error:
             _log.info("retraining is not taken from %s: %s", place.parent, error)
@@ -217,6 +209,6 @@ def _read(
         ledger=charged_ledger(config),
         rng=run.rng,
         digest=known["digest"],
-        info={**known["info"], _KEY: key},
+        info={**known["info"], "seconds": float(known["info"]["seconds"]), _KEY: key},
     )
     return reference if has_digest(reference, known["digest"]) else None

@@ -36,6 +36,11 @@ from dfl_unlearn.engine.rounds.history import (
     versions,
 )
 from dfl_unlearn.engine.rounds.inline import Inline
+from dfl_unlearn.engine.rounds.least_squares import (
+    ClosedForm,
+    first_round,
+    is_closed_form,
+)
 from dfl_unlearn.engine.rounds.objective import network_objective
 from dfl_unlearn.engine.rounds.on_device import OnDevice
 from dfl_unlearn.engine.rounds.recorder import Recorder
@@ -46,6 +51,8 @@ from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.engine.training.loss_watch import LossWatch
 from dfl_unlearn.engine.training.private import charge_rounds, draws_after, record_plan
 from dfl_unlearn.engine.training.saving import Keeper
+from dfl_unlearn.engine.training.statistics import with_statistics
+from dfl_unlearn.engine.training.timing import untimed
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.rng import RngTree, noise_self_check
@@ -124,14 +131,18 @@ def train(
             with keeper.between_rounds():
                 for t in range(first.round, config.rounds):
                     info = backend.advance(t)
-                    if not isinstance(backend, Events):
+                    if not isinstance(backend, Events | ClosedForm):
                         info = replace(info, simulated_seconds=clock.after(t))
                     seen.add(info.round, info.faults)
                     watch.see(info.round, info.loss)
                     if is_evaluated(t + 1, config):
-                        scores, consensus = scores_and_consensus(
-                            setup, glance(backend), arithmetic=used, left=topology.left
-                        )
+                        with untimed():
+                            scores, consensus = scores_and_consensus(
+                                setup,
+                                glance(backend),
+                                arithmetic=used,
+                                left=topology.left,
+                            )
                         rows.append(
                             (
                                 t + 1,
@@ -159,7 +170,7 @@ def train(
         if progress is not None:
             progress.close()
     history = rows_to_history(rows)
-    return TrainedRun(
+    run = TrainedRun(
         topology=topology,
         data=data,
         model=model,
@@ -183,12 +194,13 @@ def train(
             **seen.info(),
         },
     )
+    return with_statistics(run, backend) if "curvature" in config.record.parts else run
 
 
 def _backend(config: SimulationConfig, execution: ExecutionConfig) -> Backend:
     """Return the engine that was asked for, unless the trainer needs its own."""
     own = in_process(config)
-    if isinstance(own, Inline):
+    if type(own) is Inline:
         return backend_for(execution) if config.device == "cpu" else OnDevice(execution)
     if execution.engine == "ray":
         name = type(config.trainer).__name__
@@ -200,6 +212,9 @@ def _gradients(backend: Backend, setup: EngineSetup, done: int) -> int:
     """Return the per-sample gradients of the ``done`` rounds behind a backend."""
     if isinstance(backend, Events):
         return backend.sample_gradients
+    if done and is_closed_form(setup.config, 0):
+        solving = round(float(first_round(setup).log.computed(setup.data.n).sum()))
+        return solving + (done - 1) * samples_per_round(setup.data, setup.config)
     return done * samples_per_round(setup.data, setup.config)
 
 

@@ -245,8 +245,6 @@ def _read(
             f"{folder.path(at)}/state.safetensors: must be the state that was written, "
             "got another one; the file was changed, unlearn again"
         )
-    for name, value in known["cost"].items():
-        validate.number(at_least=0, **{name: value})
     validate.integer(at_least=0, round=known["round"])
     validate.of_type(dict, info=known["info"])
     validate.of_type(list, notes=known["notes"])
@@ -263,8 +261,8 @@ def _read(
         protocol=protocol_of(known["protocol"]),
         state=state,
         certificate=certificate,
-        # older folders had no simulated clock
-        cost=Cost(**{"simulated_seconds": math.nan, **known["cost"]}),
+        cost=_cost_from(known["cost"]),
+        preparation=_cost_from(spent) if (spent := known.get("preparation")) else None,
         ledger=PrivacyLedger.load(
             folder.path(f"{at}/{LEDGER}"),
             budget=run.config.privacy_budget,
@@ -288,6 +286,13 @@ def _read(
             size=run.model.size,
         ),
     )
+
+
+def _cost_from(known: Mapping[str, Any]) -> Cost:
+    for name, value in known.items():
+        if (name, value) != ("computing_peers", None):
+            validate.number(at_least=0, **{name: value})
+    return Cost(**{"simulated_seconds": math.nan, **known})  # none in older folders
 
 
 def _read_reference(

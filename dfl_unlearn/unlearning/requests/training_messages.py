@@ -14,6 +14,7 @@ from dfl_unlearn.engine.messages.clock import samples_each
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.messages.log import Paced
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES, Transport
+from dfl_unlearn.engine.rounds.least_squares import first_round, is_closed_form
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.simulator import samples_per_round
 from dfl_unlearn.engine.state import PeerState
@@ -49,7 +50,11 @@ def log_training(
     def network(t: int) -> Topology | None:
         return None if config.schedule is None else setup.schedule.at(t)
 
-    first = 0 if state is None else state.round
+    first, solving = 0 if state is None else state.round, 0
+    if is_closed_form(config, first):
+        solving = round(float(first_round(setup).log.computed(len(each)).sum()))
+        first_round(setup, transport)
+        first, rounds = 1, rounds - 1
     for t in range(first, first + rounds):
         transport.work(each)
         if isinstance(transport, FaultyTransport):
@@ -59,8 +64,8 @@ def log_training(
             transport.exchange(kind, payload, network=network(t))
     gradients = rounds * samples_per_round(setup.data, config)
     if working is None:
-        return gradients
-    return int(np.rint(gradients * each.sum() / max(everyone.sum(), 1.0)))
+        return solving + gradients
+    return solving + int(np.rint(gradients * each.sum() / max(everyone.sum(), 1.0)))
 
 
 def after_request(run: TrainedRun, data: PeerData) -> EngineSetup:
@@ -78,10 +83,10 @@ def _log_events(
 ) -> int:
     planner = Planner(setup, state.slots, state.round) if state else Planner(setup)
     log, length = transport.log, planner.timing.period_s
-    first, samples = len(log.transfers), 0.0
+    first, samples = len(log.transfers), np.zeros(len(each))
     for _ in range(rounds):
         period = planner.plan()
-        samples += float(period.turns(len(each)) @ each)
+        samples += period.turns(len(each)) * each
         by_size = defaultdict(list)
         for sent in period.messages:
             by_size[sent.nbytes].append(sent)
@@ -92,7 +97,7 @@ def _log_events(
         if isinstance(transport, FaultyTransport):
             transport.clock += 1
     log.paced.append(Paced(tuple(log.transfers[first:]), samples, rounds * length))
-    return round(samples)
+    return round(float(samples.sum()))
 
 
 def _rounds_on_its_way(sent: Sent, period_s: float) -> int:
