@@ -12,6 +12,7 @@ from dfl_unlearn import PeerData, SimulationConfig, load_run, resume, simulate
 from dfl_unlearn._base.fields import stored_fields, stored_options
 from dfl_unlearn.errors import (
     ConfigError,
+    ConfigMismatchError,
     DataMismatchError,
     MissingInputError,
     StoreCorruptError,
@@ -27,6 +28,8 @@ from dfl_unlearn.experiment import (
 )
 from dfl_unlearn.sweeps import Sweep, case_name, run_sweep
 from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
+from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 
 NO_PAGES = {"figures": [], "html": False}
 
@@ -132,6 +135,58 @@ def test_a_sweep_of_version_0_1_0_gets_more_cases_of_the_same_meaning(tmp_path):
     for case in cases:
         config = json.loads((case / "config.json").read_text())
         assert config["data"]["statistics"] == "all"
+
+
+def test_a_stored_fine_tune_without_a_rate_ran_at_the_last_one():
+    stored = {
+        "use": "fine-tune",
+        "rounds": 10,
+        "epsilon": None,
+        "delta": 1e-5,
+        "residual_cap": 1e-3,
+        "noise_placement": "independent",
+        "disclose_m": False,
+    }
+    last = FineTune(learning_rate="last")
+    assert protocol_of(stored) == last
+    assert form_of(last) == stored
+    assert protocol_of(form_of(FineTune())) == FineTune()
+    forget = [{"kind": "peer", "peer": 1}]
+    then = read_stored({"forget": forget, "unlearning": [stored, {"use": "fine-tune"}]})
+    assert then.unlearning == (last, FineTune())  # the second was added by a user
+    assert read_experiment(to_config(then)) == then
+
+
+@pytest.mark.parametrize("as_object", [False, True])
+def test_a_sweep_begun_at_the_last_rate_is_continued_at_it(tmp_path, as_object):
+    def sweep(seeds, **fields):
+        base = {
+            "topology": {"use": "ring", "n": 3},
+            "data": {"use": "gaussian-classes", "per_class": 10},
+            "forget": [{"kind": "peer", "peer": 1}],
+            "unlearning": [{"use": "fine-tune", "rounds": 1, **fields}],
+            "evaluation": {"metrics": ["test-accuracy"], "reference": False},
+        }
+        base = read_experiment(base) if as_object else base
+        return Sweep(base=base, axes={"training.rounds": [2]}, seeds=seeds)
+
+    def rates(place):
+        configs = (json.loads(p.read_text()) for p in place.glob("cases/*/config.json"))
+        return [read_stored(c).unlearning[0].learning_rate for c in configs]
+
+    old, new = tmp_path / "old", tmp_path / "new"
+    run_sweep(sweep([0], learning_rate="last"), old)
+    with pytest.raises(ConfigMismatchError, match="learning_rate"):
+        run_sweep(sweep([0]), old)
+    plan = json.loads((old / "sweep.json").read_text())
+    del plan["earlier_defaults"]  # as earlier versions wrote it
+    (old / "sweep.json").write_text(json.dumps(plan))
+    for seeds in ([0, 1], [0, 1, 2]):
+        run_sweep(sweep(seeds), old)
+    assert rates(old) == ["last"] * 3
+    for seeds in ([0], [0, 1]):
+        run_sweep(sweep(seeds), new)
+    assert rates(new) == ["restart"] * 2
 
 
 # --- data and networks in files -------------------------------------------------------

@@ -8,7 +8,9 @@ keys of noise and comparisons of an earlier version. Two rules follow:
 - A default of a field that came later stays what it is. Another behaviour needs another
   value, or another field.
 - Where that default does something else than the first release did, the field is always
-  written, and a stored file that lacks it means what it meant: see ``MEANT``.
+  written, and a stored file that lacks it means what it meant: see ``MEANT``. A
+  protocol leaves such a field out at that earlier value instead, so that its stored
+  form, which identifies attempts and seeds their noise, stays the same.
 """
 
 import json
@@ -25,6 +27,7 @@ MEANT: Mapping[str, Mapping[str, Any]] = {
     "GraphForm": {"order": "name"},
     "datasets breast-cancer": {"statistics": "train"},
     "datasets breast-cancer-unit": {"statistics": "all"},
+    "FineTune": {"learning_rate": "last"},
 }
 """Later fields whose default is not what version 0.1.0 did -> what it did."""
 
@@ -34,13 +37,26 @@ def stored_fields(value: Any) -> dict[str, Any]:
     cls = type(value)
     ours = cls.__module__.startswith("dfl_unlearn.")
     first = _first_release().get(cls.__name__) if ours else None
+    meant = MEANT.get(cls.__name__, {})
     return {
         f.name: getattr(value, f.name)
         for f in fields(value)
         if first is None
         or f.name in first
-        or not _equal(getattr(value, f.name), _default(f))
+        or not _equal(getattr(value, f.name), meant.get(f.name, _default(f)))
     }
+
+
+def omitted_fields(cls: Any, table: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values of the fields in ``MEANT`` that a stored dataclass leaves out.
+
+    A table without all fields of the first release was written by a user, for example
+    as an override of a stored experiment. It gets none, and so the present defaults.
+    """
+    if cls.__name__ not in MEANT or not cls.__module__.startswith("dfl_unlearn."):
+        return {}
+    stored = _first_release()[cls.__name__] & {f.name for f in fields(cls)}
+    return dict(MEANT[cls.__name__]) if stored <= table.keys() else {}
 
 
 def to_tables(

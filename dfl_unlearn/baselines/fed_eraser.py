@@ -22,7 +22,6 @@ from torch import Tensor
 
 from dfl_unlearn._base import validate
 from dfl_unlearn._base.limits import MAX_ROUNDS
-from dfl_unlearn.baselines.recovery import rates_restarted
 from dfl_unlearn.baselines.updates import (
     LocalRounds,
     averaged,
@@ -45,6 +44,7 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
 from dfl_unlearn.unlearning.requests.departure import without_leaver
 from dfl_unlearn.unlearning.requests.dissemination import recover
+from dfl_unlearn.unlearning.requests.rates import rates_restarted
 
 
 @baselines.register("fed-eraser")

@@ -25,7 +25,6 @@ import torch
 
 from dfl_unlearn._base import validate
 from dfl_unlearn._base.limits import MAX_ROUNDS
-from dfl_unlearn.baselines.recovery import rates_restarted
 from dfl_unlearn.baselines.updates import (
     averaged,
     check_history,
@@ -42,6 +41,7 @@ from dfl_unlearn.record.plan import RecordPart
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
 from dfl_unlearn.unlearning.requests.dissemination import recover
+from dfl_unlearn.unlearning.requests.rates import rates_restarted
 
 
 @baselines.register("fed-recovery")

@@ -23,7 +23,6 @@ from torch import Tensor
 from dfl_unlearn._base import validate
 from dfl_unlearn._base.limits import MAX_ROUNDS
 from dfl_unlearn.accounting.noise.release import project_ball_
-from dfl_unlearn.baselines.recovery import rates_restarted
 from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.run import TrainedRun
@@ -36,6 +35,7 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
 from dfl_unlearn.unlearning.requests.dissemination import recover, train_on
+from dfl_unlearn.unlearning.requests.rates import rates_restarted
 
 _UNTRAINED = 10
 

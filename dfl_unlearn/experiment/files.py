@@ -17,6 +17,7 @@ from dfl_unlearn.data.sources import datasets
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.failures.plan import FaultModel, fault_models
 from dfl_unlearn.engine.trainers.contract import Trainer
+from dfl_unlearn.engine.trainers.least_squares import closed_form
 from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.errors import (
     ConfigError,
@@ -39,7 +40,7 @@ from dfl_unlearn.topology.files import graph_names
 from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.topology.graph import TopologySchedule
 from dfl_unlearn.topology.schedules import schedules
-from dfl_unlearn.unlearning.protocol_json import REGISTRIES
+from dfl_unlearn.unlearning.protocol_json import REGISTRIES, as_stored
 
 _REGISTRIES: dict[Any, Registry[Any]] = {
     TopologySection: topologies,
@@ -51,6 +52,7 @@ _REGISTRIES: dict[Any, Registry[Any]] = {
     TopologySchedule: schedules,
     **REGISTRIES,
 }
+_HEADS = ("head", "ridge-head")
 _FORMS = {ForgetRequest: RequestForm}
 FORMAT = 1
 """Of stored experiments: ``config.json`` and ``config.toml`` of a run folder."""
@@ -158,6 +160,8 @@ def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
     experiment = read_strict(
         Experiment, table, where, registries=_REGISTRIES, forms=_FORMS
     )
+    if experiment.model.use == "ridge-head":
+        experiment = replace(experiment, training=closed_form(experiment.training))
     return experiment if graph is None else replace(experiment, topology=graph)
 
 
@@ -173,10 +177,10 @@ def to_config(experiment: Experiment) -> dict[str, Any]:
 
 
 def _head_as_usual(table: Mapping[str, Any]) -> bool:
-    """Tell whether plain gossip trains a ``head``, whose rates are unlike others'."""
+    """Tell whether a head has the default trainer; its rates differ from others'."""
     model, training = table.get("model"), table.get("training", {})
     usual = isinstance(training, dict) and "trainer" not in training
-    return usual and isinstance(model, dict) and model.get("use") == "head"
+    return usual and isinstance(model, dict) and model.get("use") in _HEADS
 
 
 def _converging(table: Mapping[str, Any], where: str) -> dict[str, Any]:
@@ -217,7 +221,7 @@ def _with_few_rows(experiment: Experiment) -> Experiment:
     if source.use not in ("mnist", "cifar10"):
         return experiment
     features = source.features
-    if features is not None and experiment.model.use == "head":
+    if features is not None and experiment.model.use in _HEADS:
         features = type(features)(use="random")  # any rows of norm 1 give its rates
     elif features is not None:
         return experiment
@@ -241,6 +245,8 @@ def _as_meant(table: Mapping[str, Any], where: str) -> dict[str, Any]:
     if isinstance(data, dict):
         meant = MEANT.get(f"datasets {data.get('use')}", {})
         found["data"] = {**meant, **data}
+    if isinstance(found.get("unlearning"), list):
+        found["unlearning"] = [as_stored(form) for form in found["unlearning"]]
     return found
 
 

@@ -32,10 +32,14 @@ def as_begun(root: Path, sweep: Sweep) -> Sweep:
         sweep: What is to be run there.
 
     Returns:
-        The sweep. In a folder of version 0.1.0 what its file leaves out is what that
-        version did.
+        The sweep. In a folder of an earlier version what its file leaves out is what
+        that version did.
     """
-    if not (root / PLAN).is_file() or "format" in read_plan(root).get("base", {}):
+    if not (root / PLAN).is_file():
+        return sweep
+    plan = read_plan(root)
+    sweep = replace(sweep, earlier_defaults=bool(plan.get("earlier_defaults", True)))
+    if "format" in plan.get("base", {}):
         return sweep
     return replace(sweep, base={"format": STORED, **sweep.tables})
 
@@ -60,6 +64,7 @@ def stored_plan(sweep: Sweep, cases: Sequence[PlannedCase]) -> dict[str, Any]:
         "mode": sweep.mode,
         "samples": sweep.samples,
         "base": base,
+        "earlier_defaults": sweep.earlier_defaults,
         "axes": dict(sweep.axes),
         "seeds": list(sweep.seeds),
         "cases": [{"case": c.name, "point": c.point, "seed": c.seed} for c in cases],

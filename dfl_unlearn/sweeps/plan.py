@@ -21,6 +21,7 @@ from dfl_unlearn.sweeps.axes import (
     sweep_points,
     swept_fields,
 )
+from dfl_unlearn.unlearning.protocol_json import as_stored
 
 MAX_ERRORS = 20
 _NOT_HASHED = ("format", "name", "execution", "report")
@@ -68,6 +69,8 @@ class Sweep:
             the same if there are more. A point that is drawn twice is run once.
         seeds: Of the replicates; each point is run once per seed.
         name: The sweep's name, and its folder's on the command line.
+        earlier_defaults: Whether a ``fine-tune`` without a ``learning_rate`` runs at
+            ``last``. ``run_sweep`` sets it in a folder whose cases began that way.
 
     Example:
         >>> sweep = Sweep(
@@ -85,6 +88,7 @@ class Sweep:
     samples: int | None = None
     seeds: Sequence[int] = (0,)
     name: str = "sweep"
+    earlier_defaults: bool = False
 
     def __post_init__(self) -> None:
         """Check the fields; cases are read by ``cases``."""
@@ -107,9 +111,13 @@ class Sweep:
     @property
     def tables(self) -> dict[str, Any]:
         """The base as plain tables, without the seeds that replicates replace."""
-        if isinstance(self.base, Experiment):
-            return _without_seeds(to_config(self.base))
-        return _without_seeds(plain_value(self.base))
+        if not isinstance(self.base, Experiment):
+            return _without_seeds(plain_value(self.base))
+        tables = to_config(self.base)
+        for form in tables["unlearning"] if self.earlier_defaults else ():
+            if (form["use"], form.get("learning_rate")) == ("fine-tune", "restart"):
+                del form["learning_rate"]
+        return _without_seeds(tables)
 
     def points(self) -> list[dict[str, Any]]:
         """Return axis -> value of every point, in the order in which cases are run."""
@@ -142,7 +150,7 @@ class Sweep:
         for point in points:
             for seed in self.seeds:
                 try:
-                    experiment = _experiment(base, point, seed)
+                    experiment = _experiment(base, point, seed, self.earlier_defaults)
                 except DflUnlearnError as error:
                     case = PlannedCase("", point, seed, Experiment())
                     errors.setdefault(str(error), []).append(str(case))
@@ -181,7 +189,7 @@ def name_of_config(config: Mapping[str, Any]) -> str:
 
 
 def _experiment(
-    base: Mapping[str, Any], point: Mapping[str, Any], seed: int
+    base: Mapping[str, Any], point: Mapping[str, Any], seed: int, earlier_defaults: bool
 ) -> Experiment:
     """Build one case."""
     table: dict[str, Any] = {**deepcopy(dict(base)), "seed": seed}
@@ -195,6 +203,8 @@ def _experiment(
                 f"axes: {'.'.join(keys)} is undone by a later axis that sets what it "
                 "belongs to; put that one before it"
             )
+    if earlier_defaults and isinstance(forms := table.get("unlearning"), list):
+        table["unlearning"] = [as_stored(f, earlier_defaults=True) for f in forms]
     return read_experiment(table)
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any
 
-from dfl_unlearn._base.fields import stored_fields, to_tables
+from dfl_unlearn._base.fields import MEANT, omitted_fields, stored_fields, to_tables
 from dfl_unlearn._base.strict import read_strict
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.registry import Registry
@@ -27,6 +27,22 @@ def protocol_of(form: Mapping[str, Any]) -> UnlearningProtocol:
     """Return the protocol that ``form_of`` wrote."""
     kind: Any = UnlearningProtocol
     protocol: UnlearningProtocol = read_strict(
-        kind, dict(form), "", registries=REGISTRIES, path="protocol"
+        kind, as_stored(form), "", registries=REGISTRIES, path="protocol"
     )
     return protocol
+
+
+def as_stored(form: Any, *, earlier_defaults: bool = False) -> Any:
+    """Return a protocol's table with the values that its omitted fields stand for.
+
+    - form: Anything that is not the table of a registered protocol is returned as is.
+    - earlier_defaults: Whether a table that a user wrote means the earlier values too.
+    """
+    name = form.get("use") if isinstance(form, Mapping) else None
+    if not isinstance(name, str) or name not in unlearners:
+        return form
+    cls = unlearners.get(name)
+    meant = (
+        MEANT.get(cls.__name__, {}) if earlier_defaults else omitted_fields(cls, form)
+    )
+    return {**meant, **form}

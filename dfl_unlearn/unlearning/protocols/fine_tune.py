@@ -49,10 +49,19 @@ class FineTune:
     """Go on training on the retained data; with an epsilon, noise and a certificate.
 
     Attributes:
-        rounds: Gossip rounds of the run's own training.
+        rounds: Gossip rounds of the run's own training. How much is forgotten depends
+            on them; as a baseline, give it the gradients of the protocol it is
+            compared with.
+        learning_rate: ``restart`` starts training's schedule again, after its warm-up.
+            With fewer rounds than training had, their last fifth runs through the rest
+            of the schedule, which brings peers with non-IID data back to consensus;
+            with more, the schedule is stretched. ``last`` continues the schedule, so a
+            finished run keeps its final rate. A number > 0 is a constant rate. The
+            optimizer's state, such as momentum, is kept in every case.
         epsilon: Privacy loss of the release of all peers' final models; None adds no
             noise and makes no claim. The claim needs training with full batches, one
-            local step and a constant rate in form cta, on a strongly convex model.
+            local step and a constant rate in form cta, on a strongly convex model,
+            and fine-tuning at that same rate.
         delta: Failure probability of the claim.
         residual_cap: Public cap on the distance of all peers' models together to where
             training would come to rest without the data, in parameter units; the noise
@@ -67,6 +76,7 @@ class FineTune:
     residual_cap: float = 1e-3
     noise_placement: Literal["independent"] = "independent"
     disclose_m: bool = False
+    learning_rate: float | Literal["restart", "last"] = "restart"
 
     claim: ClassVar[Literal["certified"]] = "certified"
     without_requester: ClassVar[bool] = True
@@ -87,9 +97,13 @@ class FineTune:
         validate.number(residual_cap=self.residual_cap, above=0, error=wrong)
         validate.one_of(("independent",), noise_placement=self.noise_placement)
         validate.of_type(bool, disclose_m=self.disclose_m)
+        if isinstance(self.learning_rate, str):
+            validate.one_of(("restart", "last"), learning_rate=self.learning_rate)
+        else:
+            validate.number(learning_rate=self.learning_rate, above=0, error=wrong)
 
     def check_training(self, config: SimulationConfig) -> None:
-        """Refuse a trainer that cannot go on, and an epsilon for any but D-SGD."""
+        """Refuse a trainer that cannot continue, or not with this epsilon or rate."""
         claims.check_training(self, config)
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
@@ -139,7 +153,9 @@ class FineTune:
         """
         closed = without_leaver(run, request)
         data, transport = run.data.without(request), closed.transport()
-        state, gradients = train_on(closed, data, closed.state, self.rounds, transport)
+        state, gradients = train_on(
+            closed, data, closed.state, self.rounds, transport, rate=self.learning_rate
+        )
         outcome = Outcome(
             run=run,
             request=request,

@@ -111,10 +111,24 @@ class Descent:
 
 
 def check_training(protocol: "FineTune", config: SimulationConfig) -> None:
-    """Refuse a trainer that cannot go on, and an epsilon for any but D-SGD."""
+    """Refuse a trainer that cannot continue, or not with this epsilon or rate."""
     check_goes_on(config, "fine-tune")
     if protocol.epsilon is not None:
         check_iteration(config, "epsilon: must be None")
+    rate, local = protocol.learning_rate, config.local
+    if isinstance(rate, str):
+        return
+    if not local.known:
+        raise UnsupportedRequestError(
+            "learning_rate: must be left out where other code takes the local steps, "
+            f"got {rate:g} with {type(local).__name__}; set the rate in that code"
+        )
+    # The fixed point of D-SGD, which the claim compares with, depends on the rate.
+    if protocol.epsilon is not None and rate != local.learning_rate:
+        raise UnsupportedRequestError(
+            f"learning_rate: must be training's {local.learning_rate:g} with an "
+            f"epsilon, got {rate:g}; leave out learning_rate or epsilon"
+        )
 
 
 def check_claim(protocol: "FineTune", run: TrainedRun, request: ForgetRequest) -> None:

@@ -27,6 +27,7 @@ from dfl_unlearn.engine.training.private import charge_rounds, draws_after
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.unlearning.cost import Cost
+from dfl_unlearn.unlearning.requests.rates import Rate, rescheduled
 from dfl_unlearn.unlearning.requests.training_messages import (
     after_request,
     log_training,
@@ -89,9 +90,10 @@ def train_on(
     transport: Transport,
     *,
     kind: str = "training",
+    rate: Rate = "last",
 ) -> tuple[PeerState, int]:
     """Run ``continue_training`` where nothing fails, and log its messages."""
-    trained, _ = continue_training(run, data, state, rounds)
+    trained, _ = continue_training(rescheduled(run, rounds, rate), data, state, rounds)
     setup = after_request(run, data)
     return trained, log_training(setup, state, rounds, transport, kind=kind)
 

@@ -1,6 +1,8 @@
 """Retraining is training without the data; fine-tuning is more training."""
 
+import math
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -8,8 +10,11 @@ from networks import blobs
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
+from dfl_unlearn.engine.rounds.inline import Inline
 from dfl_unlearn.engine.simulator import continue_training, simulate
+from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
+from dfl_unlearn.engine.training import loop, timing
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
@@ -106,6 +111,82 @@ def test_fine_tuning_is_more_rounds_on_what_is_kept(run):
     assert {m.kind for m in outcome.messages} == {"training"}
 
 
+FALLING = LocalSteps(batch_size=5, learning_rate=0.4, lr_steps=((10, 0.5), (18, 0.1)))
+
+
+@pytest.mark.parametrize(
+    ("local", "protocol", "rates"),
+    [
+        (FALLING, FineTune(rounds=3), [0.4] * 3),
+        (FALLING, FineTune(), [0.4] * 8 + [0.2, 0.04]),
+        (FALLING, FineTune(rounds=20), [0.4] * 10 + [0.2] * 8 + [0.04] * 2),
+        (FALLING, FineTune(rounds=40), [0.4] * 20 + [0.2] * 16 + [0.04] * 4),
+        (FALLING, FineTune(rounds=3, learning_rate="last"), [0.04] * 3),
+        (FALLING, FineTune(rounds=30, learning_rate=0.3), [0.3] * 30),
+        (replace(FALLING, warmup=9), FineTune(rounds=3), [0.4, 0.2, 0.2]),
+        (
+            LocalSteps(lr_schedule="inverse_sqrt"),
+            FineTune(rounds=5),
+            [0.1 / t**0.5 for t in (1, 2, 3, 4, 20)],
+        ),
+        (
+            LocalSteps(lr_schedule="cosine", optimizer="adam"),
+            FineTune(rounds=2),
+            [0.1, 0.05 * (1 + math.cos(math.pi / 20))],
+        ),
+    ],
+)
+def test_fine_tuning_takes_the_rates_that_it_documents(local, protocol, rates):
+    config = SimulationConfig(rounds=20, local=local, dtype="float64")
+    run = simulate("ring", DATA, "logistic", config)
+    data, state = DATA.without(REQUESTS[0]), run.state
+    for rate in rates:
+        fixed = LocalSteps(
+            batch_size=local.batch_size, optimizer=local.optimizer, learning_rate=rate
+        )
+        constant = replace(run, config=replace(config, local=fixed))
+        state, _ = continue_training(constant, data, state, 1)
+    outcome = unlearn(run, REQUESTS[0], protocol)
+    torch.testing.assert_close(outcome.state.params, state.params)
+    assert outcome.as_run().config == run.config
+
+
+def test_a_certified_fine_tuning_keeps_the_rate_of_training():
+    config = SimulationConfig(
+        rounds=6, trainer=DSgd(form="cta"), local=LocalSteps(batch_size=None)
+    )
+    run = simulate("ring", DATA, "logistic", config)
+    certified = FineTune(epsilon=1.0, residual_cap=1e4, learning_rate=0.1)
+    assert unlearn(run, REQUESTS[0], certified).certificate.status == "certified"
+    with pytest.raises(UnsupportedRequestError, match=r"training's 0\.1 .* got 0\.5"):
+        unlearn(run, REQUESTS[0], replace(certified, learning_rate=0.5))
+
+
+def test_the_time_of_retraining_leaves_out_evaluation(monkeypatch, tmp_path):
+    """On a clock where a round takes 1 s and an evaluation 100 s."""
+    now = [0.0]
+
+    def taking(seconds, work):
+        def timed(*arguments, **options):
+            now[0] += seconds
+            return work(*arguments, **options)
+
+        return timed
+
+    run = simulate("ring", DATA, "logistic", replace(CONFIG, evaluate_every=2))
+    saved = run.save(tmp_path / "run")
+    monkeypatch.setattr(timing, "time", SimpleNamespace(perf_counter=lambda: now[0]))
+    monkeypatch.setattr(Inline, "advance", taking(1, Inline.advance))
+    scores = taking(100, loop.scores_and_consensus)
+    monkeypatch.setattr(loop, "scores_and_consensus", scores)
+    in_memory, written, read = (
+        unlearn(saved, REQUESTS[0], Retrain(), folder=folder).cost.wall_seconds
+        for folder in (None, saved.folder, saved.folder)
+    )
+    assert now[0] == 2 * 306  # the third did not train
+    assert (in_memory, written, read) == pytest.approx((6, 6, 6))
+
+
 def test_one_peer_alone_may_retrain_and_fine_tune():
     alone = simulate(Topology.single(), DATA.pooled(), "logistic", CONFIG)
     request = ForgetRequest.samples(peer=0, indices=[3])
@@ -121,6 +202,7 @@ def test_one_peer_alone_may_retrain_and_fine_tune():
         (lambda: Retrain(coupled=False), "seed_offset"),
         (lambda: Retrain(seed_offset=1), "seed_offset"),
         (lambda: FineTune(rounds=0), "rounds"),
+        (lambda: FineTune(learning_rate=0.0), "learning_rate"),
     ],
 )
 def test_fields_out_of_bounds_are_named(build, match):
