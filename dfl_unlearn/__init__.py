@@ -49,6 +49,7 @@ _TOPICS = {
         "converging": "dfl_unlearn.engine.training.defaults",
         "LocalSteps": "dfl_unlearn.engine.config",
         "DpGossip": "dfl_unlearn.engine.trainers.dp_gossip",
+        "LeastSquares": "dfl_unlearn.engine.trainers.least_squares",
         "RecordPlan": "dfl_unlearn.record.plan",
         "ExecutionConfig": "dfl_unlearn.engine.config",
     },
@@ -79,9 +80,11 @@ _TOPICS = {
         "second_opinion": "dfl_unlearn.accounting.bounds.second_opinion",
     },
     "Protocols": {
+        "OneShotNewton": "dfl_unlearn.unlearning.one_shot.one_shot_newton",
         "NewtonFisher": "dfl_unlearn.unlearning.newton.newton_fisher",
         "RrDu": "dfl_unlearn.unlearning.rr_du.rr_du",
         "Retrain": "dfl_unlearn.unlearning.protocols.retrain",
+        "FastRetrain": "dfl_unlearn.unlearning.protocols.fast_retrain",
         "FineTune": "dfl_unlearn.unlearning.protocols.fine_tune",
         "NoisyFineTune": "dfl_unlearn.unlearning.protocols.noisy_fine_tune",
         "AtPeer": "dfl_unlearn.unlearning.at_peer.at_peer",
@@ -208,8 +211,11 @@ __all__ = [  # noqa: RUF022
     "second_opinion",
     # Protocols
     "NewtonFisher",
+    "OneShotNewton",
+    "LeastSquares",
     "RrDu",
     "Retrain",
+    "FastRetrain",
     "FineTune",
     "NoisyFineTune",
     "AtPeer",
@@ -309,6 +315,7 @@ if TYPE_CHECKING:
     from dfl_unlearn.engine.trainers.d_sgd import DSgd
     from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
     from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
+    from dfl_unlearn.engine.trainers.least_squares import LeastSquares
     from dfl_unlearn.engine.trainers.push_sum import PushSum
     from dfl_unlearn.engine.trainers.robust_gossip import RobustGossip
     from dfl_unlearn.engine.training.defaults import converging
@@ -355,7 +362,9 @@ if TYPE_CHECKING:
     from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
     from dfl_unlearn.unlearning.contracts import Cost, Outcome, methods, protocols
     from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
+    from dfl_unlearn.unlearning.one_shot.one_shot_newton import OneShotNewton
     from dfl_unlearn.unlearning.ordinary import train_ordinary
+    from dfl_unlearn.unlearning.protocols.fast_retrain import FastRetrain
     from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
     from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune
     from dfl_unlearn.unlearning.protocols.retrain import Retrain

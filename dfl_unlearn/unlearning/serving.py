@@ -8,6 +8,7 @@ from dfl_unlearn.unlearning.requests.membership import check_served
 
 _ONE_MODEL = frozenset(
     {"at-peer", "newton-fisher", "rr-du", "projected-ascent", "certified-removal"}
+    | {"fast-retrain", "one-shot-newton"}
 )
 
 

@@ -1,0 +1,250 @@
+"""Fast retraining: the cheapest way here to a model that never saw the forget set.
+
+``retrain`` repeats the run's gossip training, which is rarely the cheapest way to fit
+the retain set. This baseline gives retraining the solvers that the unlearning protocols
+use, without their noise and without the trained model.
+"""
+
+from dataclasses import dataclass, replace
+from typing import ClassVar, Literal
+
+import torch
+from torch import Tensor
+
+from dfl_unlearn._base import validate
+from dfl_unlearn._base.assumption import Assumption
+from dfl_unlearn.accounting.certificate import Certificate, certify
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.errors import (
+    InvalidHyperparameterError,
+    NumericalError,
+    UnsupportedRequestError,
+)
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.certificates.parties import exposure_of
+from dfl_unlearn.unlearning.certificates.retained import network_objective
+from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
+from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.newton.path import mean_path
+from dfl_unlearn.unlearning.newton.variant import FLOAT_BYTES
+from dfl_unlearn.unlearning.rr_du.claim import Claim
+from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
+from dfl_unlearn.unlearning.rr_du.token import Token
+from dfl_unlearn.unlearning.rr_du.variants import NearInitial
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class _Fit:
+    """A model that was fitted to the retain set and that every peer holds.
+
+    Attributes:
+        theta: Its parameters, shape ``(P,)``.
+        cost: The work; messages are in the transport's log.
+        method: How it was fitted, for the certificate.
+        assumptions: What the certificate rests on besides the training data.
+    """
+
+    theta: Tensor
+    cost: Cost
+    method: str
+    assumptions: tuple[Assumption, ...]
+
+
+@protocols.register("fast-retrain")
+@dataclass(frozen=True, kw_only=True)
+class FastRetrain:
+    """Retrain from scratch by the cheapest solver: L-BFGS, or a random-walk token.
+
+    A strongly convex model is solved from zero by L-BFGS, with one all-reduce for each
+    gradient. Any other model is trained from its initial parameters by the token of
+    ``rr-du``, without noise. Neither reads the trained model or the forget set, so the
+    status is ``exact``: the result is what the same procedure gives without the forget
+    set. It is not bitwise the result of ``retrain``, which repeats gossip training.
+
+    Attributes:
+        tolerance: L-BFGS stops when the model is provably within this L2 distance of
+            the minimizer, > 0. The default is ``NewtonFisher``'s ``residual_cap``.
+        hops: Hops of the token, >= 1; None chooses them as ``RrDu`` does.
+    """
+
+    tolerance: float = NewtonFisher.residual_cap
+    hops: int | None = None
+
+    claim: ClassVar[Literal["exact"]] = "exact"
+
+    def __post_init__(self) -> None:
+        """Check the fields."""
+        wrong = InvalidHyperparameterError
+        validate.number(tolerance=self.tolerance, above=0, error=wrong)
+        if self.hops is not None:
+            validate.integer(hops=self.hops, at_least=1, at_most=1_000_000, error=wrong)
+
+    def check_training(self, config: SimulationConfig) -> None:
+        """Refuse private training, whose guarantee a noiseless solver would void."""
+        if config.private is not None:
+            raise UnsupportedRequestError(
+                "run: must be trained without differential privacy for fast-retrain, "
+                f"which adds no noise, got {type(config.trainer).__name__}; use "
+                "retrain with coupled=False and seed_offset=1"
+            )
+
+    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+        """Refuse a topology that the token cannot walk, where the model needs it."""
+        network = run.topology
+        if not _strongly_convex(run) and (network.directed or len(network.members) < 2):
+            got = "a directed one" if network.directed else "one peer"
+            raise UnsupportedRequestError(
+                "topology: must be undirected with at least 2 peers for fast-retrain "
+                f"on a model that is not strongly convex, got {got}; use retrain"
+            )
+
+    def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
+        """Return 0: the result does not depend on the forget set."""
+        return 0.0
+
+    def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
+        """Return the state in which every peer holds the newly fitted model.
+
+        Args:
+            run: The trained network.
+            request: The resolved request.
+            rng: The run's random streams.
+
+        Returns:
+            The outcome.
+
+        Raises:
+            NumericalError: If L-BFGS does not reach ``tolerance``.
+        """
+        transport = run.transport()
+        solve = _by_lbfgs if _strongly_convex(run) else _by_token
+        # Runs of version 0.1.0 would select the solvers of that version.
+        fit = solve(self, replace(run, keyed=True), request, rng, transport)
+        transport.correct()
+        params = fit.theta.to(run.state.params.dtype).repeat(run.topology.n, 1)
+        return Outcome(
+            run=run,
+            request=request,
+            protocol=self,
+            state=PeerState(params=params, round=run.state.round),
+            certificate=_certificate(run, request, fit),
+            cost=fit.cost,
+            ledger=run.ledger,
+            messages=transport.log,
+        )
+
+
+def _strongly_convex(run: TrainedRun) -> bool:
+    return run.model.convex and run.model.l2 > 0
+
+
+def _by_lbfgs(
+    protocol: FastRetrain,
+    run: TrainedRun,
+    request: ForgetRequest,
+    rng: RngTree,
+    transport: Transport,
+) -> _Fit:
+    """Minimize from zero; all peers see every sum, so no model has to be sent."""
+    objective = network_objective(run, run.data.without(request))
+    zero = torch.zeros(run.model.size, dtype=torch.float64)
+    target = protocol.tolerance * run.model.l2
+    path = mean_path(
+        NewtonFisher(),
+        run,
+        objective,
+        zero,
+        request,
+        rng,
+        transport,
+        target=target,
+        measures=True,
+    )
+    if not path.residuals[-1] <= target:
+        raise NumericalError(
+            f"tolerance: must be at least the {path.residuals[-1] / run.model.l2:.3g} "
+            f"that fast-retrain reached, got {protocol.tolerance:g}; raise it, or "
+            "train with a larger l2"
+        )
+    distance = Assumption(
+        name="distance to the exact minimizer",
+        value=protocol.tolerance,
+        source="proven",
+        note="an upper bound: the gradient norm on the retain set divided by l2",
+    )
+    return _Fit(
+        theta=path.theta,
+        cost=Cost(
+            sample_gradients=path.sample_gradients,
+            hvps=path.hvps,
+            solver_iterations=path.solver_iterations,
+        ),
+        method="L-BFGS from zero",
+        assumptions=(distance, *run.conditions(request, start=False, steps=False)),
+    )
+
+
+def _by_token(
+    protocol: FastRetrain,
+    run: TrainedRun,
+    request: ForgetRequest,
+    rng: RngTree,
+    transport: Transport,
+) -> _Fit:
+    """Walk the token of RR-DU from the initial parameters and broadcast its model."""
+    walk, size = RrDu(hops=protocol.hops), run.model.size
+    initial = NearInitial(walk, run).initial.expand(run.topology.n, -1)
+    untrained = replace(run, state=replace(run.state, params=initial, slots={}))
+    route = walk.route(untrained, request)
+    claim = Claim.of(walk, untrained, request, route)
+    noiseless = replace(claim, start=replace(claim.start, noise_std=0.0))
+    token = Token(walk, untrained, request, rng, route, noiseless)
+    theta = token.walk()
+    route.send(transport, FLOAT_BYTES * size * token.rule.vectors, token.work)
+    last = int(route.holders[route.last])
+    transport.broadcast(last, "final model", size * run.config.item_size, "tree")
+    return _Fit(
+        theta=theta,
+        cost=Cost(hops=len(route.holders), sample_gradients=token.gradients),
+        method="a random-walk token from the initial parameters",
+        assumptions=run.conditions(request, steps=False),
+    )
+
+
+def _certificate(run: TrainedRun, request: ForgetRequest, fit: _Fit) -> Certificate:
+    return certify(
+        method="fast-retrain",
+        request_id=request.request_id,
+        group_size=None,
+        scope="joint",
+        epsilon=0.0,
+        delta=0.0,
+        sensitivity=0.0,
+        bound="none",
+        noise_std=0.0,
+        accountant="none",
+        assumptions=(
+            Assumption(
+                name="training data",
+                value="retain set only",
+                source="proven",
+                note=f"fitted by {fit.method}; neither the trained model nor the "
+                "forget set is read",
+            ),
+            *fit.assumptions,
+        ),
+        observers=("public",),
+        exposure=exposure_of(run, request),
+        notes=(
+            f"compares with {fit.method} without the forget set, not with a "
+            "repetition of gossip training",
+            "the requester, the number of samples that each peer stores, and which of "
+            "them are removed are taken as public",
+        ),
+        adaptive=request.adaptive,
+        exact=True,
+    )
