@@ -43,7 +43,9 @@ _COSTS = {
     "bytes": "payload_bytes",
     "seconds": "wall_seconds",
     "simulated-seconds": "simulated_seconds",
+    "computing-peers": "computing_peers",
 }
+_PREPARATION = ("gradients", "bytes", "simulated-seconds")
 
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
@@ -92,9 +94,11 @@ class ProtocolComparison(ResultsView):
         Returns:
             A new frame with the index ``protocol``. Scores are means over the peers
             under their metrics' names, shares as fractions. Then come ``gradients``,
-            ``messages``, ``bytes``, ``seconds``, ``simulated-seconds``, ``claim``,
-            ``epsilon``, ``delta``, ``scope`` and ``status``; NaN or "" where a row has
-            none.
+            ``messages``, ``bytes``, ``seconds``, ``simulated-seconds``,
+            ``computing-peers``, ``claim``, ``epsilon``, ``delta``, ``scope`` and
+            ``status``; NaN or "" where a row has none. ``preparation-gradients``,
+            ``preparation-bytes`` and ``preparation-simulated-seconds`` follow if a
+            protocol has a preparation, which its other costs do not include.
         """
         import pandas as pd
 
@@ -106,7 +110,8 @@ class ProtocolComparison(ResultsView):
             for row in side.rows
         ]
         frame = pd.DataFrame(records).set_index("protocol")
-        return frame.astype({"epsilon": "float64", "delta": "float64"})
+        numbers = ("computing-peers", "epsilon", "delta")
+        return frame.astype(dict.fromkeys(numbers, "float64"))
 
     def plot(self, path: str | Path | None = None, **options: Any) -> "PaperFigure":
         """Draw the table as a figure.
@@ -242,10 +247,15 @@ def _protocols(given: Iterable[Named] | Named) -> list[UnlearningProtocol]:
 
 def _cost_and_claim(row: Row) -> dict[str, Any]:
     certificate = None if row.outcome is None else row.outcome.certificate
+    prepared = None if row.outcome is None else row.outcome.preparation
     return {key: getattr(row.cost, name, math.nan) for key, name in _COSTS.items()} | {
         "claim": row.status,
         "epsilon": getattr(certificate, "epsilon", None),
         "delta": getattr(certificate, "delta", None),
         "scope": getattr(certificate, "scope", ""),
         "status": getattr(row.outcome, "status", ""),
+        **{
+            f"preparation-{key}": getattr(prepared, _COSTS[key])
+            for key in (_PREPARATION if prepared else ())
+        },
     }

@@ -9,7 +9,7 @@ from dfl_unlearn._base.naming import called
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.run_text import how_scored
 from dfl_unlearn.engine.tracing.influence import best_influence
-from dfl_unlearn.results.side_by_side import SideBySide, side_by_side
+from dfl_unlearn.results.side_by_side import COSTS, SideBySide, side_by_side
 from dfl_unlearn.results.view import ResultsView
 from dfl_unlearn.store.table import ResultsTable
 from dfl_unlearn.unlearning.contracts import Outcome
@@ -73,10 +73,11 @@ def table_lines(side: SideBySide) -> list[str]:
     """Return headline, table, what its columns mean, and notes."""
     cells = table_cells(side)
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    gap = "  " if sum(widths) + 2 * len(widths) <= WIDTH else " "
     lines = [*wrapped(side.headline), ""]
     for name, *numbers, claim in cells:
         right = (c.rjust(w) for c, w in zip(numbers, widths[1:], strict=False))
-        lines.append("  ".join(["", name.ljust(widths[0]), *right, claim]).rstrip())
+        lines.append("  " + gap.join([name.ljust(widths[0]), *right, claim]).rstrip())
     for text in (_legend(side), *(f"Note: {note}" for note in side.notes)):
         lines += wrapped(text, first="  ", later="    ")
     return lines
@@ -100,19 +101,11 @@ def claim_lines(outcomes: Sequence[Outcome]) -> list[str]:
 def table_cells(side: SideBySide) -> list[list[str]]:
     """Return the head and one list of clean cells per row; the last is the claim."""
     scores = [column.short for column in side.columns]
-    cells = [["", *scores, "gradients", "messages", "time", "claim"]]
+    cells = [["", *scores, *COSTS, "claim"]]
     for row in side.rows:
-        cost = row.cost
-        counts = ["", "", ""]
-        if cost is not None:
-            counts = [
-                f"{cost.gradient_evaluations:,}",
-                f"{cost.messages:,}",
-                f"{cost.simulated_seconds:,.1f} s",
-            ]
         scores = [c.shown(row.scores.get(c.metric)) for c in side.columns]
         name = f"({row.name})" if row.outcome is None else row.name
-        cells.append([name, *scores, *counts, row.claim])
+        cells.append([name, *scores, *row.costs, row.claim])
     return [[validate.clean(cell) for cell in line] for line in cells]
 
 
@@ -136,7 +129,5 @@ def _legend(side: SideBySide) -> str:
         meaning = column.meaning.replace(f"the {column.short} rows", "these rows")
         names.setdefault(meaning, []).append(column.short)
     parts = (f"{', '.join(short)}: {meaning}" for meaning, short in names.items())
-    return (
-        "; ".join(["Means over the peers", *parts, "time: of the simulated network"])
-        + "."
-    )
+    costs = (f"{name}: {meaning}" for name, meaning in COSTS.items())
+    return "; ".join(["Means over the peers", *parts, *costs]) + "."

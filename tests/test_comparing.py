@@ -1,6 +1,9 @@
 """compare: one call, one table, and the words around it."""
 
+import json
 import math
+import re
+from dataclasses import replace
 
 import networkx as nx
 import pytest
@@ -15,7 +18,7 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn.comparing import compare
+from dfl_unlearn.comparing import ProtocolComparison, compare
 from dfl_unlearn.data.poison import Trigger, backdoored
 from dfl_unlearn.engine import simulator
 from dfl_unlearn.engine.rounds.history import peer_scores
@@ -25,6 +28,8 @@ from dfl_unlearn.errors import (
     ResidualExceedsCapError,
     UnknownNameError,
 )
+from dfl_unlearn.unlearning.cost import Cost
+from dfl_unlearn.unlearning.kept.store import load_outcomes
 
 PEER = ForgetRequest.whole_peer(1)
 DIGITS = PeerData.load("digits", peers=4)
@@ -70,6 +75,70 @@ def test_the_frame_has_scores_costs_and_claims(run, result):
     assert frame.loc["newton-fisher", "epsilon"] == newton.certificate.epsilon
     assert frame.loc["newton-fisher", "gradients"] == newton.cost.gradient_evaluations
     assert math.isnan(frame.loc["fine-tune", "epsilon"])
+
+
+def with_changed(result, name, **changes):
+    outcomes = (
+        replace(o, **changes) if o.label == name else o for o in result.outcomes
+    )
+    return replace(result, outcomes=tuple(outcomes))
+
+
+def cost_cells(result, tmp_path, name):
+    """The cost cells of a row, in the terminal and in the report."""
+    line = next(x for x in str(result).splitlines() if x.startswith(f"  {name} "))
+    page = result.write_report(tmp_path / "report.html").read_text()
+    row = re.search(rf"<span data-claim[^>]*>{name}</span>.*?</tr>", page, re.S)[0]
+    in_page = re.findall(r'<td class="n">([^<]*)</td>', row)
+    return " ".join(line.rpartition("%")[2].split()), in_page
+
+
+@pytest.mark.long
+def test_terminal_frame_and_report_show_the_four_costs(result, tmp_path):
+    cost = Cost(
+        sample_gradients=1200,
+        hvps=17,
+        payload_bytes=5_670_000,
+        computing_peers=3,
+        simulated_seconds=8.9,
+    )
+    shown = with_changed(result, "fine-tune", cost=cost)
+    assert re.search("gradients +bytes +peers +time +claim", str(shown))
+    assert cost_cells(shown, tmp_path, "fine-tune") == (
+        "1,234 5.67 MB 3 8.9 s no claim",
+        ["1,234", "5.67 MB", "3", "8.9 s"],
+    )
+    columns = ["gradients", "bytes", "computing-peers", "simulated-seconds"]
+    assert list(shown.to_frame().loc["fine-tune", columns]) == [1234, 5.67e6, 3, 8.9]
+
+
+@pytest.mark.long
+def test_an_outcome_stored_without_its_peers_shows_them_as_unknown(run, tmp_path):
+    saved = run.save(tmp_path / "run")
+    unlearn(saved, PEER, "fine-tune", folder=saved.folder)
+    (place,) = saved.folder.glob("outcomes/*/outcome.json")
+    stored = json.loads(place.read_text())
+    assert stored["cost"].pop("computing_peers") == 3
+    place.write_text(json.dumps(stored))
+    old = ProtocolComparison(run=saved, outcomes=tuple(load_outcomes(saved)))
+    line, cells = cost_cells(old, tmp_path, "fine-tune")
+    assert line.split()[3] == cells[2] == "-"
+    assert math.isnan(old.to_frame().loc["fine-tune", "computing-peers"])
+
+
+@pytest.mark.long
+def test_a_preparation_is_shown_apart_from_the_cost_of_the_request(result, tmp_path):
+    cost = Cost(sample_gradients=4321, payload_bytes=25_000_000, simulated_seconds=7.5)
+    shown = with_changed(result, "fine-tune", preparation=cost)
+    page = shown.write_report(tmp_path / "a.html").read_text()
+    figure = " ".join(text.get_text() for text in shown.plot().axes[0].texts)
+    for text in (str(shown), page, figure):
+        assert "4,321 gradients, 25 MB, 7.5 s of simulated" in " ".join(text.split())
+    assert "preparation" not in str(result)
+    frame, before = shown.to_frame(), result.to_frame()
+    assert frame[before.columns].equals(before)
+    assert list(frame.filter(like="preparation").loc["fine-tune"]) == [4321, 25e6, 7.5]
+    assert frame.filter(like="preparation").loc["retrain"].isna().all()
 
 
 def test_the_network_is_retrained_once(run, monkeypatch):

@@ -1,4 +1,4 @@
-"""Small exact statistics that several layers need."""
+"""Small exact statistics and number formats that several layers need."""
 
 from decimal import ROUND_CEILING, Context, Decimal
 
@@ -162,3 +162,17 @@ def _twice_average_ranks(ordered: NDArray[np.float64]) -> NDArray[np.int64]:
     last = np.where(ends, places, size)[..., ::-1]
     last = np.minimum.accumulate(last, axis=-1)[..., ::-1]
     return np.asarray(first + last + 2, dtype=np.int64)
+
+
+def short(value: float) -> str:
+    """Return a count with three digits and k, M or G, e.g. ``"1.2 M"``."""
+    for size, unit in ((1e9, " G"), (1e6, " M"), (1e3, " k")):
+        if abs(value) >= size:
+            return f"{value / size:.3g}{unit}"
+    return f"{value:.3g}"
+
+
+def size(count: float) -> str:
+    """Return a number of bytes with three digits and its unit, e.g. ``"1.2 MB"``."""
+    number, _, prefix = short(count).partition(" ")
+    return f"{number} {prefix}B"

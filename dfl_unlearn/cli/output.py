@@ -100,6 +100,7 @@ def outcome_json(outcome: "Outcome", table: "ResultsTable") -> dict[str, Any]:
         "pending": {str(i): outcome.residual_influence[i][0] for i in outcome.pending},
         "notes": list(outcome.notes),
         "cost": asdict(outcome.cost),
+        "preparation": outcome.preparation and asdict(outcome.preparation),
         "metrics": [row for row in table.rows if row["peer"] == -1],
     }
 

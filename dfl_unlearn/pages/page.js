@@ -169,7 +169,9 @@ page.cell = function (row, column) {
 
 page.number = function (text) {
   const found = page.NUMBER.exec(text);
-  return found ? parseFloat(found[0].replaceAll(",", "").replace("\u2212", "-")) : NaN;
+  if (!found) return NaN;
+  const unit = { " kB": 1e3, " MB": 1e6, " GB": 1e9 }[text.slice(-3)] ?? 1;
+  return unit * parseFloat(found[0].replaceAll(",", "").replace("\u2212", "-"));
 };
 
 page.sort = function (table, column, descending) {

@@ -18,6 +18,7 @@ from scipy.optimize import isotonic_regression
 
 from dfl_unlearn._base import validate
 from dfl_unlearn._base.naming import number_and_name
+from dfl_unlearn._base.stats import short
 
 WIDTH = 7.6  # inches: 1140 pixels, the width of a page
 COLUMN, TWO_COLUMNS = 3.3, 6.9  # inches: what a figure fills in most journals
@@ -135,20 +136,6 @@ def _letters(fonts: tuple[str, ...]) -> frozenset[int]:
 
     files = (findfont(FontProperties(family=[font])) for font in fonts)
     return frozenset().union(*(get_font(file).get_charmap() for file in files))
-
-
-def short(value: float) -> str:
-    """Return a count with three digits and k, M or G, e.g. ``"1.2 M"``."""
-    for size, unit in ((1e9, " G"), (1e6, " M"), (1e3, " k")):
-        if abs(value) >= size:
-            return f"{value / size:.3g}{unit}"
-    return f"{value:.3g}"
-
-
-def size(count: float) -> str:
-    """Return a number of bytes with three digits and its unit, e.g. ``"1.2 MB"``."""
-    number, _, prefix = short(count).partition(" ")
-    return f"{number} {prefix}B"
 
 
 def percent(fraction: float) -> str:

@@ -8,9 +8,10 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 from matplotlib.ticker import MaxNLocator
 
+from dfl_unlearn._base.stats import short, size
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.plots import plots
-from dfl_unlearn.plots._style import GREY, INK, STATUS, short, size
+from dfl_unlearn.plots._style import GREY, INK, STATUS
 from dfl_unlearn.plots.paper.figure import (
     Rows,
     keep_rows,

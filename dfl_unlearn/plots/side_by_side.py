@@ -16,9 +16,10 @@ from matplotlib.lines import Line2D
 from matplotlib.patches import Rectangle
 
 from dfl_unlearn._base import validate
+from dfl_unlearn._base.stats import short, size
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 from dfl_unlearn.plots import plots
-from dfl_unlearn.plots._style import GREY, INK, STATUS, TWO_COLUMNS, short, size
+from dfl_unlearn.plots._style import GREY, INK, STATUS, TWO_COLUMNS
 from dfl_unlearn.plots.paper.figure import MARGIN, heading, keep_rows, resize, room
 from dfl_unlearn.plots.paper.text import (
     height_of,
@@ -29,6 +30,7 @@ from dfl_unlearn.plots.paper.text import (
     wrapped,
 )
 from dfl_unlearn.results.side_by_side import (
+    PREPARATION,
     UNCONVERGED,
     Column,
     Row,
@@ -45,6 +47,7 @@ _COSTS: dict[str, tuple[str, str, Callable[[float], str]]] = {
     "gradients": ("gradients computed", "gradient_evaluations", short),
     "bytes": ("data sent", "payload_bytes", size),
     "messages": ("messages sent", "messages", short),
+    "peers": ("peers that compute", "computing_peers", short),
     "time": ("network time", "simulated_seconds", "{:,.1f} s".format),
 }
 
@@ -83,10 +86,12 @@ def comparison(
         figure: The figure to fill.
         metrics: The scores to show; None is the one that tells most about what was
             forgotten, the test score, and those that ``compare`` was asked for.
-        costs: Any of ``gradients``, ``bytes``, ``messages`` and ``time`` (of the
-            simulated network); None is the first, on a wide figure the first two.
+        costs: Any of ``gradients``, ``bytes``, ``messages``, ``peers`` and ``time``
+            (of the simulated network); None is the first, on a wide figure the first
+            two.
         notes: Whether to write below what the strokes mark, which protocols take
-            longer than retraining, and that training had not converged.
+            longer than retraining, what a preparation cost, and that training had not
+            converged.
 
     Raises:
         MissingInputError: If there is no outcome to compare.
@@ -125,7 +130,7 @@ def comparison(
         if notes and "time" not in costs and (slower := _slower(table.rows)):
             pen.note(f"Slower than retraining in simulated time: {', '.join(slower)}.")
         for note in table.notes if notes else ():
-            if note in view.remarks:
+            if note in view.remarks or PREPARATION in note:
                 pen.note(note)
             elif note.startswith(UNCONVERGED):
                 pen.note(note.partition(". ")[0] + ".")
@@ -159,7 +164,8 @@ def _columns(
         full = 1.0 if column.unit == "fraction" else None
         yield _Bars(title, values, column.shown, full)
     for title, field, text in map(_COSTS.__getitem__, costs):
-        yield _Bars(title, [getattr(row.cost, field, math.nan) for row in rows], text)
+        costs_of = (getattr(row.cost, field, None) for row in rows)
+        yield _Bars(title, [math.nan if c is None else c for c in costs_of], text)
 
 
 def _slower(rows: Sequence[Row]) -> list[str]:
@@ -177,6 +183,7 @@ def _data(table: SideBySide, row: Row) -> dict[str, Any]:
         "gradients": row.cost.gradient_evaluations if row.cost else None,
         "bytes": row.cost.payload_bytes if row.cost else None,
         "messages": row.cost.messages if row.cost else None,
+        "peers": row.cost.computing_peers if row.cost else None,
         "time": row.cost.simulated_seconds if row.cost else None,
         "claim": row.status,
         "epsilon": certificate.epsilon if certificate else None,

@@ -9,6 +9,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
+from dfl_unlearn._base.stats import size
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.plots import plots
 from dfl_unlearn.plots._style import (
@@ -19,7 +20,6 @@ from dfl_unlearn.plots._style import (
     STATUS,
     log_axis,
     percent_axis,
-    size,
 )
 from dfl_unlearn.plots.paper.figure import (
     Rows,

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from dfl_unlearn._base.stats import round_up
+from dfl_unlearn._base.stats import round_up, size
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.requests.text import request_words
@@ -24,8 +24,16 @@ from dfl_unlearn.unlearning.cost import Cost
 TRIGGER = "attack-success"
 CLASS = "test-accuracy-gone"
 UNCONVERGED = "Training had not converged"
+PREPARATION = "also needs a preparation"
 MOST_NAMED = 5
 """Protocols that a headline names; of more it gives the range."""
+COSTS = {
+    "gradients": "per sample, summed over all peers",
+    "bytes": "sent in all messages",
+    "peers": "how many compute",
+    "time": "on the simulated network",
+}
+"""The cost columns of every comparison, and what they mean."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,6 +83,11 @@ class Row:
     def cost(self) -> Cost | None:
         """What the protocol took; None in the yardsticks."""
         return None if self.outcome is None else self.outcome.cost
+
+    @property
+    def costs(self) -> tuple[str, ...]:
+        """The cells under ``COSTS``; "-" for what an older outcome did not store."""
+        return ("",) * len(COSTS) if self.cost is None else _cost_cells(self.cost)
 
     @property
     def status(self) -> str:
@@ -192,6 +205,16 @@ def side_by_side(view: ResultsView) -> tuple[SideBySide, ...]:
     )
 
 
+def _cost_cells(cost: Cost) -> tuple[str, str, str, str]:
+    peers, seconds = cost.computing_peers, cost.simulated_seconds
+    return (
+        f"{cost.gradient_evaluations:,}",
+        size(cost.payload_bytes),
+        "-" if peers is None else f"{peers:,}",
+        "-" if math.isnan(seconds) else f"{seconds:,.{1 if seconds >= 1 else 2}f} s",
+    )
+
+
 def _further(metric: str) -> Column:
     """Return the column of any registered metric."""
     entry = metrics.get(metric)
@@ -213,9 +236,9 @@ def _of_request(
     yardsticks += [row for row in again if row.scores][:1]
     what = request_words(request, run.topology.labels)
     if request.kind in ("peer", "class") and not request.is_nothing:
-        size = request.size(run.data)
+        count = request.size(run.data)
         what = f"{what[:-1]}, " if what.endswith(")") else f"{what} ("
-        what += f"{size:,} row{'' if size == 1 else 's'})"
+        what += f"{count:,} row{'' if count == 1 else 's'})"
     measured = {metric for row in tried for metric in row.scores}
     shown = [column for column in columns if column.metric in measured]
     before, *others = (row.scores.get(TRIGGER, math.nan) for row in yardsticks)
@@ -252,6 +275,14 @@ def _row(
 def _notes(
     run: TrainedRun, yardsticks: Sequence[Row], tried: Sequence[Row]
 ) -> Iterator[str]:
+    for row in tried:
+        if row.outcome and row.outcome.preparation:
+            gradients, sent, _, seconds = _cost_cells(row.outcome.preparation)
+            yield (
+                f"{row.name} {PREPARATION}, once before any request and not "
+                f"included in its row: {gradients} gradients, {sent}, {seconds} of "
+                "simulated time."
+            )
     if sign := unconverged(run) or _gain(run, yardsticks, tried):
         yield (
             f"{UNCONVERGED}: {sign}. What a protocol gains here comes "

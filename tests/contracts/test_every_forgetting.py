@@ -133,6 +133,7 @@ def look_alike(protocol, request, *runs):
 
 CLAIMING = {
     "retrain": PROTOCOLS["retrain"],
+    "fast-retrain": PROTOCOLS["fast-retrain"],
     "rewind": AtPeer(method="original", reentry="rewind_network"),
     "newton-fisher": NewtonFisher(),
     "newton-fisher,at-once": NewtonFisher(recovery_rounds=0),

@@ -287,6 +287,12 @@ def test_numbers_are_sorted_as_numbers_and_what_is_missing_stays_last(browser, f
             assert values == sorted(values, reverse=direction < 0)
 
 
+def test_bytes_are_sorted_by_their_size_not_by_their_digits(browser, file):
+    with opened(browser, file) as page:
+        sizes = page.js("['900 B', '431 kB', '1.8 MB', '2 GB'].map(page.number)")
+    assert sizes == pytest.approx([900, 431e3, 1.8e6, 2e9])
+
+
 def test_the_button_and_the_system_change_the_theme_of_page_and_figures(browser, file):
     ink = "getComputedStyle(document.querySelector('#accuracy .xtick text')).fill"
     paper = "getComputedStyle(document.body).backgroundColor"

@@ -6,6 +6,7 @@ import pytest
 from matplotlib.colors import to_rgba
 from results.handmade import made_outcome, made_run, three_outcomes
 
+from dfl_unlearn._base.stats import short, size
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.errors import (
     InvalidArgumentError,
@@ -14,15 +15,7 @@ from dfl_unlearn.errors import (
     UnknownNameError,
 )
 from dfl_unlearn.plots import draw, plots, render, save_figures
-from dfl_unlearn.plots._style import (
-    CURVES,
-    INFLUENCE,
-    STATUS,
-    label,
-    short,
-    size,
-    spread_out,
-)
+from dfl_unlearn.plots._style import CURVES, INFLUENCE, STATUS, label, spread_out
 from dfl_unlearn.plots.paper.text import wrapped
 from dfl_unlearn.plots.topology import layout, shown_rounds
 from dfl_unlearn.record.influence import mixing_power

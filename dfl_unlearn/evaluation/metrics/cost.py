@@ -72,10 +72,18 @@ def cost_hops(view: EvaluationView) -> Tensor:
     return _number(view.outcome.cost.hops)
 
 
+@metrics.register("cost-computing-peers")
+@measures(unit="peers", worlds=("after",))
+def cost_computing_peers(view: EvaluationView) -> Tensor:
+    """Peers that compute on their data; NaN where that is unknown."""
+    peers = view.outcome.cost.computing_peers
+    return _number(math.nan if peers is None else peers)
+
+
 @metrics.register("cost-wall-seconds")
 @measures(unit="seconds", worlds=("after",))
 def cost_wall_seconds(view: EvaluationView) -> Tensor:
-    """Elapsed time of the protocol."""
+    """Elapsed time of the protocol, without evaluation."""
     return _number(view.outcome.cost.wall_seconds)
 
 

@@ -8,7 +8,13 @@ from dfl_unlearn.accounting.certificate import CLAIMED
 from dfl_unlearn.pages import wording
 from dfl_unlearn.pages.runs.certificates import claims
 from dfl_unlearn.results.figures.series import CLAIM_WORDS
-from dfl_unlearn.results.side_by_side import Column, Row, SideBySide, side_by_side
+from dfl_unlearn.results.side_by_side import (
+    COSTS,
+    Column,
+    Row,
+    SideBySide,
+    side_by_side,
+)
 from dfl_unlearn.results.view import ResultsView
 
 Example = tuple[str, str, str, ResultsView]
@@ -69,7 +75,7 @@ def _setting(view: ResultsView) -> Html:
 
 def _compared(view: ResultsView, table: SideBySide) -> Html:
     lead = wording.sentence(table.headline.removeprefix(f"{_title(table)}: "))
-    head = ["network", *(c.title for c in table.columns), "gradients", "messages"]
+    head = ["network", *(c.title for c in table.columns), *COSTS]
     rows = (_cells(table, row) for row in table.rows)
     notes = (*_departures(view, table), *table.notes)
     return h.tag(
@@ -98,13 +104,12 @@ def _cells(table: SideBySide, row: Row) -> list[object]:
         for k, column in enumerate(table.columns)
     ]
     if row.cost is None:
-        return [h.tag("span", row.name, class_="yardstick"), *scores, "", "", ""]
+        return [h.tag("span", row.name, class_="yardstick"), *scores, *row.costs, ""]
     rest = row.claim.removeprefix(CLAIM_WORDS[row.status]).removeprefix(", ")
     return [
         h.tag("span", row.name, data_claim=row.claim),  # shown on a narrow screen
         *scores,
-        f"{row.cost.gradient_evaluations:,}",
-        f"{row.cost.messages:,}",
+        *row.costs,
         h.join(wording.badge(row.status), " ", h.tag("span", rest, class_="whole")),
     ]
 
@@ -134,7 +139,7 @@ def _legend(table: SideBySide) -> Html:
     terms = [(column.title, column.meaning) for column in table.columns]
     if any(row.world == "reference" for row in table.rows):
         terms.append(("retrained", "trained anew without the data, which is the aim"))
-    terms.append(("gradients", "the work, counted per row of data"))
+    terms += COSTS.items()
     if any(row.status in CLAIMED for row in table.rows):
         claim = (
             "what is guaranteed; a smaller ε is stronger, and none covers whoever kept "

@@ -36,6 +36,7 @@ def methods(view: ResultsView) -> Html:
                 f"{cost.gradient_evaluations:,}",
                 f"{cost.messages:,}",
                 f"{cost.payload_bytes:,}",
+                wording.number(cost.computing_peers, ""),
                 f"{cost.rounds:,}",
                 f"{cost.wall_seconds:.2f}",
                 f"{cost.simulated_seconds:.2f}",
@@ -48,6 +49,7 @@ def methods(view: ResultsView) -> Html:
         "gradient evaluations",
         "messages",
         "bytes sent",
+        "peers that compute",
         "rounds",
         "seconds",
         "simulated seconds",
@@ -58,7 +60,9 @@ def methods(view: ResultsView) -> Html:
             _gap_and_cost(view, retraining_gaps(view, "test")),
             _forgotten(retraining_gaps(view, "forget")),
         ),
-        h.folded("All costs", h.table("", head, rows, range(2, 9)), class_="printed"),
+        h.folded(
+            "All costs", h.table("", head, rows, range(2, len(head))), class_="printed"
+        ),
     )
 
 

@@ -24,6 +24,8 @@ from dfl_unlearn.results.figures.sweep_lines import Group, SweepLines, with_clai
 COSTS = (
     ("cost-gradient-evaluations", "gradient evaluations"),
     ("cost-payload-bytes", "bytes sent"),
+    ("cost-computing-peers", "peers that compute"),
+    ("cost-simulated-seconds", "seconds, simulated"),
     ("cost-wall-seconds", "seconds, measured"),
 )
 MOST_TOLD = 600

@@ -1,8 +1,8 @@
-"""Fast retraining: the cheapest way here to a model that never saw the forget set.
+"""Fast retraining: a model fitted from scratch by the unlearning protocols' solvers.
 
-``retrain`` repeats the run's gossip training, which is rarely the cheapest way to fit
-the retain set. This baseline gives retraining the solvers that the unlearning protocols
-use, without their noise and without the trained model.
+``retrain`` repeats the run's gossip training, whose cost grows with its rounds however
+easy the problem is. This baseline gives retraining the solvers of ``newton-fisher`` and
+``rr-du``, without their noise and without the trained model.
 """
 
 from dataclasses import dataclass, replace
@@ -57,7 +57,7 @@ class _Fit:
 @protocols.register("fast-retrain")
 @dataclass(frozen=True, kw_only=True)
 class FastRetrain:
-    """Retrain from scratch by the cheapest solver: L-BFGS, or a random-walk token.
+    """Retrain from scratch with few gradients: by L-BFGS, or a random-walk token.
 
     A strongly convex model is solved from zero by L-BFGS, with one all-reduce for each
     gradient. Any other model is trained from its initial parameters by the token of

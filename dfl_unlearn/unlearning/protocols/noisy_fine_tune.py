@@ -35,7 +35,7 @@ from dfl_unlearn.unlearning.requests.dissemination import check_goes_on
 @protocols.register("noisy-fine-tune")
 @dataclass(frozen=True, kw_only=True)
 class NoisyFineTune:
-    """Clip, add noise, train again: a certified restart, as dear as retraining.
+    """Clip, add noise, train again: a certified restart at retraining's cost.
 
     Attributes:
         epsilon: Privacy loss of all messages after the request.

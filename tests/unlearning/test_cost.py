@@ -1,0 +1,65 @@
+"""Costs count the peers that compute, from the work in the message log."""
+
+from dataclasses import replace
+
+import pytest
+from networks import blobs
+
+from dfl_unlearn import AtPeer, ForgetRequest, NewtonFisher, simulate, unlearn
+from dfl_unlearn.engine.config import SimulationConfig, trainers
+from dfl_unlearn.engine.messages.log import MessageLog
+from dfl_unlearn.unlearning.cost import Cost, with_traffic
+
+DATA = blobs([8, 6, 7, 9])
+CONFIG = SimulationConfig(rounds=4)
+SAMPLES = ForgetRequest.samples(peer=1, indices=[0, 3])
+PEER = ForgetRequest.whole_peer(2)
+ALONE = NewtonFisher(
+    scope="view_joint", curvature="local", residual_cap=600.0, recovery_rounds=0
+)
+
+
+@pytest.fixture(scope="module")
+def run():
+    return simulate("ring", DATA, "logistic", CONFIG)
+
+
+@pytest.mark.parametrize(
+    ("protocol", "request_", "peers"),
+    [
+        ("retrain", SAMPLES, 4),
+        ("retrain", PEER, 3),
+        ("fast-retrain", PEER, 3),
+        ("fine-tune", PEER, 3),
+        ("noisy-fine-tune", PEER, 3),
+        ("newton-fisher", PEER, 3),
+        (ALONE, SAMPLES, 1),
+        ("rr-du", SAMPLES, 4),
+        ("at-peer", SAMPLES, 1),
+        (AtPeer(method="original"), SAMPLES, 0),
+        (AtPeer(gossip_after="train", gossip_rounds=1), SAMPLES, 4),
+        ("certified-removal", PEER, 3),
+        ("fed-eraser", PEER, 3),
+        ("projected-ascent", PEER, 4),
+    ],
+)
+def test_peers_that_only_relay_or_receive_do_not_count(run, protocol, request_, peers):
+    assert unlearn(run, request_, protocol).cost.computing_peers == peers
+
+
+def test_event_driven_training_counts_the_peers_that_take_a_turn():
+    config = replace(CONFIG, trainer=trainers.build("async-gossip"))
+    run = simulate("ring", DATA, "logistic", config)
+    assert unlearn(run, PEER, "retrain").cost.computing_peers == 3
+
+
+def test_training_rounds_that_logged_no_work_leave_the_peers_unknown(run):
+    local, trained = Cost(sample_gradients=50), Cost(sample_gradients=50, rounds=2)
+    assert with_traffic(local, MessageLog(), run, 1).computing_peers == 1
+    assert with_traffic(trained, MessageLog(), run, 1).computing_peers is None
+
+
+def test_a_sum_of_costs_has_the_most_peers_that_are_known():
+    two, three = Cost(computing_peers=2), Cost(computing_peers=3)
+    assert (Cost() + two + three + Cost()).computing_peers == 3
+    assert (Cost() + Cost()).computing_peers is None
