@@ -40,6 +40,7 @@ LAYERS = (
 # Folders of a part, lowest first: each may import from those before it only. Modules
 # beside the folders hold what all of them use, and what puts them together.
 FOLDERS = {
+    "curvature": ("stored",),
     "accounting": ("books", "bounds", "noise"),
     "data": ("formats", "requests", "assembly", "extractors"),
     "models": ("stacks", "modules"),
@@ -63,6 +64,7 @@ FOLDERS = {
         "one_model",
         "methods",
         "newton",
+        "one_shot",
         "rr_du",
         "rewind",
         "at_peer",

@@ -95,7 +95,10 @@ def _fault(name):
 
 FAULTS = {name: _fault(name) for name in fault_models}
 TRAINERS = {
-    name: _trainer(name) for name in trainers if not required_names(trainers.get(name))
+    name: _trainer(name)
+    for name in trainers
+    # The closed form trains one model only: see engine/test_least_squares.py.
+    if not required_names(trainers.get(name)) and name != "least-squares"
 }
 VARIANTS = dict(variant for name in TRAINERS for variant in _variants(name)) | {
     "async-gossip,parts": _trainer("async-gossip", parts=3),

@@ -119,7 +119,7 @@ class KfacFisher:
         """
         model, theta = objective.model, theta.double()
         layers = check_kfac(model)
-        sides = [_sides(layer) for layer in layers]
+        sides = [factor_shape(layer) for layer in layers]
         inputs = [torch.zeros(a, a, dtype=torch.float64) for a, _ in sides]
         outputs = [torch.zeros(b, b, dtype=torch.float64) for _, b in sides]
         total = float(objective.weights.sum())
@@ -132,7 +132,7 @@ class KfacFisher:
             written = [calls[layer.name][1] for layer in layers]
             for label, share in label_law(model, given):
                 slopes = torch.autograd.grad(
-                    _total_loss(given, label),
+                    total_loss(given, label),
                     written,
                     retain_graph=True,
                     materialize_grads=True,
@@ -189,11 +189,11 @@ def check_kfac(model: FlatModel) -> tuple[MatrixLayer, ...]:
     check_labels(model, "model")
     layers = matrix_layers(model)
     for layer in layers:
-        if max(_sides(layer)) > MAX_DENSE:
+        if max(factor_shape(layer)) > MAX_DENSE:
             raise UnsupportedModelError(
                 f"model: layer {layer.name or 'itself'!r} must have <= {MAX_DENSE} "
-                f"inputs and outputs for dense Kronecker factors, got {_sides(layer)}; "
-                "use curvature='diag_fisher'"
+                f"inputs and outputs for dense Kronecker factors, got "
+                f"{factor_shape(layer)}; use curvature='diag_fisher'"
             )
     return layers
 
@@ -204,13 +204,13 @@ def balance(a: Tensor, g: Tensor) -> float:
     return sqrt(mean_a / mean_g) if mean_a > 0 and mean_g > 0 else 1.0
 
 
-def _sides(layer: MatrixLayer) -> tuple[int, int]:
+def factor_shape(layer: MatrixLayer) -> tuple[int, int]:
     """Return the sides of A and of G."""
     outputs = layer.weight.shape[0]
     return layer.weight.size // outputs + (layer.bias is not None), outputs
 
 
-def _total_loss(outputs: Tensor, labels: Tensor) -> Tensor:
+def total_loss(outputs: Tensor, labels: Tensor) -> Tensor:
     """Return the sum of the losses of what ``predict`` gave.
 
     Rows do not influence each other, so its gradient in a layer's outputs is that of

@@ -11,6 +11,7 @@ from dfl_unlearn.data.assembly.classes import whole_targets, with_classes
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import SimulationConfig, trainers
+from dfl_unlearn.engine.trainers.least_squares import LeastSquares
 from dfl_unlearn.errors import DataError, InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.given import classifies
@@ -106,7 +107,8 @@ def check_schedule(config: SimulationConfig, topology: Topology) -> None:
     if isinstance(schedule, ListedNetworks):
         schedule.check_training(config.rounds)
     schedule.at(0)
-    if hasattr(trainer, "network") or trainer.form == "events":
+    solves = isinstance(trainer, LeastSquares)
+    if solves or hasattr(trainer, "network") or trainer.form == "events":
         return  # they do not mix by these weights
     name = trainers.find(trainer) or type(trainer).__name__
     has_mass = config.faults and config.faults.weight_policy == "push_sum"

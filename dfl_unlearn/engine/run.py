@@ -32,6 +32,7 @@ from dfl_unlearn.engine.messages.transport import Guard, Transport
 from dfl_unlearn.engine.run_text import history_line, run_facts
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.trainers.contract import mixing_networks
+from dfl_unlearn.engine.trainers.least_squares import for_model
 from dfl_unlearn.engine.trainers.theory import trust_in_liars
 from dfl_unlearn.errors import (
     InvalidArgumentError,
@@ -119,8 +120,8 @@ class TrainedRun:
         guard: Holds messages back, in an attempt whose claim is about all of them.
         ahead: Rounds by which the network's clock is ahead of ``state.round``; steps
             of communication in which nobody trained.
-        personal: What peers keep beside the models, by peer and name, as the last
-            request left it; see ``engine.folder.personal``.
+        personal: What peers keep beside the models, by peer and name, as training or
+            the last request left it; see ``engine.folder.personal``.
         refusals: Attempts that the rows they were about turned down.
         keyed: Whether every attempt in the run's folder has noise of its own. False for
             runs of version 0.1.0, whose attempts on one request share a noise vector;
@@ -191,6 +192,7 @@ class TrainedRun:
         topology, data = matched(topology, data)
         data = labelled_for(model, data)
         model = as_model(model, data)
+        config = for_model(config, model)
         if isinstance(states, str | Path):
             states = torch.from_numpy(read_arrays(states, names=("params",))["params"])
         validate.of_type(Tensor, why="or the path of a file", states=states)

@@ -30,13 +30,14 @@ def run_facts(run: "TrainedRun") -> dict[str, str]:
     network, data = run.topology, run.data
     links = "arcs" if network.directed else "links"
     count = len(network.members) if network.server else network.graph.number_of_edges()
+    rounds = f"{run.state.round} round{'s' * (run.state.round != 1)}"
     facts = {
         "network": f"{network.name or 'own graph'}, {len(network.members)} peers, "
         f"{count:,} {links}",
         "data": f"{data.name}, {_sizes(data.retained[network.members])}, "
         f"{len(data.test):,} test rows",
         "model": _model(run),
-        "training": f"{run.state.round} rounds, seed {run.config.seed}{_score(run)}",
+        "training": f"{rounds}, seed {run.config.seed}{_score(run)}",
     }
     if (schedule := run.config.schedule) is not None:
         name = schedules.find(schedule) or type(schedule).__name__
@@ -105,7 +106,7 @@ def _sizes(rows: NDArray[np.int64]) -> str:
 def _model(run: "TrainedRun") -> str:
     recipe = run.model.recipe or {}
     name = str(recipe.get("use", "own module"))
-    words = f"{name}, {run.model.size:,} parameters, {run.model.loss_name} loss"
+    words = f"{name}, {run.model.size:,} parameters, {run.model.loss_label} loss"
     if name == "linearized":
         return f"{words}, network: {recipe['network']}"
     if getattr(run.model, "start", None) is not None:

@@ -25,6 +25,8 @@ from dfl_unlearn.engine.rounds.history import peer_scores, versions
 from dfl_unlearn.engine.rounds.shard import local_parts
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.trainers.contract import method_of
+from dfl_unlearn.engine.trainers.d_sgd import DSgd
+from dfl_unlearn.engine.trainers.least_squares import for_model
 from dfl_unlearn.engine.trainers.push_sum import PushSum
 from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.engine.training.loop import (
@@ -35,7 +37,9 @@ from dfl_unlearn.engine.training.loop import (
     train,
 )
 from dfl_unlearn.engine.training.memory import retraining_memory, training_memory
+from dfl_unlearn.engine.training.private import record_plan
 from dfl_unlearn.engine.training.probe import with_fastest_kernel
+from dfl_unlearn.engine.training.statistics import check_statistics
 from dfl_unlearn.errors import InvalidArgumentError, TopologyError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.given import as_model
@@ -134,9 +138,9 @@ def simulate(
         config = converging(
             data, model, rounds=rounds, seed=0 if seed is None else seed
         )
-        if topology.stochastic == "column":
+        if topology.stochastic == "column" and config.trainer == DSgd():
             config = replace(config, trainer=PushSum())
-    config = on_network(config, topology)
+    config = on_network(for_model(config, model), topology)
     check_start(topology, data, model, config, execution, stored=folder is not None)
     if folder is not None:
         from dfl_unlearn.engine.folder.stored import check_storable, open_folder
@@ -316,7 +320,9 @@ def check_start(
             f"topology: must have one peer per part of the data, got {topology.n} "
             f"peers and data for {data.n}; use load_topology(..., n={data.n})"
         )
-    config = on_network(config, topology)
+    config = on_network(for_model(config, model), topology)
+    if "curvature" in record_plan(config).parts:
+        check_statistics(model, data, config)
     check_schedule(config, topology)
     check_events(config, topology, model)
     check_network(config, topology)

@@ -278,7 +278,12 @@ class FlatModel:
     def __repr__(self) -> str:
         """Return name or class, size and loss in one line."""
         name = (self.recipe or {}).get("use", type(self._module).__name__)
-        return f"FlatModel({name}, {self.size:,} parameters, {self.loss_name} loss)"
+        return f"FlatModel({name}, {self.size:,} parameters, {self.loss_label} loss)"
+
+    @property
+    def loss_label(self) -> str:
+        """What texts call the loss."""
+        return self.loss_name
 
     @property
     def perceptron(self) -> LinearStack | None:

@@ -118,7 +118,7 @@ def classifies(
     """Tell whether a model can only mean classes by labels of these values."""
     binary = values in ((0, 1), (-1, 1))
     if isinstance(given, str):
-        return given in ("logistic", "head") and binary
+        return given in ("logistic", "head", "ridge-head") and binary
     with suppress(DflUnlearnError):  # ``as_model`` says what does not fit
         if isinstance(given, nn.Module):
             found = _with_loss(given, inputs, len(values), say=lambda *_: None)

@@ -88,14 +88,17 @@ class MatrixLayer:
         place.copy_(matrix.reshape(place.shape))
 
 
-def matrix_layers(model: FlatModel) -> tuple[MatrixLayer, ...]:
+def matrix_layers(
+    model: FlatModel, *, skip_others: bool = False
+) -> tuple[MatrixLayer, ...]:
     """Return a model's layers, if they are all linear layers or plain convolutions.
 
     Args:
         model: The model.
+        skip_others: Leave other layers out, instead of refusing the model.
 
     Returns:
-        The layers that have parameters; together they have all of them.
+        The layers that have parameters; together they have all that were not skipped.
 
     Raises:
         UnsupportedModelError: Naming the first layer that has parameters and is
@@ -107,6 +110,8 @@ def matrix_layers(model: FlatModel) -> tuple[MatrixLayer, ...]:
         if not own:
             continue
         objection = _objection(model, name, layer, own)
+        if objection and skip_others:
+            continue
         if objection:
             raise UnsupportedModelError(
                 f"module: layer {name or 'itself'!r} must be an nn.Linear or an "

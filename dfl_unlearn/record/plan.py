@@ -7,7 +7,7 @@ from dfl_unlearn._base import validate
 from dfl_unlearn.errors import InvalidArgumentError
 
 RecordPart = Literal[
-    "initial_state", "checkpoints", "gradient_norms", "training_residual"
+    "initial_state", "checkpoints", "gradient_norms", "training_residual", "curvature"
 ]
 
 _MOST_CHECKPOINTS = 8
@@ -21,15 +21,18 @@ class RecordPlan:
 
     Attributes:
         parts: Any of ``initial_state``, ``checkpoints`` (the state after some rounds),
-            ``gradient_norms`` (one number per round and peer, for influence) and
-            ``training_residual`` (how far the last mean model is from a minimizer).
+            ``gradient_norms`` (one number per round and peer, for influence),
+            ``training_residual`` (how far the last mean model is from a minimizer) and
+            ``curvature`` (the statistics of ``one-shot-newton``). The default is all
+            but the last, which ``ridge-head`` always keeps.
         every: Rounds between checkpoints; ``"auto"`` spreads at most eight of them
             evenly, fewer if they would not fit the budget.
-        memory_budget: Bytes that checkpoints may take in memory.
+        memory_budget: Bytes that checkpoints may take in memory; the peers' own
+            Hessians of ``curvature`` may take as much again.
     """
 
     parts: frozenset[RecordPart] = field(
-        default_factory=lambda: frozenset(get_args(RecordPart))
+        default_factory=lambda: frozenset(get_args(RecordPart)) - {"curvature"}
     )
     every: int | Literal["auto"] = "auto"
     memory_budget: int = 2**30

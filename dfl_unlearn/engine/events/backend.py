@@ -21,6 +21,7 @@ from dfl_unlearn.engine.events.work import Chunk, TurnWork
 from dfl_unlearn.engine.messages.clock import samples_each
 from dfl_unlearn.engine.rounds.chunks import configured_slots
 from dfl_unlearn.engine.rounds.inline import Inline
+from dfl_unlearn.engine.rounds.least_squares import ClosedForm, is_closed_form
 from dfl_unlearn.engine.rounds.recorder import Recorder, check_finite
 from dfl_unlearn.engine.rounds.shard import slot_names
 from dfl_unlearn.engine.state import PeerState
@@ -133,4 +134,6 @@ def in_process(config: SimulationConfig) -> Backend:
     """
     if own := method_of(config.trainer, "backend"):
         return cast(Backend, own())
+    if is_closed_form(config, 0):
+        return ClosedForm()
     return Events() if isinstance(config.trainer, EventTrainer) else Inline()

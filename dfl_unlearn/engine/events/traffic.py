@@ -11,6 +11,7 @@ from dfl_unlearn.engine.events.planner import periods
 from dfl_unlearn.engine.failures.draws import FaultDraws
 from dfl_unlearn.engine.messages.clock import gossip_links
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
+from dfl_unlearn.engine.rounds.least_squares import first_round, is_closed_form
 from dfl_unlearn.engine.trainers.asynchronous.contract import EventTrainer
 from dfl_unlearn.engine.trainers.contract import message_bytes, mixing_networks
 
@@ -47,6 +48,9 @@ def traffic(setup: EngineSetup, rounds: int) -> Traffic:
     else:
         size = HEADER_BYTES + message_bytes(setup.config, setup.model.size)
         each = [(count, count * size) for count in _in_common_rounds(setup, rounds)]
+        if each and is_closed_form(setup.config, 0):
+            log = first_round(setup).log
+            each[0] = len(log), log.nbytes
     messages, nbytes = np.array(each, dtype=np.int64).reshape(-1, 2).cumsum(axis=0).T
     return Traffic(rounds=np.arange(1, rounds + 1), messages=messages, bytes=nbytes)
 

@@ -2,6 +2,7 @@
 
 A method may keep some for the next request of its peer. One name has a meaning of its
 own: ``PINNED`` is a change that a peer adds to the shared model wherever it uses it.
+Names that begin with ``STATISTICS`` are those of ``engine.training.statistics``.
 """
 
 import hashlib
@@ -14,6 +15,7 @@ from torch import Tensor
 from dfl_unlearn.errors import StoreCorruptError
 
 PINNED = "pinned-change"
+STATISTICS = "curvature/"
 
 Personal = Mapping[int, Mapping[str, Tensor]]
 
@@ -33,6 +35,15 @@ def used_params(params: Tensor, personal: Personal) -> Tensor:
     for peer, change in pinned.items():
         used[peer] += change.to(used)
     return used
+
+
+def without_statistics(personal: Personal) -> Personal:
+    """Return personal state without curvature statistics."""
+    return {
+        peer: others
+        for peer, kept in personal.items()
+        if (others := {k: v for k, v in kept.items() if not k.startswith(STATISTICS)})
+    }
 
 
 def personal_to(personal: Personal) -> dict[str, Tensor]:

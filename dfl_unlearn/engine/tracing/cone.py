@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.events.reach import shares_of
 from dfl_unlearn.engine.failures.masses import pushed_weights
+from dfl_unlearn.engine.rounds.least_squares import is_closed_form
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.trainers.asynchronous.contract import EventTrainer
 from dfl_unlearn.engine.trainers.contract import mixing_networks
@@ -66,7 +67,8 @@ def light_cone(run: TrainedRun, owners: Sequence[int]) -> NDArray[np.bool_]:
 
 
 def _in_rounds(config: SimulationConfig) -> bool:
-    return config.trainer.form in ("atc", "cta", "gradient_tracking")
+    stepwise = config.trainer.form in ("atc", "cta", "gradient_tracking")
+    return stepwise and not is_closed_form(config, 0)
 
 
 def by_events(

@@ -38,6 +38,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.failures.rounds import RoundsOfFaults
 from dfl_unlearn.engine.folder.stored_influence import kept_influence
+from dfl_unlearn.engine.rounds.least_squares import is_closed_form
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.simulator import retrain, samples_per_round
 from dfl_unlearn.engine.state import PeerState
@@ -170,6 +171,12 @@ def by_mixing(
     """Yield where averaging alone carried what some peers added: ``mixing_power``."""
     if isinstance(run.config.trainer, EventTrainer):
         yield from by_events(run, sources, rounds)
+        return
+    if is_closed_form(run.config, 0):  # one sum gives every peer the same share
+        for source in sources:
+            trace = mixing_power(run.topology, source, rounds)
+            share = 1 / len(run.topology.members)
+            yield replace(trace, norms=np.full_like(trace.norms, share))
         return
     mixing, form = mixing_of(run, "mixing_power"), run.config.trainer.form
     if mixing is not None and len(sources) > 1:

@@ -16,8 +16,10 @@ from dfl_unlearn.data.assembly.bounds import public_square
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.given import labelled_for
+from dfl_unlearn.engine.trainers.least_squares import for_model
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.given import as_model
+from dfl_unlearn.models.ridge import RidgeHead
 
 FALL = ((0.4, 0.5), (0.55, 0.25), (0.7, 0.1), (0.85, 0.03))
 """Share of the rounds -> factor on the rate. Peers agree only as far as steps are
@@ -42,7 +44,8 @@ def converging(
 
     Linear models take plain steps, sized by the bound on the inputs.
     Networks use momentum where they classify inputs that are bounded by about
-    1, and Adam's otherwise. The rate falls in four stages.
+    1, and Adam's otherwise. The rate falls in four stages. ``ridge-head`` is solved in
+    closed form, in one round.
 
     Args:
         data: What the peers hold; its rows are not looked at.
@@ -60,6 +63,11 @@ def converging(
     validate.of_type(PeerData, data=data)
     data = labelled_for(model, data)
     model = as_model(model, data)
+    if isinstance(model, RidgeHead):  # the steps are for rounds after a request
+        local = LocalSteps(steps=STEPS, learning_rate=_steps(data, model, 1)[1])
+        asked = 1 if rounds is None else rounds
+        config = SimulationConfig(rounds=asked, seed=seed, local=local, dtype="float64")
+        return for_model(config, model)
     linear = model.convex and model.jacobian_bound is None
     usual = CONVEX_ROUNDS if linear else NETWORK_ROUNDS
     rounds = usual if rounds is None else rounds

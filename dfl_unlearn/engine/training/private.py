@@ -69,10 +69,10 @@ def draws_after(
 def record_plan(config: "SimulationConfig") -> RecordPlan:
     """Return what training may write down.
 
-    The training residual takes two sums over all peers that carry no noise; private
-    training leaves it out, so that protocols that need it say so.
+    The training residual and the curvature statistics take sums over all peers that
+    carry no noise; private training leaves them out.
     """
     plan = config.record
     if config.private is None:
         return plan
-    return replace(plan, parts=plan.parts - {"training_residual"})
+    return replace(plan, parts=plan.parts - {"training_residual", "curvature"})

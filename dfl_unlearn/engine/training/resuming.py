@@ -31,8 +31,9 @@ from dfl_unlearn.engine.folder.checkpoint import (
     newest_checkpoint,
     write_checkpoint,
 )
-from dfl_unlearn.engine.folder.commit import finish_commit
+from dfl_unlearn.engine.folder.commit import PERSONAL, finish_commit
 from dfl_unlearn.engine.folder.formats import write_manifest
+from dfl_unlearn.engine.folder.personal import without_statistics
 from dfl_unlearn.engine.folder.progress import Progress
 from dfl_unlearn.engine.folder.stored import (
     LEDGER,
@@ -67,6 +68,7 @@ from dfl_unlearn.engine.rounds.recorder import Recorded
 from dfl_unlearn.engine.run import TrainedRun, state_digest
 from dfl_unlearn.engine.scoring.estimate import describe_scoring
 from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.engine.trainers.least_squares import closed_form
 from dfl_unlearn.engine.training.early import with_fixed_rates
 from dfl_unlearn.engine.training.loop import train
 from dfl_unlearn.engine.training.private import TRAINING, charge_rounds, record_plan
@@ -188,6 +190,8 @@ def reopen(
         manifest = read_manifest(folder)
         if config is not None:
             config = on_network(config, read_topology(folder, manifest))
+            if _closed_form(manifest["training"]):
+                config = closed_form(config)
             config = replace(config, record=record_plan(config))
             if config.kernel == "probe":  # the run has the name of what that found
                 config = replace(config, kernel=manifest["training"]["kernel"])
@@ -284,6 +288,7 @@ def go_on(
         # No round was trained since the request: a committed state is its own digest.
         finished = replace(finished, digest=state_digest(finished.state))
     info = {**manifest["info"], **finished.info}
+    personal = load_personal(folder, manifest, peers=run.data.n, size=run.model.size)
     return finish_run(
         folder,
         manifest,
@@ -291,9 +296,7 @@ def go_on(
             finished,
             info=info,
             carried_out=carried_out_from(manifest),
-            personal=load_personal(
-                folder, manifest, peers=run.data.n, size=run.model.size
-            ),
+            personal=personal or finished.personal,
         ),
     )
 
@@ -334,6 +337,10 @@ def _check_complete(manifest: Mapping[str, Any]) -> None:
     carried_out_from(manifest)
 
 
+def _closed_form(training: Mapping[str, Any]) -> bool:
+    return bool(training["trainer"].get("use") == "least-squares")
+
+
 def _check_rounds(training: Mapping[str, Any], wanted: int) -> None:
     """Refuse fewer rounds, and more of them where that changes the earlier ones."""
     planned = training["rounds"]
@@ -341,6 +348,11 @@ def _check_rounds(training: Mapping[str, Any], wanted: int) -> None:
         raise ConfigMismatchError(
             f"training.rounds is {wanted} here but {planned} in the checkpoint; they "
             "may only grow"
+        )
+    if wanted > planned and _closed_form(training):
+        raise ConfigMismatchError(
+            f"training.rounds must stay {planned} for ridge-head, got {wanted}; it is "
+            "solved in closed form, so leave rounds out"
         )
     schedule = training["local"]["lr_schedule"]
     fixed = training["local"].get("cosine_rounds")
@@ -388,6 +400,8 @@ def _longer(run: Unfinished) -> Unfinished:
         os.unlink(folder.path(_DONE))
         sync_folder(folder.root)
         changes = {"ledger": list(ledger.head), "ahead": done.ahead}
+        if not without_statistics(done.personal):  # further training voids them
+            changes["personal"] = None
     planned = manifest.get("planned", [])  # none in older folders
     longer = {
         **manifest,
@@ -397,6 +411,8 @@ def _longer(run: Unfinished) -> Unfinished:
         "goes_on": {"round": first},  # it is longer than its config.json says
     }
     write_manifest(folder, longer)
+    if longer.get("personal") is None:
+        folder.path(PERSONAL).unlink(missing_ok=True)
     return replace(run, manifest=longer, finished=None)
 
 

@@ -179,7 +179,7 @@ def convexity(model: FlatModel) -> list[Assumption]:
     return [
         Assumption(
             name="convex loss",
-            value=model.loss_name if model.convex else "not convex",
+            value=model.loss_label if model.convex else "not convex",
             source="proven",
             state="held" if model.convex else "violated",
             note="by the model's registered type",

@@ -1,0 +1,201 @@
+r"""One Kronecker-factored Fisher step away from a forget set; nothing bounds its error.
+
+Per layer, :math:`A = \sum_r w_r a_r a_r^\top` of its inputs (the mean over positions)
+and :math:`S = \sum_r w_r s_r s_r^\top` of the loss's derivatives in its outputs (the
+sum over positions), as in ``curvature.kfac``. Each sample's label is drawn from the
+model by a number of its own, so that the same terms can be subtracted later.
+
+The step is :math:`v = (S \otimes A + \gamma I)^{-1} g`, with g the forget set's
+gradient. Training that stops acts like an l2 term of about 1/T, T being the sum of its
+learning rates, so the damping :math:`\gamma` is chosen among multiples of 1/T. Work is
+counted in per-sample gradients.
+"""
+
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dfl_unlearn._base.arrays import as_features
+from dfl_unlearn.curvature.kfac import factor_shape, total_loss
+from dfl_unlearn.curvature.kronecker import EIGH_PRODUCTS
+from dfl_unlearn.curvature.operators import Objective
+from dfl_unlearn.curvature.stored.triangles import packed, triangle_size, unpacked
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.layers import MatrixLayer, matrix_layers, traced
+
+_CHUNK = 128
+_DAMPINGS = 6.4 * 2 ** (-np.arange(16) / 2)  # times 1/T, largest first
+_USUAL = 8  # index of the damping that is taken where the forget set decides nothing
+_TRUST = 0.6  # predicted rise of the retained loss, over the forget set's weight
+_FORGOTTEN = 3.0  # median loss that counts as forgotten, over the loss of guessing
+
+
+def corrected_layers(model: FlatModel) -> tuple[MatrixLayer, ...]:
+    """Return the linear and convolutional layers; other parameters stay as they are."""
+    return matrix_layers(model, skip_others=True)
+
+
+def factor_sides(model: FlatModel) -> list[int]:
+    """Return the sides of A and S of every layer, in the order of the sums."""
+    return [side for layer in corrected_layers(model) for side in factor_shape(layer)]
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class FactorSums:
+    """Both factors of all layers over some samples.
+
+    Attributes:
+        sums: Their upper triangles, one after the other, float64.
+        work: What they took.
+        gradient_products: Multiplications of one per-sample gradient.
+    """
+
+    sums: Tensor
+    work: int
+    gradient_products: int
+
+
+def factor_sums(objective: Objective, theta: Tensor, draws: Tensor) -> FactorSums:
+    """Sum the factors over an objective's samples, with its weights.
+
+    - theta: The point, in the type that the network is run in.
+    - draws: One number in [0, 1) for every stored sample, shape ``(R,)``.
+    """
+    model = objective.model
+    layers = corrected_layers(model)
+    totals = [torch.zeros(s, s, dtype=torch.float64) for s in factor_sides(model)]
+    products = gradient_products = 0
+    for chunk in _chunks(objective):
+        x = as_features(objective.inputs[chunk], theta.dtype)
+        roots = torch.from_numpy(objective.weights)[chunk].sqrt().to(theta)
+        with traced(layers) as calls:
+            outputs = model.predict(theta.detach().requires_grad_(), x)
+        slopes = torch.autograd.grad(
+            total_loss(outputs, _drawn_labels(outputs.detach(), draws[chunk])),
+            [calls[layer.name][1] for layer in layers],
+            materialize_grads=True,
+        )
+        products = gradient_products = 0
+        for k, (layer, slope) in enumerate(zip(layers, slopes, strict=True)):
+            a, s = layer.positions(calls[layer.name][0]), layer.written(slope)
+            positions = a.shape[1]
+            for total, values in (
+                (totals[2 * k], a / math.sqrt(positions)),
+                (totals[2 * k + 1], s),
+            ):
+                flat = (values * roots[:, None, None]).flatten(0, 1)
+                total += flat.T @ flat
+                products += positions * triangle_size(len(total))
+            gradient_products += 3 * positions * layer.weight.size
+    return FactorSums(
+        sums=torch.cat([packed(total) for total in totals]),
+        work=math.ceil(objective.rows * (1 + products / gradient_products)),
+        gradient_products=gradient_products,
+    )
+
+
+def fisher_step(
+    forget: Objective,
+    theta: Tensor,
+    retained: FactorSums,
+    *,
+    retained_weight: float,
+    step_sizes: float,
+) -> tuple[Tensor, int]:
+    """Return the step, shape ``(P,)`` float64, and its work.
+
+    Dampings fall until the step leaves the trust region. A forgotten sample counts as
+    flipped if the longest step misclassifies it and ``theta`` does not. The shortest
+    step that gives these samples a high median loss is taken.
+
+    - forget: The forget set, with the weights that it had in the sums.
+    - retained: The factors of the retain set, whose weights add up to
+      ``retained_weight``.
+    - step_sizes: T.
+    """
+    model, weight = forget.model, float(forget.weights.sum())
+    share = weight / retained_weight
+    gradient = share * replace(forget, weights=forget.weights / weight).gradient(theta)
+    inverse = _Inverse(model, retained.sums / retained_weight, gradient)
+    moves: list[Tensor] = []
+    for damping in _DAMPINGS / step_sizes + model.l2:
+        move = inverse.damped(damping)
+        rise = float(gradient @ move - damping * move @ move) / 2
+        if moves and rise > _TRUST * share:
+            break
+        moves.append(move)
+    move, passes = _chosen(forget, theta, moves)
+    products = inverse.products + len(moves) * inverse.solve_products
+    work = forget.rows * (1 + passes / 3) + products / retained.gradient_products
+    return move, math.ceil(work)
+
+
+class _Inverse:
+    """Divides one gradient by the damped Kronecker products, in their eigenbases."""
+
+    def __init__(self, model: FlatModel, sums: Tensor, gradient: Tensor) -> None:
+        sides = factor_sides(model)
+        triangles = sums.split([triangle_size(side) for side in sides])
+        bases = [
+            torch.linalg.eigh(unpacked(triangle, side))
+            for triangle, side in zip(triangles, sides, strict=True)
+        ]
+        self._size, self._blocks = model.size, []
+        self.solve_products = 0
+        for k, layer in enumerate(corrected_layers(model)):
+            (of_a, inputs), (of_s, outputs) = bases[2 * k : 2 * k + 2]
+            rotated = outputs.T @ layer.matrix(gradient) @ inputs
+            values = torch.outer(of_s.clamp_min(0), of_a.clamp_min(0))
+            self._blocks.append((layer, inputs, outputs, rotated, values))
+            self.solve_products += rotated.numel() * sum(rotated.shape)
+        self.products = self.solve_products + EIGH_PRODUCTS * sum(s**3 for s in sides)
+
+    def damped(self, damping: float) -> Tensor:
+        move = torch.zeros(self._size, dtype=torch.float64)
+        for layer, inputs, outputs, rotated, values in self._blocks:
+            layer.put_(outputs @ (rotated / (values + damping)) @ inputs.T, move)
+        return move
+
+
+def _chosen(
+    forget: Objective, theta: Tensor, moves: list[Tensor]
+) -> tuple[Tensor, int]:
+    """Return one of the steps, and the forward passes over the forget set it took."""
+    usual = moves[: _USUAL + 1][-1]
+    if forget.model.loss_name == "squared-error":
+        return usual, 0
+    labels = forget.labels[torch.from_numpy(forget.weights > 0)]
+
+    @torch.no_grad()
+    def logits(move: Tensor | float) -> Tensor:
+        params = (theta + move).to(theta.dtype)
+        parts = (forget.inputs[chunk] for chunk in _chunks(forget))
+        return torch.cat([forget.model.predict(params, x) for x in parts])
+
+    before = logits(0.0)
+    flipped = (before.argmax(1) == labels) & (logits(moves[-1]).argmax(1) != labels)
+    if not flipped.any():
+        return usual, 2
+    for passes, move in enumerate(moves, start=3):
+        losses = torch.nn.functional.cross_entropy(
+            logits(move), labels, reduction="none"
+        )
+        if losses[flipped].median() >= _FORGOTTEN * math.log(before.shape[1]):
+            return move, passes
+    return usual, 2 + len(moves)
+
+
+def _chunks(objective: Objective) -> Iterator[Tensor]:
+    yield from torch.from_numpy(np.flatnonzero(objective.weights > 0)).split(_CHUNK)
+
+
+def _drawn_labels(outputs: Tensor, draws: Tensor) -> Tensor:
+    """Return labels from the model's own distribution; see ``samples.label_law``."""
+    if outputs.ndim == 1:
+        return outputs + 1
+    below = outputs.double().softmax(dim=1).cumsum(dim=1) < draws[:, None]
+    return below.sum(dim=1).clamp_max(outputs.shape[1] - 1)

@@ -1,0 +1,97 @@
+"""The backend of ``LeastSquares``: a closed-form first round, and what it costs."""
+
+import time
+
+import numpy as np
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn.curvature.stored.ridge import RidgeCost, RidgeSums
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.backend import EngineSetup, RoundInfo
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.messages.clock import protocol_seconds
+from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.engine.rounds.inline import Inline
+from dfl_unlearn.engine.rounds.recorder import Recorder
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.engine.trainers.least_squares import LeastSquares
+from dfl_unlearn.topology.graph import Topology
+
+
+class ClosedForm(Inline):
+    """Solves in round 0; later rounds, which follow a request, are D-SGD.
+
+    Attributes:
+        sums: Those of round 0; None where it was not run.
+        seconds: What that round took.
+    """
+
+    sums: RidgeSums | None = None
+    seconds = 0.0
+
+    def start(
+        self, setup: EngineSetup, state: PeerState, recorder: Recorder | None = None
+    ) -> None:
+        """Take over a state; it is not written to."""
+        self._setup = setup
+        super().start(setup, state, recorder)
+
+    def advance(self, t: int) -> RoundInfo:
+        """Run round t (from 0); the losses of round 0 are those of its solution."""
+        if t > 0:
+            return super().advance(t)
+        began, setup = time.perf_counter(), self._setup
+        data, config, model = setup.data, setup.config, setup.model
+        self.sums = RidgeSums.of(data, data.keep, per_class=_per_class(setup))
+        theta = solved(self.sums, data, model.l2).to(config.torch_dtype)
+        state = PeerState(params=theta.repeat(data.n, 1), round=1)
+        super().start(setup, state, self.recorder)
+        loss, norms = np.full(data.n, np.nan), np.zeros(data.n)
+        for peer in np.flatnonzero(data.retained).tolist():
+            loss[peer] = float(model.sample_losses(theta, data.local(peer)).mean())
+        self.recorder.after(t, loss, norms, state.params.clone)
+        transport = first_round(setup)
+        self.seconds = time.perf_counter() - began
+        return RoundInfo(
+            round=1,
+            loss=loss,
+            gradient_norms=norms,
+            seconds=self.seconds,
+            simulated_seconds=protocol_seconds(
+                transport.log,
+                config.clock.pace(data.n, setup.rng),
+                samples=0,
+                requester=0,
+            ),
+        )
+
+
+def solved(sums: RidgeSums, data: PeerData, l2: float) -> Tensor:
+    """Return ``sums.solve`` on one thread: equal sums give equal bits in every run."""
+    with limited_threads(1):
+        return sums.solve(data, l2)
+
+
+def is_closed_form(config: SimulationConfig, t: int) -> bool:
+    """Tell whether round t (from 0) of a training is the closed-form one."""
+    return t == 0 and isinstance(config.trainer, LeastSquares)
+
+
+def first_round(setup: EngineSetup, transport: Transport | None = None) -> Transport:
+    """Log work and messages of the closed-form round; None logs to a new transport."""
+    network, data, cost = setup.schedule, setup.data, RidgeCost.of(setup.data)
+    assert isinstance(network, Topology)  # schedules are refused
+    transport = Transport(network) if transport is None else transport
+    members: NDArray[np.int64] = network.members
+    transport.work(cost.per_sample * data.retained.astype(np.float64))
+    payload = cost.sums_bytes(_per_class(setup))
+    transport.all_reduce("least-squares sums", payload, int(members[0]))
+    transport.work(np.full(len(members), float(cost.solve)), members)
+    return transport
+
+
+def _per_class(setup: EngineSetup) -> bool:
+    trainer = setup.config.trainer
+    return isinstance(trainer, LeastSquares) and trainer.per_class
