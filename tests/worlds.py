@@ -109,11 +109,11 @@ class Watched:
 
     Attributes:
         releases: (value before the noise, sensitivity, noise of deviation 1) of each.
-        sent: Messages that were sent before the last charge.
+        sent: Log -> its messages before the last charge.
     """
 
     releases: list = field(default_factory=list)
-    sent: int = 0
+    sent: dict = field(default_factory=dict)
 
 
 @contextmanager
@@ -134,7 +134,7 @@ def watching():
         return noised
 
     def charged(self, *given, **fields):
-        seen.sent = max(map(len, logs), default=0)
+        seen.sent = {id(log): len(log) for log in logs}
         return charge(self, *given, **fields)
 
     with (
@@ -157,12 +157,13 @@ def published(outcome, seen):
     messages = [
         (m.source, m.target, m.nbytes, m.round, m.arrived) for m in outcome.messages
     ]
+    before = seen.sent.get(id(outcome.messages), 0)
     return {
         "text": str(certificate),
         "json": certificate.to_json(),
         "ledger": outcome.ledger.head,
         "accounts": str(outcome.ledger),
-        "messages": messages[0 if whole else seen.sent :],
+        "messages": messages[0 if whole else before :],
         "shape": tuple(outcome.state.params.shape),
         "status": outcome.status,
         "progress": outcome.progress,

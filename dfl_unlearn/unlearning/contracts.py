@@ -92,6 +92,9 @@ class Outcome:
         personal: What peers keep beside the models afterwards, by peer and name; never
             mixed with anybody's. It replaces the run's: what a protocol does not hand
             on is gone.
+        preparation: What the stored statistics took that the protocol worked from; no
+            part of ``cost``. None without any, and where an earlier request has
+            reported them.
     """
 
     run: TrainedRun
@@ -114,6 +117,7 @@ class Outcome:
     personal: Personal = field(default_factory=dict)
     evidence: Evidence | None = None
     attempt: str = ""
+    preparation: Cost | None = None
 
     @property
     def protocol_name(self) -> str:
@@ -289,6 +293,7 @@ protocols: Registry[UnlearningProtocol] = Registry(
     "protocols",
     packages=(
         "dfl_unlearn.unlearning.newton.newton_fisher",
+        "dfl_unlearn.unlearning.one_shot.one_shot_newton",
         "dfl_unlearn.unlearning.rr_du.rr_du",
         "dfl_unlearn.unlearning.at_peer.at_peer",
         "dfl_unlearn.unlearning.protocols",

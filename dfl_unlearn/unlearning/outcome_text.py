@@ -53,8 +53,8 @@ def outcome_facts(outcome: "Outcome") -> dict[str, str]:
         outcome: Its new models are tried on the test rows where that takes no time.
 
     Returns:
-        ``forgotten``, ``protocol``, ``certificate``, ``cost``; ``status``, the score
-        and ``notes`` where there are such.
+        ``forgotten``, ``protocol``, ``certificate``, ``cost``; ``status``, the score,
+        ``preparation`` and ``notes`` where there are such.
     """
     run, request = outcome.run, outcome.request
     settings = shown_settings(outcome.protocol)
@@ -73,11 +73,12 @@ def outcome_facts(outcome: "Outcome") -> dict[str, str]:
             facts["status"] += f" and {more} more" if more > 0 else ""
     if score := _score(outcome):
         facts[run.rising_score] = score
-    cost = outcome.cost
-    facts["cost"] = (
-        f"{cost.gradient_evaluations:,} gradients, {cost.messages:,} messages, "
-        f"{cost.payload_bytes:,} bytes, {cost.wall_seconds:.2f} s"
-    )
+    for name, cost in (("cost", outcome.cost), ("preparation", outcome.preparation)):
+        if cost is not None:
+            facts[name] = (
+                f"{cost.gradient_evaluations:,} gradients, {cost.messages:,} messages, "
+                f"{cost.payload_bytes:,} bytes, {cost.wall_seconds:.2f} s"
+            )
     said = [str(text) for key, text in outcome.info.items() if key.startswith("note")]
     if said or outcome.notes:
         facts["notes"] = " ".join([*said, "; ".join(outcome.notes)]).strip()

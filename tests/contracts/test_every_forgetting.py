@@ -88,7 +88,9 @@ def test_the_command_lists_who_serves_each_trainer(capsys):
         assert listed[case]["served_by"] == served
         assert {*served, *listed[case]["refused_by"]} == set(unlearners)
     list_("trainers", verbose=True)
-    assert capsys.readouterr().out.count("served by: ") == len(TRAINERS)
+    assert (
+        capsys.readouterr().out.count("served by: ") == len(TRAINERS) + 1
+    )  # closed form
 
 
 @pytest.mark.parametrize("case", [case for case in TRAINERS if case != "d-sgd"])
@@ -138,6 +140,7 @@ CLAIMING = {
     "newton-fisher": NewtonFisher(),
     "newton-fisher,at-once": NewtonFisher(recovery_rounds=0),
     "noisy-fine-tune": PROTOCOLS["noisy-fine-tune"],
+    "one-shot-newton": PROTOCOLS["one-shot-newton"],
 }
 
 

@@ -18,6 +18,7 @@ from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
 from dfl_unlearn.unlearning.contracts import methods, unlearners
 from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.one_model.local import takes_rows, takes_texts
+from dfl_unlearn.unlearning.one_shot.one_shot_newton import OneShotNewton
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
 
@@ -40,6 +41,8 @@ MORE = {
         "noisy-fine-tune", noise_placement="every_peer", rounds=2
     ),
     "newton-fisher, from zero": NewtonFisher(scope="view_joint"),
+    "one-shot-newton, one step": OneShotNewton(residual_cap=60.0),
+    "one-shot-newton, view": OneShotNewton(scope="view_joint", residual_cap=60.0),
     "rr-du, capped": RrDu(residual_cap=60.0, hops=40),
     "fine-tune, certified": FineTune(epsilon=1.0, residual_cap=20.0),
 }
@@ -126,6 +129,7 @@ def test_a_linearized_network_has_every_claim_of_a_linear_model(name):
         ("langevin", "private, full batches", "server"),
         ("langevin", "private, full batches", "single"),
         ("newton-fisher, from zero", "usual", "server"),
+        ("one-shot-newton, view", "usual", "server"),
         ("rr-du, capped", "usual", "server"),
     ],
 )

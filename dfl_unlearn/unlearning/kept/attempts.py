@@ -127,7 +127,7 @@ class OutcomeFolder:
                 f"{outcome.ledger.ahead} lines fewer; use the version that began it, "
                 "or ask again under another request_id"
             )
-        at, folder = self.rel, self.folder
+        at, folder, spent = self.rel, self.folder, outcome.preparation
         with together():
             self._write_parts(outcome)
         reference = None
@@ -145,6 +145,7 @@ class OutcomeFolder:
                 "round": outcome.state.round,
                 "reference": reference,
                 "cost": asdict(outcome.cost),
+                **({"preparation": asdict(spent)} if spent else {}),
                 "trace": {k: v.tolist() for k, v in outcome.trace.items()},
                 "info": dict(outcome.info),
                 "notes": list(outcome.notes),

@@ -142,7 +142,7 @@ def write_certificate(
     secure = protocol.noise_mode == "secure"
     epsilon, delta = lifted(protocol.epsilon, protocol.delta, assumptions)
     return certify(
-        method="newton-fisher",
+        method=variant.method,
         request_id=request.request_id,
         group_size=request.size(run.data) if protocol.disclose_m else None,
         scope=protocol.scope,

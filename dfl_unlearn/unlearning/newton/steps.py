@@ -70,7 +70,7 @@ def check_training(protocol: NewtonFields, config: SimulationConfig) -> None:
 def check_run(variant: Variant, run: TrainedRun, request: ForgetRequest) -> None:
     """Refuse what cannot work, and a release that the budget has no room for."""
     protocol = variant.protocol
-    refuse_single(run.topology, "newton-fisher")
+    refuse_single(run.topology, variant.method)
     check_training(protocol, run.config)
     if protocol.noise_mode == "secure":
         refuse_mixed_noise(run, request)
@@ -150,7 +150,7 @@ def unlearn(
             variant, run, request, assumptions, plan, bound=bound
         ),
         evidence=Evidence.of(
-            "newton-fisher",
+            variant.method,
             request.request_id,
             assumptions,
             evidence_sentences(prior, correction, run, missed=bound == "none"),

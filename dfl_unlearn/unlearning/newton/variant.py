@@ -87,6 +87,7 @@ class Variant(ABC):
 
     Attributes:
         protocol: The settings.
+        method: Registered name of the protocol that it belongs to.
         target: What corrected models are compared with, in a word or two.
         target_in_full: The same for the certificate's notes.
         sent: What the log of messages calls the vector that goes to all peers.
@@ -94,6 +95,7 @@ class Variant(ABC):
         distance_includes: What a refusal adds about the distance.
     """
 
+    method = "newton-fisher"
     target = "minimizer"
     target_in_full = "minimizer of the retained objective"
     sent = "noised model"

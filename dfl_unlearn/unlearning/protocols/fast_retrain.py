@@ -14,9 +14,11 @@ from torch import Tensor
 from dfl_unlearn._base import validate
 from dfl_unlearn._base.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Certificate, certify
+from dfl_unlearn.curvature.stored.ridge import RidgeCost, RidgeSums
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.engine.rounds.least_squares import solved
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import (
@@ -24,6 +26,7 @@ from dfl_unlearn.errors import (
     NumericalError,
     UnsupportedRequestError,
 )
+from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.parties import exposure_of
 from dfl_unlearn.unlearning.certificates.retained import network_objective
@@ -31,6 +34,7 @@ from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
 from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.newton.path import mean_path
 from dfl_unlearn.unlearning.newton.variant import FLOAT_BYTES
+from dfl_unlearn.unlearning.one_shot import routes
 from dfl_unlearn.unlearning.rr_du.claim import Claim
 from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
 from dfl_unlearn.unlearning.rr_du.token import Token
@@ -64,6 +68,7 @@ class FastRetrain:
     ``rr-du``, without noise. Neither reads the trained model or the forget set, so the
     status is ``exact``: the result is what the same procedure gives without the forget
     set. It is not bitwise the result of ``retrain``, which repeats gossip training.
+    A ``ridge-head`` is solved in closed form at one peer, with the bits of ``retrain``.
 
     Attributes:
         tolerance: L-BFGS stops when the model is provably within this L2 distance of
@@ -122,6 +127,8 @@ class FastRetrain:
         """
         transport = run.transport()
         solve = _by_lbfgs if _strongly_convex(run) else _by_token
+        if isinstance(run.model, RidgeHead):
+            solve = _in_closed_form
         # Runs of version 0.1.0 would select the solvers of that version.
         fit = solve(self, replace(run, keyed=True), request, rng, transport)
         transport.correct()
@@ -140,6 +147,31 @@ class FastRetrain:
 
 def _strongly_convex(run: TrainedRun) -> bool:
     return run.model.convex and run.model.l2 > 0
+
+
+def _in_closed_form(
+    protocol: FastRetrain,
+    run: TrainedRun,
+    request: ForgetRequest,
+    rng: RngTree,
+    transport: Transport,
+) -> _Fit:
+    """Add up the retain set's sums at the requester, solve there, and broadcast."""
+    data, root = run.data.without(request), request.requester
+    cost, counts = RidgeCost.of(data), dict(enumerate(data.retained.tolist()))
+    counts = {peer: count for peer, count in counts.items() if count}
+    theta = solved(RidgeSums.of(data, data.keep), data, run.model.l2)
+    work = routes.work(transport, {i: m * cost.per_sample for i, m in counts.items()})
+    payload = cost.sums_bytes(per_class=False)
+    routes.gather(transport, counts, root, "retained samples", sums_bytes=payload)
+    work += routes.work(transport, {root: cost.solve})
+    transport.broadcast(root, "model", run.state.params[0].nbytes, "tree")
+    return _Fit(
+        theta=theta,
+        cost=Cost(sample_gradients=work),
+        method="least squares in closed form",
+        assumptions=run.conditions(request, steps=False),
+    )
 
 
 def _by_lbfgs(

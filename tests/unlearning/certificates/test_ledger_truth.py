@@ -28,6 +28,7 @@ from dfl_unlearn.models.zoo import models
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.newton.variant import UNNOISED
+from dfl_unlearn.unlearning.one_shot.one_shot_newton import OneShotNewton
 
 DELTA = 1e-5
 # Damped steps end just under the cap, which is as far off as a release may ever be.
@@ -134,6 +135,23 @@ def test_no_observer_can_tell_more_than_the_ledger_says(sequence, policy, refuse
             assert real <= said <= ledger.epsilon(owner, observer, DELTA)
             most = max(most, real / said)
     assert most > 0.8  # the ledger does not say much more than is true, either
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("sequence", SEQUENCES)
+def test_the_ledger_covers_steps_from_one_stored_hessian(sequence):
+    """Every release is within the cap of its target, so each may tell of all before."""
+    run, protocol, shifts = trained(), OneShotNewton(residual_cap=1e-2), []
+    for request in SEQUENCES[sequence]:
+        if isinstance(request, tuple):
+            request = coalesce(request, run.data)
+        outcome, value, std = carried_out(run, request, protocol)
+        run = outcome.as_run()
+        assert abs(value - minimizer(run, run.data)) <= protocol.residual_cap
+        shifts.append(protocol.residual_cap / std)
+        worst = gaussian_epsilon(math.hypot(*shifts), DELTA)
+        said = run.ledger.epsilon("peer:0", "public", DELTA, request="a")
+        assert worst <= said < 1.2 * worst
 
 
 @pytest.mark.long

@@ -31,6 +31,7 @@ from dfl_unlearn.models.zoo import models
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.certificates.retained import exact_minimizer
 from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.one_shot.one_shot_newton import OneShotNewton
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
 
@@ -256,6 +257,7 @@ def full_run():
     ("protocol", "releases", "seen"),
     [
         (NEWTON, 1, 1),
+        (OneShotNewton(noise_mode="secure"), 1, 1),
         (replace(NEWTON, scope="release"), 1, 1),
         (replace(NEWTON, noise_placement="independent", residual_cap=5.0), 5, 5),
         (

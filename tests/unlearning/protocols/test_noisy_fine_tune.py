@@ -38,7 +38,11 @@ def test_noise_is_the_known_multiple_of_the_radius(run, epsilon, noise, fields, 
         outcome = unlearn(run, REQUEST, protocol)
     claim, ((value, _, _),) = outcome.certificate, seen.releases
     assert claim.noise_std == pytest.approx(apart * noise, rel=2e-8)
-    assert (claim.status, claim.scope, seen.sent) == ("certified", "view_joint", 0)
+    assert (claim.status, claim.scope, sum(seen.sent.values())) == (
+        "certified",
+        "view_joint",
+        0,
+    )
     assert 0.999 < value.norm(dim=1).max() <= 1
 
 

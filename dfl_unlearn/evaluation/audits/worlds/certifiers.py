@@ -12,6 +12,7 @@ from dfl_unlearn.baselines.langevin import Langevin
 from dfl_unlearn.engine.messages.transport import multiples
 from dfl_unlearn.engine.rounds.objective import network_objective
 from dfl_unlearn.engine.tracing.replicas import continue_replicas
+from dfl_unlearn.engine.training.statistics import kind_of
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.audits.worlds.langevin import LangevinWorlds
 from dfl_unlearn.evaluation.audits.worlds.removal import RemovalWorlds
@@ -32,6 +33,7 @@ from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
 from dfl_unlearn.unlearning.certificates.influence_weights import correction_weights
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.one_shot.one_shot_newton import OneShotNewton
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune
 from dfl_unlearn.unlearning.rewind.r2d import R2d
@@ -48,6 +50,8 @@ def build_worlds(setting: Setting, protocol: UnlearningProtocol) -> Worlds:
         )
     if isinstance(protocol, NewtonFisher):
         return NewtonWorlds(setting, protocol)
+    if isinstance(protocol, OneShotNewton) and kind_of(setting.run.model) != "ridge":
+        return NewtonWorlds(setting, NewtonFisher(recovery_rounds=0), protocol)
     if isinstance(protocol, FineTune) and protocol.epsilon is not None:
         return FineTuneWorlds(setting, protocol)
     if isinstance(protocol, RrDu) and protocol.certify == "retrain":
@@ -64,10 +68,10 @@ def build_worlds(setting: Setting, protocol: UnlearningProtocol) -> Worlds:
         return LangevinWorlds(setting, protocol)
     raise UnsupportedRequestError(
         "protocol: must make a claim that an audit knows the certifier of "
-        "(newton-fisher, fine-tune with epsilon, rr-du with certify='retrain', at-peer "
-        "with method r2d, noisy-fine-tune, dp-gossip with rounds, langevin, "
-        f"certified-removal), got {protocol!r}; exact results need no audit, others "
-        "claim nothing"
+        "(newton-fisher, one-shot-newton with noise, fine-tune with epsilon, rr-du "
+        "with certify='retrain', at-peer with method r2d, noisy-fine-tune, dp-gossip "
+        f"with rounds, langevin, certified-removal), got {protocol!r}; exact results "
+        "need no audit, others claim nothing"
     )
 
 
@@ -76,13 +80,21 @@ class NewtonWorlds(Replicated):
 
     first = False
 
-    def __init__(self, setting: Setting, protocol: NewtonFisher) -> None:
-        """Solve for the target and carry the protocol out once."""
-        self.setting, self.protocol = setting, protocol
+    def __init__(
+        self,
+        setting: Setting,
+        protocol: NewtonFisher,
+        instead: OneShotNewton | None = None,
+    ) -> None:
+        """Solve for the target and carry the protocol out once.
+
+        - instead: What is audited in its place; it releases in the same way.
+        """
+        self.setting, self.protocol, self._instead = setting, protocol, instead
         self.target = exact_target(
             setting.without, setting.kept, stacked=protocol.stacked
         )
-        self.claim = claimed(setting, protocol)
+        self.claim = claimed(setting, instead or protocol)
         self.stacked = protocol.stacked
         self.single = protocol.scope == "release"
         own = protocol.noise_placement == "independent"
@@ -147,7 +159,7 @@ class NewtonWorlds(Replicated):
         self, setting: Setting, protocol: NewtonFisher, params: Tensor, tree: RngTree
     ) -> Tensor:
         view = setting.view(params, tree)
-        outcome = protocol.unlearn(view, setting.request, tree)
+        outcome = (self._instead or protocol).unlearn(view, setting.request, tree)
         return outcome.state.params.double()
 
     def uncorrected(self, params: Tensor) -> Tensor:

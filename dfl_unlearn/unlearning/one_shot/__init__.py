@@ -1,0 +1,1 @@
+"""One correction at the requester, from curvature statistics that training stored."""

@@ -1,0 +1,92 @@
+"""The variant for ``ridge-head``: subtract the forget set's sums and solve again."""
+
+from dfl_unlearn._base.assumption import Assumption
+from dfl_unlearn.accounting.certificate import Certificate, certify
+from dfl_unlearn.curvature.stored.ridge import RidgeCost, RidgeSums
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.rounds.least_squares import solved
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.training.statistics import Statistics
+from dfl_unlearn.unlearning.certificates.parties import exposure_of
+from dfl_unlearn.unlearning.contracts import Cost, Outcome, UnlearningProtocol
+from dfl_unlearn.unlearning.one_shot import routes
+
+
+def unlearn_exactly(
+    protocol: UnlearningProtocol,
+    run: TrainedRun,
+    request: ForgetRequest,
+    statistics: Statistics,
+) -> tuple[Outcome, Statistics]:
+    """Give every peer the retrained model; also return the reduced statistics."""
+    data, requester, transport = run.data, request.requester, run.transport()
+    sums, cost = RidgeSums(**statistics.shared), RidgeCost.of(data)
+    routes.fetch(transport, statistics, requester)
+    gradients = 0
+    if sums.per_class and request.class_id is not None:
+        sums = sums.without_class(request.class_id)
+    else:
+        sums -= RidgeSums.of(data, request.mask(data), per_class=sums.per_class)
+        counts = routes.forget_counts(run, request)
+        if not routes.gather(
+            transport,
+            counts,
+            requester,
+            sample_bytes=cost.sample_bytes,
+            sums_bytes=cost.sums_bytes(sums.per_class),
+        ):
+            counts = {requester: sum(counts.values())}
+        amounts = {peer: count * cost.per_sample for peer, count in counts.items()}
+        gradients = routes.work(transport, amounts)
+    theta = solved(sums, data.without(request), run.model.l2)
+    theta = theta.to(run.state.params.dtype)
+    gradients += routes.work(transport, {requester: cost.solve})
+    reduced = Statistics(shared={"gram": sums.gram, "cross": sums.cross})
+    reduced = routes.held_after(transport, reduced, request)
+    transport.broadcast(requester, "model", theta.nbytes, "tree")
+    transport.correct()
+    outcome = Outcome(
+        run=run,
+        request=request,
+        protocol=protocol,
+        state=PeerState(params=theta.repeat(data.n, 1), round=run.config.rounds),
+        certificate=_certificate(run, request),
+        cost=Cost(sample_gradients=gradients),
+        ledger=run.ledger,
+        messages=transport.log,
+    )
+    return outcome, reduced
+
+
+def _certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
+    return certify(
+        method="one-shot-newton",
+        request_id=request.request_id,
+        group_size=None,
+        scope="joint",
+        epsilon=0.0,
+        delta=0.0,
+        sensitivity=0.0,
+        bound="none",
+        noise_std=0.0,
+        accountant="none",
+        assumptions=(
+            Assumption(
+                name="reduced sums",
+                value="those of the retain set, bit for bit",
+                source="proven",
+                note="they are integers, so subtraction leaves no rounding error; "
+                "retraining solves the same system",
+            ),
+            *run.conditions(request, steps=False),
+        ),
+        observers=("public",),
+        exposure=(
+            *exposure_of(run, request),
+            *routes.exposure(run, request, "X'X and X'Y"),
+        ),
+        notes=("how many samples each peer stores and retains is taken as public",),
+        adaptive=request.adaptive,
+        exact=True,
+    )

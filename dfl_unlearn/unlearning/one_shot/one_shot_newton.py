@@ -1,0 +1,205 @@
+"""The protocol ``one-shot-newton``: its settings, and the variant that a model gets.
+
+It follows the idea of Wu et al., *Certified Unlearning in Decentralized Federated
+Learning* (arXiv 2601.06436): the requester corrects the model and broadcasts the
+result. The stored statistics, the bound and the exact variant are ours; see
+``docs/one-shot.md``.
+"""
+
+import math
+from dataclasses import dataclass, replace
+from typing import ClassVar, Literal
+
+from dfl_unlearn._base import validate
+from dfl_unlearn.accounting.books.entries import NoiseMode
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.training import statistics as stored
+from dfl_unlearn.engine.training.timing import untimed
+from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.record.plan import RecordPart
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
+from dfl_unlearn.unlearning.newton import steps
+from dfl_unlearn.unlearning.newton.fields import NewtonFields
+from dfl_unlearn.unlearning.one_shot.exact import unlearn_exactly
+from dfl_unlearn.unlearning.one_shot.noised import (
+    FromStatistics,
+    StoredFactors,
+    StoredHessian,
+)
+
+_LARGEST_CAP = 0.06
+_CAP_AT_UNIT_L2 = 6e-4
+
+
+@protocols.register("one-shot-newton")
+@dataclass(frozen=True, kw_only=True)
+class OneShotNewton:
+    """One correction at the requester, from stored curvature, then one broadcast.
+
+    The requester reads the forget set and statistics that were stored at the end of
+    training; nobody reads a retained sample. The model decides what it gets:
+
+    - ``ridge-head``: ``exact``, bitwise equal to retraining. No noise is added, and the
+      settings below have no effect.
+    - Other strongly convex models: one Newton step and Gaussian noise, ``certified``.
+      Where the step's error bound misses the cap, the solver of ``newton-fisher``
+      continues on all retained data, and a note says so.
+    - Neural networks: one Kronecker-factored Fisher step and noise, ``heuristic``.
+
+    A run without statistics gets them computed first. Either way their cost is
+    ``outcome.preparation``, not part of ``outcome.cost``. See ``docs/one-shot.md``.
+
+    Attributes:
+        epsilon: Privacy loss of the release.
+        delta: Failure probability of the guarantee.
+        scope: ``joint``: against an observer of all peers' final models.
+            ``view_joint``: of all messages after the request; for one owner and a
+            strongly convex model, and a missed cap is then a refusal.
+        residual_cap: Public cap on the distance to the exact minimizer; the noise is
+            calibrated to it. None is 0.0006 / sqrt(l2), at most 0.06, for a convex
+            classifier, and 0.001 for any other model.
+        noise_mode: ``simulated`` or ``secure``, as in ``NewtonFisher``.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, PeerData, simulate, unlearn
+        >>> data = PeerData.load("digits", peers=8).with_features("random", width=64)
+        >>> run = simulate("ring", data, "ridge-head")
+        >>> outcome = unlearn(run, ForgetRequest.whole_peer(3), "one-shot-newton")
+        >>> outcome.certificate.status, outcome.cost.messages
+        ('exact', 7)
+    """
+
+    epsilon: float = 1.0
+    delta: float = 1e-5
+    scope: Literal["joint", "view_joint"] = "joint"
+    residual_cap: float | None = None
+    noise_mode: NoiseMode = "simulated"
+
+    claim: ClassVar[Literal["certified"]] = "certified"
+    needs: ClassVar[frozenset[RecordPart]] = frozenset({"curvature"})
+
+    def __post_init__(self) -> None:
+        """Check the fields."""
+        validate.one_of(("joint", "view_joint"), scope=self.scope)
+        self._release(1.0)
+
+    @property
+    def noised_only(self) -> bool:
+        """Whether the transport holds messages back until the noised release."""
+        return self.scope == "view_joint"
+
+    def held(self, run: TrainedRun, request: ForgetRequest) -> frozenset[RecordPart]:
+        """Return all of ``needs``: missing statistics are computed."""
+        return self.needs
+
+    def release(self, model: FlatModel) -> NewtonFields:
+        """Return the settings of the noised release for a model, its cap filled in."""
+        cap = NewtonFields.residual_cap
+        if stored.kind_of(model) == "hessian" and model.loss_name != "squared-error":
+            # The minimizer's norm, and with it the noise that it bears, grows so.
+            cap = min(_CAP_AT_UNIT_L2 / math.sqrt(model.l2), _LARGEST_CAP)
+        return self._release(cap)
+
+    def check_model(self, model: FlatModel, num_classes: int) -> None:
+        """Refuse a model without statistics, or without a claim about messages."""
+        stored.check_model(model)
+        if self.noised_only and stored.kind_of(model) != "hessian":
+            raise UnsupportedRequestError(
+                f"scope: must be 'joint' for {model!r}, got 'view_joint', which is for "
+                "the noised Newton step of a strongly convex model; leave it out"
+            )
+
+    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+        """Refuse what cannot work, and a release that the budget has no room for.
+
+        Args:
+            run: The trained network.
+            request: The resolved request.
+
+        Raises:
+            UnsupportedRequestError: If ``view_joint`` would need a message without
+                noise.
+        """
+        self.check_model(run.model, run.data.num_classes)
+        statistics = stored.Statistics.of(run)
+        if statistics is None:
+            stored.check_statistics(run.model, run.data, run.config)
+            statistics = stored.Statistics(shared={})
+        for applies, got in (
+            (len(request.peers) > 1, "several owners"),
+            (request.leaves, "an owner that leaves"),
+            (
+                statistics.holder not in (None, request.requester),
+                f"statistics that peer {statistics.holder} holds",
+            ),
+        ):
+            if applies and self.noised_only:
+                raise UnsupportedRequestError(
+                    f"scope: must be 'joint' for a request with {got}, got "
+                    "'view_joint'; a message without noise is needed: leave it out"
+                )
+        if stored.kind_of(run.model) != "ridge":
+            steps.check_run(self._variant(run, request, statistics), run, request)
+
+    def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
+        """Return the public shift that the noise will be calibrated to."""
+        if stored.kind_of(run.model) == "ridge":
+            return 0.0
+        variant = self._variant(run, request, stored.Statistics(shared={}))
+        return variant.noise(run).sensitivity
+
+    def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
+        """Correct the model at the requester and hand it to every peer.
+
+        Args:
+            run: The trained network.
+            request: The resolved request.
+            rng: The run's draws.
+
+        Returns:
+            The outcome; its personal state is the reduced statistics.
+
+        Raises:
+            ResidualExceedsCapError: If the cap is missed; nothing was released then.
+        """
+        statistics, cost = stored.Statistics.of(run), run.info.get(stored.PREPARATION)
+        if statistics is None:
+            with untimed():
+                statistics, cost = stored.prepare(run)
+        elif statistics.holder is not None:
+            cost = None  # an earlier request has reported it
+        if stored.kind_of(run.model) == "ridge":
+            outcome, reduced = unlearn_exactly(self, run, request, statistics)
+        else:
+            variant = self._variant(run, request, statistics)
+            outcome = steps.unlearn(variant, run, request, rng)
+            reduced = variant.statistics
+        retained = run.data.without(request)
+        return replace(
+            outcome,
+            protocol=self,
+            personal=reduced.as_personal(outcome.state, retained, request.requester),
+            preparation=None if cost is None else Cost(**cost),
+        )
+
+    def _variant(
+        self, run: TrainedRun, request: ForgetRequest, statistics: stored.Statistics
+    ) -> FromStatistics:
+        convex = stored.kind_of(run.model) == "hessian"
+        kind = StoredHessian if convex else StoredFactors
+        return kind(self.release(run.model), run, request, statistics)
+
+    def _release(self, default_cap: float) -> NewtonFields:
+        return NewtonFields(
+            epsilon=self.epsilon,
+            delta=self.delta,
+            scope=self.scope,
+            residual_cap=default_cap
+            if self.residual_cap is None
+            else self.residual_cap,
+            noise_mode=self.noise_mode,
+            recovery_rounds=0,
+        )

@@ -1,0 +1,114 @@
+"""What must reach the requester before it can compute, and who keeps the statistics.
+
+After training every peer has the statistics. A request reduces them at its requester,
+and the others delete their copies when the new model arrives. Nothing here is sent for
+the first request of a single owner, or for its later ones.
+"""
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import replace
+from itertools import pairwise
+
+import networkx as nx
+import numpy as np
+
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.training.statistics import Statistics
+
+
+def forget_counts(run: TrainedRun, request: ForgetRequest) -> dict[int, int]:
+    """Return the size of each owner's part of the forget set."""
+    counts = np.bincount(run.data.owner[request.mask(run.data)], minlength=run.data.n)
+    return {owner: int(counts[owner]) for owner in request.peers}
+
+
+def fetch(transport: Transport, statistics: Statistics, requester: int) -> None:
+    """Bring statistics that an earlier request reduced to this request's requester."""
+    if statistics.holder not in (None, requester):
+        graph = transport.topology.graph
+        for edge in pairwise(nx.shortest_path(graph, statistics.holder, requester)):
+            transport.send(*edge, "reduced statistics", _nbytes(statistics))
+
+
+def gather(
+    transport: Transport,
+    counts: Mapping[int, int],
+    requester: int,
+    kind: str = "forgotten samples",
+    *,
+    sample_bytes: int | None = None,
+    sums_bytes: int | None = None,
+) -> bool:
+    """Bring the other owners' parts of a forget set to the requester, along a tree.
+
+    - counts: As of ``forget_counts``.
+    - kind: What the log of messages calls the samples.
+    - sample_bytes: Size of one sample; None where samples cannot stand in for sums.
+    - sums_bytes: Size of sums, which add up on the way; None where they do not suffice.
+    - returns: Whether sums were sent: they are where that takes fewer bytes.
+    """
+    others = [owner for owner in counts if owner != requester]
+    if not others:
+        return False
+    paths = nx.shortest_path(transport.topology.graph, target=requester)
+    samples: Counter[tuple[int, int]] = Counter()
+    for owner in others:
+        samples.update(dict.fromkeys(pairwise(paths[owner]), counts[owner]))
+    summed = sample_bytes is None or (
+        sums_bytes is not None
+        and sums_bytes * len(samples) < sample_bytes * samples.total()
+    )
+    for edge in sorted(samples, key=lambda edge: (-len(paths[edge[0]]), edge)):
+        if summed:
+            transport.send(*edge, f"sums of {kind}", sums_bytes or 0)
+        else:
+            transport.send(*edge, kind, (sample_bytes or 0) * samples[edge])
+    return summed
+
+
+def work(transport: Transport, amounts: Mapping[int, float]) -> int:
+    """Log per-sample gradients by peer, and return their sum."""
+    transport.work(
+        np.array([*amounts.values()], dtype=np.float64), np.array([*amounts])
+    )
+    return round(sum(amounts.values()))
+
+
+def held_after(
+    transport: Transport, reduced: Statistics, request: ForgetRequest
+) -> Statistics:
+    """Return reduced statistics at the requester, or at a neighbour where it leaves."""
+    holder = request.requester
+    if request.leaves:
+        holder = min(transport.topology.graph.neighbors(holder))
+        transport.send(
+            request.requester, holder, "reduced statistics", _nbytes(reduced)
+        )
+    return replace(reduced, holder=holder)
+
+
+def exposure(run: TrainedRun, request: ForgetRequest, what: str) -> tuple[str, ...]:
+    """Return a certificate's lines on the statistics, which no claim covers."""
+    lines = [
+        f"stored curvature statistics ({what}): every peer was sent them without "
+        "noise, and they contain the forget set. A commit keeps only the reduced ones, "
+        "at one peer; whoever has both learns the forget set's sums from the difference"
+    ]
+    if len(request.peers) > 1:
+        lines.append(
+            "the other owners may send their forgotten samples, or sums of them, to "
+            "the requester without noise; peers on the way see them"
+        )
+    if run.carried_out or request.leaves:
+        lines.append(
+            "reduced statistics travel without noise when another peer needs them; "
+            "peers on the way see them"
+        )
+    return tuple(lines)
+
+
+def _nbytes(statistics: Statistics) -> int:
+    return sum(value.nbytes for value in statistics.shared.values())
