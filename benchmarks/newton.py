@@ -2,17 +2,28 @@
 
 Prints the tables of ``docs/newton.md``. Seconds are those of the processor.
 
-    python benchmarks/newton.py [--only convex|networks]
+    python benchmarks/newton.py [--only convex|networks|accuracy] [--fashion-mnist FILE]
+
+``accuracy`` needs MNIST below ``DFL_UNLEARN_DATA``. It includes Fashion-MNIST if given
+a file for the data set ``arrays``.
 """
 
 import argparse
 import os
+import sys
 import time
+from dataclasses import replace
+from functools import partial
+from itertools import product
+from pathlib import Path
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+sys.path.insert(0, str(Path(__file__).parents[1] / "experiments" / "reproduce"))
 
 import networkx as nx
+import numpy as np
 import torch
+from fewer_rows import fewer_rows
 from torch import nn
 
 from dfl_unlearn import (
@@ -21,6 +32,7 @@ from dfl_unlearn import (
     NewtonFisher,
     PeerData,
     SimulationConfig,
+    converging,
     simulate,
     unlearn,
 )
@@ -28,6 +40,23 @@ from dfl_unlearn.data.poison import Trigger, backdoored
 from dfl_unlearn.models.modules.initial import drawing_from
 
 TRIGGER = Trigger(size=2)
+CLASS = 6
+REQUESTS = {
+    "samples": ForgetRequest.samples(peer=3, fraction=0.2),
+    "peer": ForgetRequest.whole_peer(3),
+    "class": ForgetRequest.class_(CLASS),
+}
+PARTITIONS = {"IID": {}, "non-IID": {"partition": "dirichlet", "alpha": 0.5}}
+# Model, data set, peers, rounds (None is the default) and seeds; none was used to tune.
+ACCURACY = (
+    ("mlp", "digits", 8, None, (10, 11, 12)),
+    ("mlp", "mnist", 8, None, (10, 11, 12)),
+    ("mlp", "fashion-mnist", 8, None, (10, 11, 12)),
+    ("small-cnn", "digits", 8, None, (10, 11)),
+    ("small-cnn", "mnist", 4, None, (10,)),
+    ("small-cnn", "fashion-mnist", 4, None, (10,)),
+    ("resnet8", "digits", 4, 25, (10, 11)),
+)
 
 
 def digits(peers):
@@ -99,12 +128,65 @@ def networks():
         show(f"{title}, {len(graph)} peers", run, ForgetRequest.whole_peer(3))
 
 
+def against_retraining(run, kind: str) -> tuple[float, float, bool]:
+    """Return both test accuracies in per cent, and whether the outcome has a note."""
+    x, y = run.data.test.inputs, run.data.test.labels
+    if kind == "class":
+        x, y = x[y != CLASS], y[y != CLASS]
+    outcomes = [unlearn(run, REQUESTS[kind], p) for p in ("newton-fisher", "retrain")]
+    ours, theirs = (
+        100
+        * float(
+            (run.model.predict_all(o.state.params, x).argmax(-1) == y).double().mean()
+        )
+        for o in outcomes
+    )
+    return ours, theirs, "note_steps" in outcomes[0].info
+
+
+def accuracy(fashion: str | None) -> None:
+    """Print mean accuracies, the worst difference, and how often the note appears."""
+    print("model, data, partition:", *REQUESTS, "| worst, over 2 points (noted), notes")
+    for (model, name, peers, rounds, seeds), partition in product(ACCURACY, PARTITIONS):
+        if name == "fashion-mnist" and fashion is None:
+            continue
+        source, options = (
+            ("arrays", {"file": fashion}) if name == "fashion-mnist" else (name, {})
+        )
+        found = []
+        for seed in seeds:
+            subset = fewer_rows(source, 6000, 2000, seed, **options)
+            data = PeerData.load(
+                subset, peers=peers, seed=seed, **PARTITIONS[partition]
+            )
+            config = converging(data, model, rounds=rounds, seed=seed)
+            run = simulate("ring", data, model, replace(config, evaluate_every=0))
+            found.append([against_retraining(run, kind) for kind in REQUESTS])
+        ours, theirs, noted = np.moveaxis(np.array(found), -1, 0)
+        lost = theirs - ours > 2
+        print(
+            f"{model}, {name}, {partition}:",
+            *(
+                f"{a:.1f} ({b:.1f})"
+                for a, b in zip(ours.mean(0), theirs.mean(0), strict=True)
+            ),
+            f"| {(ours - theirs).min():+.1f}, {lost.sum()} ({noted[lost].sum():.0f}),",
+            f"{noted.sum():.0f} of {noted.size}",
+            flush=True,
+        )
+
+
 def main() -> None:
-    parts = {"convex": convex, "networks": networks}
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", choices=parts)
-    only = parser.parse_args().only
-    for name in [only] if only else parts:
+    parser.add_argument("--only", choices=("convex", "networks", "accuracy"))
+    parser.add_argument("--fashion-mnist", metavar="FILE")
+    asked = parser.parse_args()
+    parts = {
+        "convex": convex,
+        "networks": networks,
+        "accuracy": partial(accuracy, asked.fashion_mnist),
+    }
+    for name in [asked.only] if asked.only else parts:
         parts[name]()
 
 

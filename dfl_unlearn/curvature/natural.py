@@ -11,9 +11,11 @@ with the gradient g of a batch and the Fisher information F of ``curvature.runni
 What retained rows hold in place stays, and the rest decays. The pull :math:`\gamma`
 ends half way, and pauses while it costs too much of the fit. The damping :math:`\mu`
 rises where a step gains less than was predicted and falls where it gains as much: the
-rule of Levenberg and Marquardt, as in Martens and Grosse (2015).
+rule of Levenberg and Marquardt, as in Martens and Grosse (2015). In the second half the
+learning rate decays to 0 and the damping can only rise: short steps always gain what
+was predicted, so the rule would cancel the decay and leave the noise of the batches in.
 
-The constants were chosen on digits, MNIST and CIFAR-10. ``docs/newton.md`` has figures.
+The constants were chosen on digits, MNIST and Fashion-MNIST; see ``docs/newton.md``.
 """
 
 import math
@@ -33,12 +35,12 @@ _STEPS = 100
 _PASSES = 5
 _BATCH_ROWS = (16, 128)
 _UPDATE_EVERY = 10
-_RATE = 0.15
+_RATE = 0.03
 _MOMENTUM = 0.7
 _FIRST_DAMPING = 0.03
 _LEAST_DAMPING = 1e-3
 _WAY_BACK = 0.5
-_PULL = 0.15  # gamma over mu
+_PULL = 0.3  # gamma over mu
 _TOLERATED = 0.15  # share of training's gain in loss that the pull may cost
 
 
@@ -105,7 +107,8 @@ def refit(
         predicted = -(1 - rate / 2) * float(gradient @ move)
         gained = loss - work.loss(batch, theta + move)
         gained -= pull * float(move @ (away + move / 2))
-        damping = _adapted(damping, gained, predicted)
+        least = _LEAST_DAMPING if done < 0.5 else damping
+        damping = max(least, _adapted(damping, gained, predicted))
         velocity = _MOMENTUM * velocity + move if gained > 0 else 0 * velocity
         theta = theta + velocity
     after = work.loss(probe, theta)
@@ -120,7 +123,7 @@ def refit(
 def _adapted(damping: float, gained: float, predicted: float) -> float:
     """Return the next damping; a gain that is not a number is the worst."""
     if gained >= 0.6 * predicted:
-        return max(_LEAST_DAMPING, damping / 1.3)
+        return damping / 1.3
     if gained >= 0.25 * predicted:
         return damping
     return damping * (2 if gained > -10 * predicted else 8)

@@ -9,6 +9,7 @@ import math
 from dataclasses import dataclass, replace
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from dfl_unlearn.curvature.blocks import BlockFisher, whole_block
@@ -25,6 +26,8 @@ from dfl_unlearn.engine.messages.clock import split_over_peers
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.training.loop import initial_params, samples_per_round
+from dfl_unlearn.engine.training.timing import untimed
+from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.retained import network_objective
 from dfl_unlearn.unlearning.newton.fields import DIAGONALS, NewtonFields
@@ -38,6 +41,12 @@ _LEAST_WORK = 2000
 _POOR_FIT = (
     "Newton/Fisher did not regain the fit within its bound on work: the loss on "
     "retained rows went from {:.3g} to {:.3g}. Raise recovery_rounds, or retrain."
+)
+_TOLERATED_DROP = 0.01  # in test accuracy; half of the 2 points that must be reported
+_LOST_ACCURACY = (
+    "Newton/Fisher lost accuracy: on test samples of the retained classes the mean "
+    "model went from {:.1%} to {:.1%}. Compare with retraining, or raise "
+    "recovery_rounds."
 )
 # Of lissa: rows per product, runs that are averaged, and most products of one run. A
 # run stops where the rest of its series is below a tenth.
@@ -208,12 +217,38 @@ def _network_path(
         generator=generator,
         spend=sums,
     )
+    note = "" if found.fits else _POOR_FIT.format(*found.losses)
+    with untimed():
+        models = torch.stack([start.to(found.theta), found.theta])
+        note = _accuracy_note(run.model, models, sums.data) or note
     return MeanPath(
         theta=found.theta.double(),
         residuals=found.residuals,
         sample_gradients=sums.gradients,
-        note="" if found.fits else _POOR_FIT.format(*found.losses),
+        note=note,
     )
+
+
+def _accuracy_note(model: FlatModel, models: Tensor, retained: PeerData) -> str:
+    """Return a note if a classifier lost test accuracy, else an empty string.
+
+    A class without retained samples counts neither as a label nor as a prediction, so
+    that the model before the request is a fair stand-in for the retrained one.
+
+    - models: Before and after the correction, shape ``(2, P)``.
+    """
+    test = retained.test
+    if not retained.num_classes or not len(test):
+        return ""
+    classes = retained.store.labels[torch.from_numpy(retained.keep)].unique()
+    counted = torch.isin(test.labels, classes)
+    if not counted.any():
+        return ""
+    logits = model.predict_all(models, test.inputs[counted])
+    correct = classes[logits[..., classes].argmax(-1)] == test.labels[counted]
+    before, after = correct.double().mean(1).tolist()
+    lost = before - after > _TOLERATED_DROP
+    return _LOST_ACCURACY.format(before, after) if lost else ""
 
 
 def _fixed_steps(

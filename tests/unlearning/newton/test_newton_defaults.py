@@ -1,6 +1,7 @@
-"""Newton/Fisher with its default fields: cheaper than retraining, on any model."""
+"""Newton/Fisher with its default fields: its cost and accuracy, on any model."""
 
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -14,6 +15,7 @@ from dfl_unlearn import (
     NewtonFisher,
     PeerData,
     SimulationConfig,
+    compare,
     simulate,
     unlearn,
 )
@@ -21,6 +23,8 @@ from dfl_unlearn.curvature import natural
 from dfl_unlearn.curvature.kronecker import KroneckerHessian
 from dfl_unlearn.curvature.operators import Objective
 from dfl_unlearn.curvature.running import RunningFisher
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.data.formats.folders import search_folders
 from dfl_unlearn.data.poison import Trigger, backdoored
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
 from dfl_unlearn.errors import InvalidArgumentError
@@ -154,13 +158,55 @@ def test_a_network_loses_a_class(poisoned):
     assert hits(poisoned, poisoned.state, x[y == 6], 6) > 0.8
     assert hits(poisoned, outcome.state, x[y == 6], 6) == 0
     assert hits(poisoned, outcome.state, x[y != 6], y[y != 6]) > 0.92
+    assert "note_steps" not in outcome.info  # the forgotten class is no lost accuracy
+
+
+@pytest.mark.long
+@pytest.mark.data
+def test_on_fashion_mnist_an_mlp_is_within_two_points_of_retraining():
+    files = [f / "fashion-mnist" / "fashion_12k.npz" for f in search_folders(None)]
+    if not (file := next(filter(Path.is_file, files), None)):
+        pytest.skip("fashion-mnist/fashion_12k.npz is not below DFL_UNLEARN_DATA")
+    data = PeerData.load("arrays", peers=8, dataset_options={"file": file})
+    run = simulate("ring", data, "mlp")
+    ours, theirs = (
+        hits(run, unlearn(run, REQUEST, name).state, data.test.inputs, data.test.labels)
+        for name in ("newton-fisher", "retrain")
+    )
+    assert ours > theirs - 0.02
 
 
 @pytest.mark.long
 def test_a_fit_that_is_not_regained_is_told(poisoned, monkeypatch):
     monkeypatch.setattr(natural, "_WAY_BACK", 1.0)
     monkeypatch.setattr(natural, "_RATE", 1e-6)
-    assert "Raise recovery_rounds" in str(unlearn(poisoned, REQUEST, "newton-fisher"))
+    empty = TensorBatch(poisoned.data.test.inputs[:0], poisoned.data.test.labels[:0])
+    untested = poisoned.replaced(data=replace(poisoned.data, test=empty))
+    assert "did not regain the fit" in str(unlearn(untested, REQUEST, "newton-fisher"))
+
+
+@pytest.mark.long
+def test_lost_accuracy_is_printed_where_the_loss_hides_it(poisoned, monkeypatch):
+    monkeypatch.setattr(natural, "_WAY_BACK", 0.95)
+    monkeypatch.setattr(natural, "_RATE", 1e-6)
+    monkeypatch.setattr(natural, "_TOLERATED", 1e6)
+    assert "lost accuracy" in str(unlearn(poisoned, REQUEST, "newton-fisher"))
+    table = compare(poisoned, REQUEST, "newton-fisher", reference=False)
+    assert "lost accuracy" in " ".join(str(table).split())
+
+
+@pytest.mark.long
+def test_the_damping_does_not_undo_the_decay_of_the_rate(poisoned, monkeypatch):
+    dampings, solve = [], RunningFisher.solve
+
+    def noting(self, vector, damping):
+        dampings.append(damping)
+        return solve(self, vector, damping)
+
+    monkeypatch.setattr(RunningFisher, "solve", noting)
+    unlearn(poisoned, REQUEST, "newton-fisher")
+    assert min(np.diff(dampings[: len(dampings) // 3])) < 0
+    assert min(np.diff(dampings[2 * len(dampings) // 3 :])) >= 0
 
 
 class Mixed(nn.Module):
