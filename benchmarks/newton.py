@@ -77,14 +77,15 @@ def scores(run, state):
 
 
 def show(title, run, request, **more):
-    print(f"{title}\n  {'before':<11}{scores(run, run.state)}")
-    protocols = {"defaults": NewtonFisher(), **more, "retraining": "retrain"}
+    print(f"{title}\n  {'before':<13}{scores(run, run.state)}")
+    protocols = {"defaults": NewtonFisher(), **more}
+    protocols |= {name: name for name in ("fast-retrain", "retrain")}
     for name, protocol in protocols.items():
         began = time.process_time()
         outcome = unlearn(run, request, protocol)
         seconds, cost = time.process_time() - began, outcome.cost
         print(
-            f"  {name:<11}{scores(run, outcome.state)}{cost.gradient_evaluations:9,} "
+            f"  {name:<13}{scores(run, outcome.state)}{cost.gradient_evaluations:9,} "
             f"gradients{cost.payload_bytes / 1e6:7.1f} MB{seconds:6.1f} s",
             flush=True,
         )
