@@ -22,6 +22,7 @@ from dfl_unlearn.unlearning.contracts import Cost
 
 SIZES = (5, 3, 6, 4)
 COST = Cost(
+    computing_peers=3,
     rounds=2,
     messages=3,
     payload_bytes=1000,

@@ -353,6 +353,7 @@ def test_costs_are_those_of_the_outcome():
     values = [value(f"cost-{name}", outcome).item() for name in names]
     assert values == [50, 11, 13, 18]
     assert value("cost-wall-seconds", outcome).item() == 0.25
+    assert value("cost-computing-peers", outcome).item() == 3
     assert value("epsilon-spent", outcome).item() == 1.5
 
 
