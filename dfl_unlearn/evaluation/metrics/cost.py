@@ -72,8 +72,9 @@ def cost_hops(view: EvaluationView) -> Tensor:
     return _number(view.outcome.cost.hops)
 
 
+# Not a default, so that cases added to a stored sweep have the rows of its others.
 @metrics.register("cost-computing-peers")
-@measures(unit="peers", worlds=("after",))
+@measures(unit="peers", worlds=("after",), default=False)
 def cost_computing_peers(view: EvaluationView) -> Tensor:
     """Peers that compute on their data; NaN where that is unknown."""
     peers = view.outcome.cost.computing_peers
