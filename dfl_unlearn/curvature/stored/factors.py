@@ -28,10 +28,14 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.layers import MatrixLayer, matrix_layers, traced
 
 _CHUNK = 128
-_DAMPINGS = 6.4 * 2 ** (-np.arange(16) / 2)  # times 1/T, largest first
+_DAMPINGS = 6.4 * 2 ** (-np.arange(20) / 2)  # times 1/T, largest first
 _USUAL = 8  # index of the damping that is taken where the forget set decides nothing
 _TRUST = 0.6  # predicted rise of the retained loss, over the forget set's weight
-_FORGOTTEN = 3.0  # median loss that counts as forgotten, over the loss of guessing
+# Median losses of flipped samples, over the loss of guessing: ordinary samples stay
+# below the first, and memorized ones count as forgotten at the second.
+_MEMORIZED, _FORGOTTEN = 2.0, 3.0
+_FURTHER = 3  # smaller dampings that may follow,
+_GAIN = 0.015  # each if it flips this fraction of the forget set more
 
 
 def corrected_layers(model: FlatModel) -> tuple[MatrixLayer, ...]:
@@ -108,9 +112,11 @@ def fisher_step(
 ) -> tuple[Tensor, int]:
     """Return the step, shape ``(P,)`` float64, and its work.
 
-    Dampings fall until the step leaves the trust region. A forgotten sample counts as
-    flipped if the longest step misclassifies it and ``theta`` does not. The shortest
-    step that gives these samples a high median loss is taken.
+    Dampings fall until the step leaves the trust region. A step *flips* a forgotten
+    sample if it misclassifies it and ``theta`` does not. Take the samples of the step
+    that flips most. If their median loss can rise far above that of guessing, they were
+    memorized, as a backdoor is: the shortest step that raises it so far is taken, or a
+    slightly longer one while that flips more. Otherwise a fixed damping is taken.
 
     - forget: The forget set, with the weights that it had in the sums.
     - retained: The factors of the retain set, whose weights add up to
@@ -128,10 +134,10 @@ def fisher_step(
         if moves and rise > _TRUST * share:
             break
         moves.append(move)
-    move, passes = _chosen(forget, theta, moves)
+    passes = 0 if model.loss_name == "squared-error" else len(moves) + 1
     products = inverse.products + len(moves) * inverse.solve_products
     work = forget.rows * (1 + passes / 3) + products / retained.gradient_products
-    return move, math.ceil(work)
+    return moves[_chosen(forget, theta, moves)], math.ceil(work)
 
 
 class _Inverse:
@@ -161,13 +167,11 @@ class _Inverse:
         return move
 
 
-def _chosen(
-    forget: Objective, theta: Tensor, moves: list[Tensor]
-) -> tuple[Tensor, int]:
-    """Return one of the steps, and the forward passes over the forget set it took."""
-    usual = moves[: _USUAL + 1][-1]
+def _chosen(forget: Objective, theta: Tensor, moves: list[Tensor]) -> int:
+    """Return the index of the step to take; see ``fisher_step``."""
+    usual = min(_USUAL, len(moves) - 1)
     if forget.model.loss_name == "squared-error":
-        return usual, 0
+        return usual
     labels = forget.labels[torch.from_numpy(forget.weights > 0)]
 
     @torch.no_grad()
@@ -176,17 +180,20 @@ def _chosen(
         parts = (forget.inputs[chunk] for chunk in _chunks(forget))
         return torch.cat([forget.model.predict(params, x) for x in parts])
 
-    before = logits(0.0)
-    flipped = (before.argmax(1) == labels) & (logits(moves[-1]).argmax(1) != labels)
+    after = torch.stack([logits(move) for move in moves])
+    flips = (logits(0.0).argmax(1) == labels) & (after.argmax(2) != labels)
+    counts = flips.sum(dim=1)
+    flipped = flips[counts.argmax()]
     if not flipped.any():
-        return usual, 2
-    for passes, move in enumerate(moves, start=3):
-        losses = torch.nn.functional.cross_entropy(
-            logits(move), labels, reduction="none"
-        )
-        if losses[flipped].median() >= _FORGOTTEN * math.log(before.shape[1]):
-            return move, passes
-    return usual, 2 + len(moves)
+        return usual
+    losses = -after.log_softmax(2)[:, torch.arange(len(labels)), labels]
+    levels = losses[:, flipped].median(dim=1).values / math.log(after.shape[2])
+    if not levels.max() >= _MEMORIZED:
+        return usual
+    first = int((levels >= levels.max().clamp_max(_FORGOTTEN)).nonzero()[0])
+    last = min(first + _FURTHER, len(moves) - 1)
+    gains = counts.diff() > _GAIN * len(labels)
+    return next((index for index in range(first, last) if not gains[index]), last)
 
 
 def _chunks(objective: Objective) -> Iterator[Tensor]:
