@@ -49,13 +49,13 @@ REQUESTS = {
 PARTITIONS = {"IID": {}, "non-IID": {"partition": "dirichlet", "alpha": 0.5}}
 # Model, data set, peers, rounds (None is the default) and seeds; none was used to tune.
 ACCURACY = (
-    ("mlp", "digits", 8, None, (10, 11, 12)),
-    ("mlp", "mnist", 8, None, (10, 11, 12)),
-    ("mlp", "fashion-mnist", 8, None, (10, 11, 12)),
-    ("small-cnn", "digits", 8, None, (10, 11)),
-    ("small-cnn", "mnist", 4, None, (10,)),
-    ("small-cnn", "fashion-mnist", 4, None, (10,)),
-    ("resnet8", "digits", 4, 25, (10, 11)),
+    ("mlp", "digits", 8, None, (20, 21, 22)),
+    ("mlp", "mnist", 8, None, (20, 21, 22)),
+    ("mlp", "fashion-mnist", 8, None, (20, 21, 22)),
+    ("small-cnn", "digits", 8, None, (20, 21)),
+    ("small-cnn", "mnist", 4, None, (20,)),
+    ("small-cnn", "fashion-mnist", 4, None, (20,)),
+    ("resnet8", "digits", 4, 25, (20, 21)),
 )
 
 
