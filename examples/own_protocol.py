@@ -35,8 +35,10 @@ class Shrink:
         kept = run.data.without(request)
         state, gradients = continue_training(run, kept, shrunk, self.rounds)
 
-        transport = run.transport()  # counts what peers send
+        share = kept.retained / kept.retained.sum()
+        transport = run.transport()  # counts what peers compute and send
         for _ in range(self.rounds):
+            transport.work(gradients / self.rounds * share)
             transport.exchange("recovery", state.params[0].nbytes)
         return Outcome(
             run=run,
