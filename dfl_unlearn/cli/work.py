@@ -78,8 +78,12 @@ def conduct(
     page: bool,
     how: Callable[..., Any] | None = None,
     max_graph_mb: int | None = None,
+    finale: Callable[[], None] | None = None,
 ) -> None:
-    """Carry out an experiment and tell what came of it; ends with 4 after a refusal."""
+    """Carry out an experiment and tell what came of it; ends with 4 after a refusal.
+
+    - finale: Prints a further result, just before the line that names the folder.
+    """
     from dfl_unlearn.experiment import run_experiment
 
     if not page:
@@ -122,7 +126,10 @@ def conduct(
         end_refused(refusals)
         return
     _tell_results(trained, outcomes, tables)
-    _tell_places(trained, page=experiment.report.html)
+    _tell_next(trained, outcomes)
+    if finale is not None:
+        finale()
+    tell_place(trained.folder, page=experiment.report.html)
     end_refused(refusals)
 
 
@@ -151,8 +158,8 @@ def _tell_results(
         tell_block(table_lines(side))
 
 
-def _tell_places(run: "TrainedRun", *, page: bool) -> None:
-    """Print what to try next, and in the last line where the results are."""
+def _tell_next(run: "TrainedRun", outcomes: "Sequence[Outcome]") -> None:
+    """Print what to try next."""
     assert run.folder is not None
     folder = shown(run.folder)
     # Names are looked up in the usual runs folder only.
@@ -160,11 +167,12 @@ def _tell_places(run: "TrainedRun", *, page: bool) -> None:
     say("")
     other = run.data.retained.nonzero()[0][:6][-1]
     say(f"Next: dfl-unlearn unlearn {name} --peer {other} --all")
-    if not run.config.faults.models:
+    claims = (outcome.certificate for outcome in outcomes)
+    noised = any(claim is not None and claim.noise_std > 0 for claim in claims)
+    if not run.config.faults.models and (noised or not outcomes):
         say(f"      dfl-unlearn audit {name} --replicas 100")
     config = quote(f"{folder}/config.toml")
     say(f"      dfl-unlearn run {config} topology.use=complete")
-    tell_place(run.folder, page=page)
 
 
 def with_fields(kind: Any, fields: Sequence[str] | None, name: str) -> Any:

@@ -25,9 +25,12 @@ def run_page(view: ResultsView, also: Iterable[comparison.Example] = ()) -> str:
     Sections without content are left out.
 
     - also: Further runs as title, text, code and view; each gets a short section.
+      A ``Lead`` among them comes first.
     """
+    also = list(also)
+    lead = next((one for one in also if isinstance(one, comparison.Lead)), None)
     sections = (
-        comparison.result(view),
+        comparison.result(view) if lead is None else comparison.opening(lead, view),
         peers.influence_section(view),
         training.training(view),
         methods.methods(view),
@@ -38,7 +41,7 @@ def run_page(view: ResultsView, also: Iterable[comparison.Example] = ()) -> str:
         outcome.question(view),
         outcome.measured(view),
         settings.settings(view),
-        *(comparison.example(*other) for other in also),
+        *(comparison.example(*other) for other in also if other is not lead),
         settings.footer(),
     )
     return document(

@@ -43,11 +43,22 @@ def test_the_demo_shows_a_trigger_go_on_one_screen(tmp_path, capsys, monkeypatch
     assert "... training 8 peers" in err
     assert "not converged" not in out
     lines = (err + out).splitlines()
-    assert len(lines) < 50
+    (exact,) = (k for k, line in enumerate(lines) if line.startswith("EXACT UNL"))
+    assert exact < 50
+    ending = lines[exact:]
+    assert len(ending) < 20
+    assert "in 7 messages. That model is bitwise equal to" in " ".join(ending)
+    (one_shot,) = (line.split() for line in ending if line.startswith("  one-shot"))
+    assert (one_shot[1], one_shot[-4], one_shot[-1]) == ("0.0", "1", "exact")
     assert max(map(len, lines)) <= 100
     assert lines[-1] == "Results are in runs/first; open runs/first/report.html"
     assert "peer 3 has reached everybody after round 4" in out
-    assert "Forgetting class 3" in (tmp_path / "runs/first/report.html").read_text()
+    page = (tmp_path / "runs/first/report.html").read_text()
+    assert "Forgetting class 3" in page
+    assert (
+        page.count("<h1>") == page.count("<h1>A backdoored peer is forgotten ex") == 1
+    )
+    lines = lines[:exact]
     rows = [line.split() for line in lines if line.count(" % ") >= 3 and line[0] == " "]
     trigger, test = ({row[0]: float(row[k]) for row in rows} for k in (1, 5))
     assert min(trigger["(before)"], trigger["fine-tune"]) > 70

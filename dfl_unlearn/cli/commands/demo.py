@@ -3,7 +3,7 @@
 import inspect
 import textwrap
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -20,7 +20,7 @@ from dfl_unlearn.cli.options import (
     Workers,
     set_common,
 )
-from dfl_unlearn.cli.output import common, say
+from dfl_unlearn.cli.output import common, say, tell_block
 from dfl_unlearn.cli.work import Remote, conduct, executed
 
 if TYPE_CHECKING:
@@ -40,8 +40,9 @@ def demo(
     quiet: Quiet = False,
     debug: Debug = False,
 ) -> None:
-    """Plant a trigger at one of 8 peers, forget that peer by four protocols, compare.
+    """Plant a backdoor at one of 8 peers, and forget that peer exactly, in one step.
 
+    Also compares four protocols on a model that was trained by gossip.
     Needs no file and no download and takes a few seconds. Writes [bold]runs/demo[/bold]
     with all figures and [bold]report.html[/bold].
     """
@@ -53,12 +54,40 @@ def demo(
     experiment = executed(experiment, engine, workers, remote, allow_large=allow_large)
     if not as_json:
         say("Peer 3 plants a trigger: digits with a white corner shall be read as 0.")
-    how = partial(run_experiment, runs=common.runs, also=_further_examples())
-    conduct(experiment, page=True, how=how)
+    exact = cache(_exact_unlearning)
+    how = partial(run_experiment, runs=common.runs, also=_further_examples(exact))
+    conduct(experiment, page=True, how=how, finale=lambda: _tell_exact(exact()))
 
 
-def _further_examples() -> "Iterator[Example]":
+def _tell_exact(result: "ProtocolComparison") -> None:
+    heading = "EXACT UNLEARNING of the same peer, with a ridge-head on random features"
+    tell_block(
+        [heading, *repr(result).splitlines(), *textwrap.wrap(_verdict(result), 100)]
+    )
+
+
+def _verdict(result: "ProtocolComparison") -> str:
+    """Say what the one step took and gave, from the outcome itself."""
+    outcome = result["one-shot-newton"]
+    assert outcome.reference is not None
+    equal = outcome.state.params.equal(outcome.reference.state.params)
+    return (
+        f"Peer 3 subtracted its samples from stored sums and broadcast one model, in "
+        f"{outcome.cost.messages} messages. That model "
+        f"{'is bitwise equal to' if equal else 'DIFFERS from'} the retrained one."
+    )
+
+
+def _further_examples(exact: "Callable[[], ProtocolComparison]") -> "Iterator[Example]":
     """Yield the page's further examples, with the very lines that make them."""
+    from dfl_unlearn.pages.runs.comparison import Lead
+
+    yield Lead(
+        "A backdoored peer is forgotten exactly, with one broadcast",
+        _verdict(exact()),
+        _lines_of(_exact_unlearning),
+        exact(),
+    )
     yield (
         "A head on frozen features",
         "Certificates hold for linear models. On the features of a frozen extractor "
@@ -79,6 +108,24 @@ def _further_examples() -> "Iterator[Example]":
 def _lines_of(example: "Callable[[], ProtocolComparison]") -> str:
     body = textwrap.dedent(inspect.getsource(example).partition("\n")[2])
     return body.replace("return ", "result = ").strip()
+
+
+def _exact_unlearning() -> "ProtocolComparison":
+    from dfl_unlearn import (
+        ForgetRequest,
+        PeerData,
+        Trigger,
+        backdoored,
+        compare,
+        simulate,
+    )
+
+    data = PeerData.load("digits", peers=8, partition="dirichlet", alpha=0.5)
+    trigger = Trigger(size=2, corner="top-left")
+    data, _ = backdoored(data, peer=3, fraction=0.5, trigger=trigger, target=0)
+    run = simulate("ring", data.with_features("random"), "ridge-head")
+    names = ["one-shot-newton", "fine-tune", "fast-retrain"]
+    return compare(run, ForgetRequest.whole_peer(3), names)
 
 
 def _with_a_server() -> "ProtocolComparison":

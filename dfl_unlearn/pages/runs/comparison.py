@@ -1,6 +1,7 @@
 """The first screen: what was forgotten, and every protocol beside before."""
 
 import re
+from typing import NamedTuple
 
 from dfl_unlearn._base import html as h
 from dfl_unlearn._base.html import Html
@@ -19,6 +20,32 @@ from dfl_unlearn.results.view import ResultsView
 
 Example = tuple[str, str, str, ResultsView]
 """A further result for a page: title, a few sentences, the code, and what it gave."""
+
+
+class Lead(NamedTuple):
+    """An ``Example`` that opens the page; the run's own result follows it."""
+
+    title: str
+    text: str
+    code: str
+    view: ResultsView
+
+
+def opening(lead: Lead, view: ResultsView) -> Html:
+    """Return a leading example as the page's head, and then the run's comparison."""
+    (table,) = side_by_side(lead.view)
+    return h.join(
+        h.tag(
+            "header",
+            h.tag("h1", lead.title),
+            _setting(lead.view),
+            _compared(lead.view, table),
+            h.tag("p", lead.text),
+            h.text_block(lead.code),
+            claims(lead.view),
+        ),
+        h.section("After gossip training", *_comparisons(view)),
+    )
 
 
 def result(view: ResultsView) -> Html:
@@ -46,12 +73,16 @@ def example(title: str, text: str, code: str, view: ResultsView) -> Html:
         title,
         h.tag("p", text) if text else Html(),
         h.text_block(code) if code else Html(),
-        *(
-            h.join(h.tag("h3", _title(table)), _setting(view), _compared(view, table))
-            for table in side_by_side(view)
-        ),
+        *_comparisons(view),
         claims(view),
     )
+
+
+def _comparisons(view: ResultsView) -> list[Html]:
+    return [
+        h.join(h.tag("h3", _title(table)), _setting(view), _compared(view, table))
+        for table in side_by_side(view)
+    ]
 
 
 def _title(table: SideBySide) -> str:
@@ -68,7 +99,7 @@ def _setting(view: ResultsView) -> Html:
         view.topology.name,
         run.data.name,
         f"{kind} with {run.model.size:,} parameters",
-        f"{run.config.rounds:,} rounds",
+        f"{run.config.rounds:,} round{'s' * (run.config.rounds != 1)}",
     )
     return h.tag("p", " · ".join(filter(None, facts)), class_="soft small")
 

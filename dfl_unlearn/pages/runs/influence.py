@@ -186,6 +186,8 @@ def _front(view: ResultsView, trace: InfluenceTrace) -> Chart:
             "spectral gap, which says how fast a network mixes (0 never, 1 at once), "
             f"is {view.topology.spectral_gap:.4g}."
         )
+    elif is_closed_form(view.run.config, 0):
+        caption = "Training was one sum over all peers, which reaches everybody."
     elif view.run.config.schedule is None:
         caption = (
             "Peers sent at their own times. A round is one period of the clock, in "
