@@ -222,10 +222,13 @@ def _with_few_rows(experiment: Experiment) -> Experiment:
         return experiment
     features = source.features
     if features is not None and experiment.model.use in _HEADS:
-        features = type(features)(use="random")  # any rows of norm 1 give its rates
+        # Any samples of norm 1 give its learning rates.
+        features = type(features)(use="random", width=8)
     elif features is not None:
         return experiment
-    fields = {**source.fields, "rows": 64, "test_rows": 64}
+    fields = dict(source.fields)
+    if source.use == "cifar10":  # mnist is read whole
+        fields |= {"rows": 64, "test_rows": 64}
     few = DataSection(use=source.use, fields=fields, features=features)
     return Experiment(data=few, model=experiment.model)
 

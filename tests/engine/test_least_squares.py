@@ -21,7 +21,12 @@ from dfl_unlearn import (
 from dfl_unlearn.engine.failures.models import MessageLoss
 from dfl_unlearn.engine.failures.plan import FaultPlan
 from dfl_unlearn.engine.tracing.cone import light_cone
-from dfl_unlearn.errors import ConfigMismatchError, DataError, InvalidArgumentError
+from dfl_unlearn.errors import (
+    ConfigMismatchError,
+    DataError,
+    InvalidArgumentError,
+    MissingDataError,
+)
 from dfl_unlearn.experiment import read_experiment, run_experiment
 
 N, WIDTH = 6, 5
@@ -111,6 +116,17 @@ def test_an_experiment_file_needs_only_the_names(tmp_path):
     assert experiment.training.trainer == LeastSquares()
     _, (outcome,), _ = run_experiment(experiment, tmp_path)
     assert outcome.state.params.equal(outcome.reference.state.params)
+
+
+@pytest.mark.data
+@pytest.mark.parametrize("model", ["head", "ridge-head"])
+def test_an_experiment_file_takes_a_head_on_mnist(model):
+    data = {"use": "mnist", "features": {"use": "random"}}
+    try:
+        experiment = read_experiment({"data": data, "model": {"use": model}})
+    except MissingDataError as error:
+        pytest.skip(str(error))
+    assert experiment.training.dtype == "float64"
 
 
 def test_what_the_closed_form_cannot_honour_is_refused():
