@@ -56,7 +56,7 @@ def test_the_demo_shows_a_trigger_go_on_one_screen(tmp_path, capsys, monkeypatch
     page = (tmp_path / "runs/first/report.html").read_text()
     assert "Forgetting class 3" in page
     assert (
-        page.count("<h1>") == page.count("<h1>A backdoored peer is forgotten ex") == 1
+        page.count("<h1>") == page.count("<h1>A backdoored peer is forgotten") == 1
     )
     lines = lines[:exact]
     rows = [line.split() for line in lines if line.count(" % ") >= 3 and line[0] == " "]

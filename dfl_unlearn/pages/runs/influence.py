@@ -7,6 +7,7 @@ import numpy as np
 from matplotlib.colors import to_hex
 
 from dfl_unlearn._base.naming import number_and_name
+from dfl_unlearn.engine.rounds.least_squares import is_closed_form
 from dfl_unlearn.pages.document import Chart, log_axis, numbers, plot_text
 from dfl_unlearn.pages.runs.network import (
     MOST_FRAMES,
