@@ -257,7 +257,7 @@ def full_run():
     ("protocol", "releases", "seen"),
     [
         (NEWTON, 1, 1),
-        (OneShotNewton(noise_mode="secure"), 1, 1),
+        (OneShotNewton(noise_mode="secure", residual_cap=0.5), 1, 1),
         (replace(NEWTON, scope="release"), 1, 1),
         (replace(NEWTON, noise_placement="independent", residual_cap=5.0), 5, 5),
         (
@@ -277,12 +277,13 @@ def full_run():
         ),
         (STACK, 1, 1),
     ],
-    ids=["model", "one model", "independent", "one of them", "view", "stack"],
+    ids=["model", "one-shot", "one model", "independent", "one of them", "view", "stack"],
 )
 def test_secure_models_lie_on_a_grid_and_cost_what_is_claimed(
     exact_run, full_run, protocol, releases, seen
 ):
-    run = full_run if protocol.stacked else exact_run
+    stacked = protocol is STACK
+    run = full_run if stacked else exact_run
     outcome = unlearn(run, FROM_ONE, protocol)
     certificate, entries = outcome.certificate, outcome.ledger.entries
     assert certificate.status == "certified"
@@ -294,7 +295,7 @@ def test_secure_models_lie_on_a_grid_and_cost_what_is_claimed(
     together = seen * curve_of(mechanism)
     assert certificate.rdp == pytest.approx(together.values, rel=1e-12)
     assert 1 - 1e-6 < together.to_epsilon(1e-5).epsilon <= 1.0
-    numbers = run.model.size * (5 if protocol.stacked else 1)
+    numbers = run.model.size * (5 if stacked else 1)
     shift = 1.01 * protocol.residual_cap + mechanism.grid * math.sqrt(numbers)
     assert mechanism.sensitivity == pytest.approx(shift, rel=1e-12)
     assert certificate.sensitivity == pytest.approx(shift * math.sqrt(seen), rel=1e-12)

@@ -30,7 +30,10 @@ REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4])
 MORE = ForgetRequest.samples(peer=2, indices=[3])
 
 
-@pytest.fixture(params=["newton-fisher", FineTune(rounds=2)], ids=["newton", "tuned"])
+@pytest.fixture(
+    params=["newton-fisher", FineTune(rounds=2), "one-shot-newton"],
+    ids=["newton", "tuned", "one-shot"],
+)
 def committed(request, tmp_path):
     """Two requests with training between; checkpoints from before were kept."""
     path = tmp_path / "a"

@@ -42,6 +42,7 @@ from dfl_unlearn.unlearning.certificates.retained import (
     exact_minimizer,
     network_objective,
 )
+from dfl_unlearn.unlearning.kept.lost_state import resume_replaying
 from dfl_unlearn.unlearning.kept.store import commit_outcome, load_outcomes
 
 N, NAME = 5, "one-shot-newton"
@@ -408,6 +409,17 @@ def test_a_commit_keeps_the_reduced_statistics_and_no_others(model, tmp_path):
     expected = unlearn(outcome.as_run(), REQUESTS["peer"], LOOSE)
     assert later.preparation is None
     assert later.state.params.equal(expected.state.params)
+
+
+@every_model
+def test_a_lost_state_is_replayed_with_its_statistics(model, tmp_path):
+    run = simulate("ring", *settings(model), folder=tmp_path / "run")
+    for request in (SAMPLES, REQUESTS["peer"]):
+        run = commit_outcome(unlearn(run, request, LOOSE, folder=run.folder))
+    (run.folder / "state/final.safetensors").unlink()
+    again = resume_replaying(run.folder, data=peers())
+    assert again.state.params.equal(run.state.params)
+    assert Statistics.of(again).holder == 2
 
 
 @pytest.mark.parametrize("other", ["newton-fisher", "at-peer"])
