@@ -184,6 +184,7 @@ __all__ = [  # noqa: RUF022
     "converging",
     "LocalSteps",
     "DpGossip",
+    "LeastSquares",
     "RecordPlan",
     "ExecutionConfig",
     # Kinds of gossip
@@ -210,9 +211,8 @@ __all__ = [  # noqa: RUF022
     "Certificate",
     "second_opinion",
     # Protocols
-    "NewtonFisher",
     "OneShotNewton",
-    "LeastSquares",
+    "NewtonFisher",
     "RrDu",
     "Retrain",
     "FastRetrain",

@@ -8,6 +8,7 @@ from torch import Tensor
 from dfl_unlearn._base import validate
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.losses import KnownLoss, Loss
 from dfl_unlearn.models.zoo import _dense, head, models
 
 _MOST_FEATURES = 8192  # the sums then take 268 MB
@@ -59,7 +60,7 @@ def ridge_head(
             f"input_shape: must have at most {_MOST_FEATURES} features for ridge-head, "
             f"got {prod(input_shape)}; use data.with_features(...), or the model head"
         )
-    loss = _one_hot_error if num_classes else "squared-error"
+    loss: KnownLoss | Loss = _one_hot_error if num_classes else "squared-error"
     return RidgeHead(module, loss, l2=l2, zero_start=True)
 
 

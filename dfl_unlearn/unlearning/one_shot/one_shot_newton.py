@@ -22,7 +22,7 @@ from dfl_unlearn.record.plan import RecordPart
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
 from dfl_unlearn.unlearning.newton import steps
-from dfl_unlearn.unlearning.newton.fields import NewtonFields
+from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.one_shot.exact import unlearn_exactly
 from dfl_unlearn.unlearning.one_shot.noised import (
     FromStatistics,
@@ -95,9 +95,9 @@ class OneShotNewton:
         """Return all of ``needs``: missing statistics are computed."""
         return self.needs
 
-    def release(self, model: FlatModel) -> NewtonFields:
+    def release(self, model: FlatModel) -> NewtonFisher:
         """Return the settings of the noised release for a model, its cap filled in."""
-        cap = NewtonFields.residual_cap
+        cap = NewtonFisher.residual_cap
         if stored.kind_of(model) == "hessian" and model.loss_name != "squared-error":
             # The minimizer's norm, and with it the noise that it bears, grows so.
             cap = min(_CAP_AT_UNIT_L2 / math.sqrt(model.l2), _LARGEST_CAP)
@@ -192,8 +192,8 @@ class OneShotNewton:
         kind = StoredHessian if convex else StoredFactors
         return kind(self.release(run.model), run, request, statistics)
 
-    def _release(self, default_cap: float) -> NewtonFields:
-        return NewtonFields(
+    def _release(self, default_cap: float) -> NewtonFisher:
+        return NewtonFisher(
             epsilon=self.epsilon,
             delta=self.delta,
             scope=self.scope,
