@@ -1,6 +1,6 @@
 """Does an audit ever refute a certificate of ours, and would it have seen a broken one?
 
-    python experiments/audit_grid.py                    # 54 configurations, both cores
+    python experiments/audit_grid.py                    # 66 configurations, both cores
     python experiments/audit_grid.py --preset quick     # 2 small ones, seconds
     python experiments/audit_grid.py replicas=400 jobs=1
 
@@ -36,6 +36,7 @@ from settings import choose, folder_of, processes
 from dfl_unlearn import (
     ForgetRequest,
     NewtonFisher,
+    OneShotNewton,
     PeerData,
     RrDu,
     SimulationConfig,
@@ -85,6 +86,8 @@ PROTOCOLS: dict[str, UnlearningProtocol] = {
     ),
     "token": RrDu(hops=8, residual_cap=2.0, natural_visit="relay"),
     "fine-tune": FineTune(epsilon=1.0, rounds=15, residual_cap=1.0),
+    "one-shot": OneShotNewton(),
+    "one-shot solver": OneShotNewton(residual_cap=1e-4),  # the one step misses this cap
 }
 TWICE = ("newton model", "newton own", "newton correction")
 

@@ -7,9 +7,10 @@ Sixteen peers hold unlike shares (Dirichlet 0.3) of 5,000 images of CIFAR-10 and
 linear head on frozen features by gossip, on a ring and on a random 4-regular graph,
 with three seeds. They forget a class, a whole peer, and the rows by which that peer
 planted a backdoor, by every protocol with its defaults (epsilon 1, delta 1e-5). The
-yardsticks:
+same peers also train a ``ridge-head``, with the same l2, and unlearn by
+``one-shot-newton``; its rows begin with ``ridge``. The references:
 
-- the exact minimizer of what is kept, and retraining by gossip;
+- the exact minimizer of the retain set, retraining by gossip, and ``fast-retrain``;
 - private training of the same head, with epsilon 1 for a single row, which is far less
   than any of the requests takes away;
 - models of the zoo on the pixels, before any request (first seed, last network).
@@ -33,7 +34,9 @@ from settings import check_names, choose, folder_of, kept_lines
 from torch import Tensor
 
 from dfl_unlearn import (
+    FineTune,
     ForgetRequest,
+    LeastSquares,
     NewtonFisher,
     PeerData,
     load_topology,
@@ -58,11 +61,17 @@ PROTOCOLS = (
     "rr-du",
     "noisy-fine-tune",
     "fine-tune",
+    "fine-tune 100 rounds",
     "at-peer",
+    "fast-retrain",
     "retrain",
 )
 FOR_PEERS = ("fed-eraser", "fed-recovery", "projected-ascent")
-VARIANTS = {"newton-fisher view_joint": NewtonFisher(scope="view_joint")}
+VARIANTS = {
+    "newton-fisher view_joint": NewtonFisher(scope="view_joint"),
+    "fine-tune 100 rounds": FineTune(rounds=100),
+}
+ONE_SHOT = "ridge one-shot-newton"
 GONE, TARGET = 3, 0  # in CIFAR-10: cats, and airplanes
 
 
@@ -160,6 +169,24 @@ def forgetting(
     for protocol in PROTOCOLS + (FOR_PEERS if kind == "peer" else ()):
         if (protocol, kind) != ("at-peer", "peer"):  # it trains on what the owner keeps
             yield {**case, **attempt(run, request, protocol, kind)}
+    yield from ({**case, **line} for line in ridge(run, request, kind))
+
+
+def ridge(softmax: TrainedRun, request: ForgetRequest, kind: str) -> Iterator[Line]:
+    """Yield the least-squares head on the same peers, and what unlearning gives."""
+    parts = softmax.topology, softmax.data, "ridge-head"
+    run = simulate(*parts, seed=softmax.config.seed)
+    yield {"method": "ridge before", **scores(run, run.state.params, kind)}
+    retrained = unlearn(run, request, "retrain").state.params
+    for protocol in ("one-shot-newton", "fast-retrain"):
+        found = attempt(run, request, protocol, kind, retrained)
+        yield found | {"method": f"ridge {protocol}"}
+    if kind == "class":
+        run = simulate(
+            *parts, replace(run.config, trainer=LeastSquares(per_class=True))
+        )
+        found = attempt(run, request, "one-shot-newton", kind, retrained)
+        yield found | {"method": f"{ONE_SHOT} per_class"}
 
 
 def private(settings: Settings, seed: int, network: str, method: str) -> Iterator[Line]:
@@ -225,20 +252,35 @@ def trained(settings: Settings, data: PeerData, seed: int, network: str) -> Trai
     return simulate(graph, rows, "head", rounds=settings.rounds, seed=seed)
 
 
-def attempt(run: TrainedRun, request: ForgetRequest, protocol: str, kind: str) -> Line:
-    """Return scores, claim and cost of one protocol."""
+def attempt(
+    run: TrainedRun,
+    request: ForgetRequest,
+    protocol: str,
+    kind: str,
+    retrained: Tensor | None = None,
+) -> Line:
+    """Return scores, claim and cost; also whether the result equals ``retrained``."""
     began = time.process_time()
     outcome = unlearn(run, request, VARIANTS.get(protocol, protocol))
     seconds, certificate = time.process_time() - began, outcome.certificate
-    return {
+    cost, preparation = outcome.cost, outcome.preparation
+    found = {
         "method": protocol,
         **scores(run, outcome.state.params, kind),
         "status": "none" if certificate is None else certificate.status,
         "epsilon": None if certificate is None else certificate.epsilon,
         "seconds": round(seconds, 2),
-        "gradients": int(outcome.cost.gradient_evaluations),
-        "megabytes": round(outcome.cost.payload_bytes / 1e6, 1),
+        "gradients": int(cost.gradient_evaluations),
+        "megabytes": round(cost.payload_bytes / 1e6, 2),
+        "peers": cost.computing_peers,
+        "simulated_seconds": round(cost.simulated_seconds, 2),
     }
+    if retrained is not None:
+        found["bitwise"] = outcome.state.params.equal(retrained)
+    if preparation is not None:
+        found["preparation_gradients"] = preparation.gradient_evaluations
+        found["preparation_megabytes"] = round(preparation.payload_bytes / 1e6, 2)
+    return found
 
 
 def scores(run: TrainedRun, params: Tensor, kind: str) -> Line:
@@ -259,9 +301,11 @@ def scores(run: TrainedRun, params: Tensor, kind: str) -> Line:
 
 
 def report(table: pd.DataFrame) -> None:
-    """Print the means over seeds and networks, and Newton's worst case."""
+    """Print the means over seeds and networks, and the worst cases."""
     groups = table.groupby(["request", "method"], sort=False)
-    means = groups[["accuracy", "left", "seconds", "megabytes"]].mean().round(1)
+    costs = ["gradients", "megabytes", "peers", "simulated_seconds"]
+    costs += ["preparation_gradients", "preparation_megabytes"]
+    means = groups[["accuracy", "left", *costs]].mean().round(2)
     means["status"] = groups["status"].agg(lambda s: ", ".join(s.dropna().unique()))
     print(means.to_string(na_rep=""))
     cases = table.set_index(["method", "request", "seed", "network"]).sort_index()
@@ -272,6 +316,16 @@ def report(table: pd.DataFrame) -> None:
         f"minimizer, class {newton.left['class'].max():.1f} %, backdoor "
         f"{newton.left['backdoor'].max():.1f} %, {newton.seconds.max():.1f} s"
     )
+    for method in (ONE_SHOT, f"{ONE_SHOT} per_class"):
+        for kind, ours in cases.loc[method].groupby("request"):
+            other = newton.loc[ours.index]
+            print(
+                f"{method}, {kind}: bitwise equal to retraining in "
+                f"{ours.bitwise.sum()} of {len(ours)} cases; at worst "
+                f"{(ours.accuracy - other.accuracy).min():+.2f} points against "
+                f"newton-fisher on the softmax head, and "
+                f"1/{(other.megabytes / ours.megabytes).min():.0f} of its bytes"
+            )
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The figure of ``certified_images.py``: what is kept and what is gone, as bars."""
+"""The figure of ``certified_images.py``: accuracy, forgetting and bytes, as bars."""
 
 from pathlib import Path
 
@@ -11,16 +11,20 @@ from matplotlib.patches import Patch
 from dfl_unlearn.plots._style import GREY, INK, STATUS, STYLE
 
 NAMES = {
-    "before": "Before the request",
-    "newton-fisher": "Newton/Fisher",
-    "rr-du": "RR-DU",
-    "retrain": "Retraining",
-    "fine-tune": "Fine-tuning, 10 rounds",
+    "ridge before": "Ridge head, before the request",
+    "ridge one-shot-newton": "one-shot-newton",
+    "ridge fast-retrain": "fast-retrain",
+    "before": "Softmax head, before the request",
+    "newton-fisher": "newton-fisher",
+    "rr-du": "rr-du",
+    "fast-retrain": "fast-retrain",
+    "retrain": "retrain",
+    "fine-tune 100 rounds": "fine-tune, 100 rounds",
 }
 CLAIMS = {
     "exact": "exact",
     "certified": "certified",
-    "certified_conditional": "certified if the extractor never saw these images",
+    "certified_conditional": "guaranteed if the extractor never saw these images",
     "heuristic": "heuristic",
     "none": "no certificate",
 }
@@ -40,20 +44,23 @@ def draw(table: pd.DataFrame, setting: str, path: Path) -> None:
         ("A peer is forgotten", "test accuracy", pd.concat(kept), "accuracy"),
         ("A class is forgotten", "its images recognized", of["class"], "left"),
         ("A backdoor is forgotten", "the trigger works", of["backdoor"], "left"),
+        ("Cost for a peer", "MB sent, log scale", of["peer"], "megabytes"),
     )
     with rc_context(STYLE):
-        figure = Figure(figsize=(8.4, 3.7), layout="constrained")
-        figure.get_layout_engine().set(rect=(0, 0, 1, 0.84))
-        figure.text(
-            0.01, 0.935, "Forgetting with a certificate", size=13, weight="bold"
-        )
-        figure.text(0.01, 0.875, f"{setting}; ε = 1, δ = 10⁻⁵", color=GREY)
-        row = figure.subplots(1, 3, sharey=True)
+        figure = Figure(figsize=(10.4, 4.8), layout="constrained")
+        figure.get_layout_engine().set(rect=(0, 0, 1, 0.87))
+        figure.text(0.01, 0.95, "Forgetting with a certificate", size=13, weight="bold")
+        figure.text(0.01, 0.905, f"{setting}; noise at ε = 1, δ = 10⁻⁵", color=GREY)
+        row = figure.subplots(1, 4, sharey=True)
         for axes, (title, unit, lines, column) in zip(row, panels, strict=True):
             axes.set_title(title, pad=17)
             axes.text(0, 1.02, unit, color=GREY, transform=axes.transAxes)
             bars(axes, lines, column, list(names))
+        prepared = f"preparation, once: {of['peer'].preparation_megabytes.mean():.0f}"
+        row[3].text(0.13, 0, prepared, va="center", color=GREY)
         row[0].set_yticks(range(len(names)), names.values())
+        for name, label in zip(names, row[0].get_yticklabels(), strict=True):
+            label.set_weight("bold" if name.endswith("before") else "normal")
         row[0].set_ylim(len(names) - 0.5, -0.6)
         shown = set(table[table.method.isin(names)].status)
         keys = [Patch(label=CLAIMS[s], **STATUS[s]) for s in CLAIMS if s in shown]
@@ -63,10 +70,10 @@ def draw(table: pd.DataFrame, setting: str, path: Path) -> None:
 
 def bars(axes: Axes, lines: pd.DataFrame, column: str, methods: list[str]) -> None:
     """Draw one bar for each method, coloured by the weakest claim of its cases."""
-    places = []
+    places, sent = [], column == "megabytes"
     for place, method in enumerate(methods):
         cases = lines[lines.method == method]
-        if cases.empty:
+        if cases[column].isna().all():
             continue
         places.append(place)
         values = cases[column]
@@ -74,8 +81,14 @@ def bars(axes: Axes, lines: pd.DataFrame, column: str, methods: list[str]) -> No
         style = STATUS[claims[-1]] if claims else BEFORE
         axes.barh(place, values.mean(), height=0.62, linewidth=0.8, **style)
         axes.hlines(place, values.min(), values.max(), color=INK, linewidth=0.9)
-        axes.text(values.max() + 2.5, place, f"{values.mean():.1f} %", va="center")
-    axes.set(xlim=(0, 112), xticks=[])
+        mean = values.mean()
+        text = f"{mean:,.{int(mean < 10)}f}" if sent else f"{mean:.1f} %"
+        where = {"xytext": (4, 0), "textcoords": "offset points", "va": "center"}
+        axes.annotate(text, (values.max(), place), **where)
+    if sent:
+        axes.set_xscale("log")
+        axes.minorticks_off()
+    axes.set(xlim=(0.1, 1e5) if sent else (0, 120), xticks=[])
     axes.spines["bottom"].set_visible(False)
     axes.spines["left"].set_bounds(-0.5, places[-1] + 0.5)
     axes.tick_params(axis="y", length=0, labelsize=9.5)

@@ -9,8 +9,10 @@ of its rows, those that were labelled wrongly, or all of them (``user``). Per se
 twice, and on it run
 
 - ``newton-fisher`` with a certificate, and with diagonal Fisher information as a
-  heuristic; ``rr-du``; ``fine-tune``, and with an epsilon as descent to delete (full
-  batches, a constant rate, form cta, as its proof asks);
+  heuristic; ``rr-du``; ``fine-tune`` at both learning rates, for 100 rounds, and with
+  an epsilon as descent to delete (full batches, a constant rate, form cta, as its proof
+  asks);
+- ``one-shot-newton``, whose preparation is not in its cost, and ``fast-retrain``;
 - ``dp-gossip``, which has a private training of its own and then does nothing;
 - ``langevin``, which has one too and goes on with it; ``certified-removal``;
 - ``fed-eraser``, ``fed-recovery`` and ``projected-ascent``, for a whole peer only;
@@ -57,7 +59,7 @@ from dfl_unlearn.evaluation.comparison import (
 from dfl_unlearn.plots.comparison import gap_against_cost
 from dfl_unlearn.unlearning.protocol_json import form_of
 
-FORMAT = 2
+FORMAT = 3
 """Of what a line is computed from; another one where code changes lines."""
 NETWORKS = ("ring", "random-regular", "server")
 Done = tuple[list[Line], dict[str, str]]

@@ -13,8 +13,10 @@ from forget_sets import SETTINGS, forget_set
 from method_recipes import with_batches
 
 from dfl_unlearn import (
+    FastRetrain,
     ForgetRequest,
     NewtonFisher,
+    OneShotNewton,
     PeerData,
     RrDu,
     SimulationConfig,
@@ -74,7 +76,8 @@ class Case:
         descent_rounds: Rounds of descent to delete, at ``descent_rate``, full batches.
         descent_rate: See there.
         descent_cap: Public cap on the distance of all peers to their fixed point.
-        tune_rounds: Rounds of fine-tuning without a claim.
+        tune_rounds: Rounds of fine-tuning without a claim; ``long`` takes ten times as
+            many.
         recovery_rounds: Rounds after fed-recovery and projected-ascent; more than their
             defaults, since a round is a single step here.
         mixing_rounds: Rounds of averaging after a local method.
@@ -267,8 +270,15 @@ def protocols_of(
                 **claim,
             ),
         ),
+        "one-shot-newton": (run, OneShotNewton(**claim)),
+        "fast-retrain": (run, FastRetrain()),
         "rr-du": (run, RrDu(**claim)),
         "fine-tune": (run, FineTune(rounds=case.tune_rounds)),
+        "fine-tune, last rate": (
+            run,
+            FineTune(rounds=case.tune_rounds, learning_rate="last"),
+        ),
+        "fine-tune, long": (run, FineTune(rounds=10 * case.tune_rounds)),
         "fine-tune, epsilon": (
             descending,
             FineTune(

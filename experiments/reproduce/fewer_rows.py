@@ -1,6 +1,7 @@
 """A part of a data set, another one for every seed."""
 
 from dataclasses import replace
+from typing import Any
 
 import torch
 
@@ -9,7 +10,9 @@ from dfl_unlearn.data.sources import Dataset, datasets
 from dfl_unlearn.rng import RngTree
 
 
-def fewer_rows(name: str, rows: int, test_rows: int, seed: int) -> Dataset:
+def fewer_rows(
+    name: str, rows: int, test_rows: int, seed: int, **options: Any
+) -> Dataset:
     """Return a data set of rows drawn without replacement.
 
     Args:
@@ -17,11 +20,12 @@ def fewer_rows(name: str, rows: int, test_rows: int, seed: int) -> Dataset:
         rows: Training rows to take; all if there are fewer.
         test_rows: The same for the test rows.
         seed: Of the draw.
+        **options: Of the data set, e.g. ``file``.
 
     Returns:
         The smaller data set.
     """
-    dataset = datasets.build(name)
+    dataset = datasets.build(name, **options)
     draws = RngTree(seed).child("rows").numpy("data-split")
 
     def some(batch: TensorBatch, count: int) -> TensorBatch:

@@ -9,10 +9,11 @@ were available: ring and Erdos-Renyi graphs; samples, a class or a whole peer ar
 removed; accuracy within 1 to 3 points of retraining, membership attacks at chance,
 about 97 % less time than retraining. So this is no table beside a table.
 
-1. *Removal*: MNIST at 10 peers, softmax regression and a perceptron. Per network, kind
-   of request and method: status, accuracy, accuracy on what was forgotten and the
-   loss attack (each to be that of the retrained network), the distance to it beside
-   that of doing nothing, and the cost as a share of retraining's.
+1. *Removal*: MNIST at 10 peers, with softmax regression, an MLP, and two heads on
+   random features. Per topology, kind of request and method: status, test accuracy,
+   forget accuracy and the loss attack (each to be that of the retrained network), the
+   distance to it beside that of doing nothing, and the cost as a share of retraining's.
+   ``published`` is the preset ``wu2026``; ``one-shot-newton`` is our form of the idea.
 2. *Noise*: the certified correction under public caps of several sizes; the noise is
    calibrated to the cap.
 3. *Slopes* (``wu_slopes.py``): how the error of one correction grows with what goes.
@@ -39,8 +40,10 @@ from wu_figure import draw
 from wu_slopes import PROBLEMS, SlopeCase, errors, slope_shape, slopes
 
 from dfl_unlearn import (
+    FastRetrain,
     ForgetRequest,
     NewtonFisher,
+    OneShotNewton,
     PeerData,
     SimulationConfig,
     load_topology,
@@ -49,12 +52,12 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.errors import RefusedError
+from dfl_unlearn.errors import RefusedError, UnsupportedModelError
 from dfl_unlearn.evaluation.view import World, evaluate
 from dfl_unlearn.forgetting import planned
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.unlearning.certificates.retained import exact_minimizer
-from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
+from dfl_unlearn.unlearning.contracts import Cost, Outcome, UnlearningProtocol
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
@@ -62,7 +65,8 @@ NETWORKS: dict[str, dict[str, Any]] = {
     "ring": {},
     "erdos-renyi": {"p": 0.4, "seed": 0},
 }
-MODELS = ("logistic", "mlp")
+MODELS = ("logistic", "mlp", "head", "ridge-head")
+JUDGED = ("published", "one-shot-newton")
 METRICS = {
     "test-accuracy-kept": "accuracy",
     "forget-accuracy": "forget_accuracy",
@@ -88,7 +92,9 @@ class Settings:
     l2: float = 0.01
     rounds: int = 1000
     batch_size: int = 32
-    rates: tuple[float, float] = (0.3, 0.1)  # in the order of MODELS
+    rates: tuple[float, ...] = (0.3, 0.1, 8.0, 0.5)  # in the order of MODELS
+    widths: tuple[int, int] = (99, 512)  # random features of head and of ridge-head
+    head_l2: float = 1e-3
     epsilon: float = 1.0
     delta: float = 1e-5
     caps: tuple[float, ...] = (1e-3, 1e-2, 3e-2, 1e-1)
@@ -105,6 +111,7 @@ class Settings:
 
 FULL = Settings()
 QUICK = Settings(
+    models=("logistic", "mlp"),
     networks=("ring",),
     dataset="digits",
     rows=1400,
@@ -203,7 +210,7 @@ def removed(case: RemovalCase) -> Iterator[dict[str, Any]]:
         for name, protocol in protocols.items():
             try:
                 outcome = unlearn(run, request, protocol, reference=retrained.reference)
-            except RefusedError as error:
+            except (RefusedError, UnsupportedModelError) as error:
                 yield {
                     "request": kind,
                     "method": name,
@@ -221,6 +228,12 @@ def tried(case: RemovalCase, kind: str) -> dict[str, UnlearningProtocol]:
     published = replace(NewtonFisher.preset("wu2026"), **guarantee)
     found: dict[str, UnlearningProtocol] = {
         "published": published,
+        "one-shot-newton": OneShotNewton(**guarantee),
+        "fast-retrain": FastRetrain(),
+    }
+    if case.model.endswith("head"):
+        return found
+    found |= {
         "published, hardly any noise": replace(published, epsilon=1e3),
         "published, no round after": replace(published, recovery_rounds=0),
         "one round alone": FineTune(rounds=1),
@@ -261,7 +274,7 @@ def row(
     what is kept, where there is one; both are relative and means over peers.
     """
     certificate, cost, yard = outcome.certificate, outcome.cost, retrained.cost
-    before = world == "before"
+    before, prepared = world == "before", outcome.preparation or Cost()
     frame = evaluate(outcome, tuple(METRICS), (world, "reference")).frame
     peers = frame[frame.peer >= 0]
     means = peers.groupby(["world", "metric"]).value.mean()
@@ -289,6 +302,10 @@ def row(
         "bytes_share": 0.0 if before else cost.payload_bytes / yard.payload_bytes,
         "seconds_share": 0.0 if before else cost.wall_seconds / yard.wall_seconds,
         "seconds": 0.0 if before else cost.wall_seconds,
+        "peers": 0 if before else cost.computing_peers,
+        "preparation_gradients_share": prepared.gradient_evaluations
+        / yard.gradient_evaluations,
+        "preparation_bytes_share": prepared.payload_bytes / yard.payload_bytes,
         "reason": "",
     }
 
@@ -298,17 +315,24 @@ def train(case: RemovalCase) -> TrainedRun:
     settings = case.settings
     dataset = fewer_rows(settings.dataset, settings.rows, settings.test_rows, case.seed)
     data = PeerData.load(dataset, peers=settings.peers, seed=case.seed)
-    convex = case.model == "logistic"
+    fields: dict[str, Any] = {
+        "logistic": {"l2": settings.l2},
+        "mlp": {"hidden": (settings.hidden,)},
+        "head": {"l2": settings.head_l2},
+        "ridge-head": {},
+    }[case.model]
+    closed_form = case.model == "ridge-head"
+    if case.model.endswith("head"):
+        data = data.with_features("random", width=settings.widths[closed_form])
     rate = settings.rates[MODELS.index(case.model)]
     model = models.build(
         case.model,
         input_shape=tuple(data.store.inputs.shape[1:]),
         num_classes=data.num_classes,
-        l2=settings.l2 if convex else 0.0,
-        **({} if convex else {"hidden": (settings.hidden,)}),
+        **fields,
     )
     config = SimulationConfig(
-        rounds=settings.rounds,
+        rounds=1 if closed_form else settings.rounds,
         seed=case.seed,
         evaluate_every=0,
         local=LocalSteps(batch_size=settings.batch_size, learning_rate=rate),
@@ -331,7 +355,7 @@ def summary(table: pd.DataFrame) -> pd.DataFrame:
     )
     columns = ["accuracy", "lost", "forget_gap", "attack_gap", "distance"]
     columns += ["to_minimizer"]
-    columns += ["gradients", "bytes", "time"]
+    columns += ["gradients", "bytes", "time", "peers"]
     groups = part.groupby(keys, sort=False)
     found = groups[columns].mean()
     found.insert(0, "status", groups.status.agg(lambda s: " / ".join(dict.fromkeys(s))))
@@ -339,7 +363,7 @@ def summary(table: pd.DataFrame) -> pd.DataFrame:
 
 
 def shape(table: pd.DataFrame) -> Iterator[str]:
-    """Yield a line for each claim of the source: whether the published form keeps it.
+    """Yield a line for each claim of the source and each method of ``JUDGED``.
 
     Args:
         table: One row per case, request and method.
@@ -351,9 +375,10 @@ def shape(table: pd.DataFrame) -> Iterator[str]:
     by_key = shown.set_index(["model", "network", "request"])
     nothing = by_key[by_key.method == "original"]
     quiet = by_key[by_key.method == "published, hardly any noise"]
-    for one in shown[shown.method == "published"].to_dict("records"):
+    judged = shown[shown.method.isin(JUDGED) & (shown.status != "refused")]
+    for one in judged.to_dict("records"):
         key = one["model"], one["network"], one["request"]
-        expected = (
+        expected = [
             ("accuracy within 3 points of retraining", one["lost"], 3),
             (
                 "accuracy on what is forgotten within 3 points of retraining's",
@@ -366,17 +391,15 @@ def shape(table: pd.DataFrame) -> Iterator[str]:
                 one["distance"] / nothing.distance[key],
                 1,
             ),
-            (
-                "the same without its noise (ratio)",
-                quiet.distance[key] / nothing.distance[key],
-                1,
-            ),
             ("at most 3 % of retraining's time", one["time"], 3),
             ("at most 3 % of its bytes", one["bytes"], 3),
-        )
+        ]
+        if one["method"] == "published" and key in quiet.index:
+            ratio = quiet.distance[key] / nothing.distance[key]
+            expected.insert(4, ("the same without its noise (ratio)", ratio, 1))
         for what, figure, most in expected:
             said = "holds" if figure <= most else "DOES NOT HOLD"
-            yield f"{said:13}  {', '.join(key)}: {what} ({figure:.2f})"
+            yield f"{said:13}  {one['method']}, {', '.join(key)}: {what} ({figure:.2f})"
 
 
 if __name__ == "__main__":

@@ -12,6 +12,7 @@ SHOWN = (
     "published, hardly any noise",
     "diagonal, all gradients",
     "certified, cap 0.001",
+    "one-shot-newton",
 )
 
 
@@ -29,7 +30,7 @@ def draw(table: pd.DataFrame, measured: pd.DataFrame, path: Path) -> None:
     from dfl_unlearn.plots._style import STYLE
 
     with rc_context(STYLE):
-        figure = Figure(figsize=(12.4, 4.2), layout="constrained", dpi=150)
+        figure = Figure(figsize=(12.4, 5.0), layout="constrained", dpi=150)
         left, middle, right = figure.subplots(1, 3, width_ratios=(4, 4, 3))
         draw_slopes(measured, left)
         draw_left(table, middle)
@@ -82,15 +83,18 @@ def draw_slopes(measured: pd.DataFrame, axes: Any) -> None:
 
 def draw_left(table: pd.DataFrame, axes: Any) -> None:
     """Draw every method's distance to the retrained models, by kind of request."""
-    from dfl_unlearn.plots._style import BLUE, GREEN, INK, ORANGE, RED, log_axis
+    from dfl_unlearn.plots._style import BLUE, GREEN, INK, ORANGE, PINK, RED, log_axis
 
-    colours = dict(zip(SHOWN, (INK, RED, ORANGE, GREEN, BLUE), strict=True))
+    colours = dict(zip(SHOWN, (INK, RED, ORANGE, GREEN, BLUE, PINK), strict=True))
     keys = ["model", "request"]
+    table = table[
+        table.model != "ridge-head"
+    ]  # its distance is 0: no place on the axis
     places = {key: k for k, key in enumerate(table.groupby(keys, sort=False).groups)}
     for step, (method, colour) in enumerate(colours.items()):
         rows = table[(table.method == method) & table.distance.notna()]
         for key, part in rows.groupby(keys, sort=False):
-            y = places[key] + 0.13 * (step - 2)
+            y = places[key] + 0.13 * (step - 2.5)
             axes.hlines(y, part.distance.min(), part.distance.max(), color=colour)
             mean = np.exp(np.log(part.distance).mean())
             axes.plot(mean, y, "o", ms=4.5, color=colour)

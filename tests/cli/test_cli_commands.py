@@ -61,7 +61,7 @@ def test_the_demo_shows_a_trigger_go_on_one_screen(tmp_path, capsys, monkeypatch
     lines = lines[:exact]
     rows = [line.split() for line in lines if line.count(" % ") >= 3 and line[0] == " "]
     trigger, test = ({row[0]: float(row[k]) for row in rows} for k in (1, 5))
-    assert min(trigger["(before)"], trigger["fine-tune"]) > 70
+    assert trigger["(before)"] > 70 > trigger["fine-tune"] > 40
     assert max(trigger[name] for name in ("newton-fisher", "rr-du", "retrain")) < 0.5
     assert abs(test["newton-fisher"] - test["(retrained)"]) < 1
 

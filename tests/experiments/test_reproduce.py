@@ -103,6 +103,8 @@ def test_the_removal_table_is_made_once_and_measures_against_retraining(ran_once
     small, large = (claimed.noise_std[f"certified, cap {c}"] for c in ("0.001", "0.01"))
     assert large == pytest.approx(10 * small, rel=1e-4)
     assert set(table[table.method == "published"].status) == {"heuristic"}
+    ours = table[table.method == "one-shot-newton"].groupby("model").status.unique()
+    assert ours.map(list).to_dict() == {"logistic": ["certified"], "mlp": ["heuristic"]}
 
 
 def test_a_case_that_fails_leaves_nothing_and_others_stay(script, tmp_path):
