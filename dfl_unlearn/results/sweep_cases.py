@@ -24,6 +24,8 @@ from dfl_unlearn.errors import (
 
 FORMAT = 1
 PLAN = "sweep.json"
+PLAN_FORMAT = 2
+"""Format 2 adds ``earlier_defaults``; a plan of format 1 is read with it set."""
 CASES = "cases"
 CASE = "case.json"
 FAILURES = "failures.jsonl"
@@ -147,9 +149,9 @@ def read_plan(root: Path) -> Mapping[str, Any]:
     with understood(place):
         plan = from_json(text.decode())
         _expect(dict, plan=plan)
-        if plan["format"] != FORMAT:
+        if plan["format"] not in (1, PLAN_FORMAT):
             raise UnsupportedFormatError(
-                f"{place}: must have the format {FORMAT}, got "
+                f"{place}: must have the format 1 or {PLAN_FORMAT}, got "
                 f"{validate.show(plan['format'])}; read it with the version that "
                 "wrote it"
             )

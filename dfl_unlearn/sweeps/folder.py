@@ -18,8 +18,8 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.experiment import FORMAT as STORED
 from dfl_unlearn.experiment import read_experiment, to_config
-from dfl_unlearn.results.sweep import FORMAT, PLAN, shown
-from dfl_unlearn.results.sweep_cases import read_plan
+from dfl_unlearn.results.sweep import PLAN, shown
+from dfl_unlearn.results.sweep_cases import PLAN_FORMAT, read_plan
 from dfl_unlearn.sweeps.axes import plain_value
 from dfl_unlearn.sweeps.plan import PlannedCase, Sweep
 
@@ -59,7 +59,7 @@ def stored_plan(sweep: Sweep, cases: Sequence[PlannedCase]) -> dict[str, Any]:
     with suppress(DflUnlearnError):  # what is missing, the axes complete
         base = plain_value(to_config(read_experiment(base)))
     plan = {
-        "format": FORMAT,
+        "format": PLAN_FORMAT,
         "name": sweep.name,
         "mode": sweep.mode,
         "samples": sweep.samples,

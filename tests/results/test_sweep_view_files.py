@@ -88,8 +88,8 @@ def test_a_folder_without_a_sweep_is_named(tmp_path):
 
 
 def test_another_format_is_refused(root):
-    change(root, format=2)
-    with pytest.raises(UnsupportedFormatError, match="must have the format 1, got 2"):
+    change(root, format=3)
+    with pytest.raises(UnsupportedFormatError, match="have the format 1 or 2, got 3"):
         SweepView.open(root)
 
 

@@ -31,6 +31,8 @@ from dfl_unlearn.unlearning.protocol_json import form_of
 from dfl_unlearn.unlearning.requests.progress import pending_to
 
 ATTEMPT = "attempt.json"
+OUTCOME_FORMAT = 2
+"""Format 2 adds ``preparation`` and ``cost.computing_peers``; format 1 has None."""
 
 
 @dataclass(frozen=True)
@@ -136,7 +138,7 @@ class OutcomeFolder:
         folder.write_json(
             f"{at}/outcome.json",
             {
-                "format": 1,
+                "format": OUTCOME_FORMAT,
                 "order": len(list(folder.path("outcomes").glob("*/outcome.json"))),
                 "protocol": form_of(outcome.protocol),
                 "base": state_digest(outcome.run.state),

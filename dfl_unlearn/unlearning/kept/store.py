@@ -33,7 +33,7 @@ from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import MissingInputError, RefusedError, StoreCorruptError
 from dfl_unlearn.store.folder import RunFolder
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, OutcomeStatus
-from dfl_unlearn.unlearning.kept.attempts import OutcomeFolder
+from dfl_unlearn.unlearning.kept.attempts import OUTCOME_FORMAT, OutcomeFolder
 from dfl_unlearn.unlearning.protocol_json import protocol_of
 from dfl_unlearn.unlearning.requests.progress import pending_from
 
@@ -230,6 +230,7 @@ def read_evidence(folder: RunFolder, at: str) -> Evidence | None:
 def _read(
     folder: RunFolder, at: str, known: Mapping[str, Any], run: TrainedRun
 ) -> Outcome:
+    validate.one_of((1, OUTCOME_FORMAT), format=known.get("format", 1))
     request = request_from(folder.read_json(f"{at}/request.json"))
     tensors = folder.read_tensors(f"{at}/state.safetensors")
     certificate = None
