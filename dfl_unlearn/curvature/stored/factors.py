@@ -24,6 +24,7 @@ from dfl_unlearn.curvature.kfac import factor_shape, total_loss
 from dfl_unlearn.curvature.kronecker import EIGH_PRODUCTS
 from dfl_unlearn.curvature.operators import Objective
 from dfl_unlearn.curvature.stored.triangles import packed, triangle_size, unpacked
+from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.layers import MatrixLayer, matrix_layers, traced
 
@@ -46,6 +47,27 @@ def corrected_layers(model: FlatModel) -> tuple[MatrixLayer, ...]:
 def factor_sides(model: FlatModel) -> list[int]:
     """Return the sides of A and S of every layer, in the order of the sums."""
     return [side for layer in corrected_layers(model) for side in factor_shape(layer)]
+
+
+def check_calls(model: FlatModel, sample: Tensor, dtype: torch.dtype) -> None:
+    """Refuse layers that are not called once, samples first; ``sample`` is (1, ...)."""
+    layers, theta = corrected_layers(model), torch.zeros(model.size, dtype=dtype)
+    got = ""
+    for count in (2, 3):
+        try:
+            with traced(layers) as calls:
+                model.predict(theta.requires_grad_(), torch.cat([sample] * count))
+        except UnsupportedModelError:
+            got = "one that is called twice or never"
+            break
+        for name, (inputs, _) in calls.items():
+            if len(inputs) != count:
+                got = f"the layer {name!r}, whose first dimension is not the batch"
+    if got:
+        raise UnsupportedModelError(
+            "model: must call each linear and convolutional layer once, batch first, "
+            f"for stored Kronecker factors, got {got}; use newton-fisher"
+        )
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)

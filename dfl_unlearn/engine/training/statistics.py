@@ -20,7 +20,7 @@ from dfl_unlearn._base.arrays import raw_bytes
 from dfl_unlearn.curvature.blocks import MAX_DENSE
 from dfl_unlearn.curvature.quasi_newton import quasi_newton_minimize
 from dfl_unlearn.curvature.stored import hessian
-from dfl_unlearn.curvature.stored.factors import factor_sides, factor_sums
+from dfl_unlearn.curvature.stored.factors import check_calls, factor_sides, factor_sums
 from dfl_unlearn.curvature.stored.ridge import RidgeSums, check_range
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.backend import Backend
@@ -131,6 +131,8 @@ def check_statistics(
     check_model(model)
     if kind_of(model) == "ridge":
         check_range(data)
+    if kind_of(model) == "factors":
+        check_calls(model, data.store.inputs[:1], config.torch_dtype)
     if kind_of(model) != "hessian" or config.peer_weighting != "uniform":
         return
     needed, budget = 8 * data.n * hessian.sums_size(model), config.record.memory_budget
@@ -218,12 +220,13 @@ def _hessian(run: TrainedRun, transport: Transport) -> Statistics:
     )
     total = torch.zeros(hessian.sums_size(model), dtype=torch.float64)
     maxima, own = torch.zeros(2, dtype=torch.float64), {}
-    for peer in np.flatnonzero(data.retained).tolist():
-        mine = data.keep & (data.owner == peer)
+    apart = run.config.peer_weighting == "uniform"  # else all samples weigh the same
+    for peer in np.flatnonzero(data.retained).tolist() if apart else [None]:
+        mine = data.keep if peer is None else data.keep & (data.owner == peer)
         sums, largest = hessian.hessian_sums(model, data.store, mine, theta)
         total += float(objective.weights[mine][0]) * sums
         maxima = torch.maximum(maxima, largest)
-        if run.config.peer_weighting == "uniform":
+        if peer is not None:
             own[peer] = sums
     summed("hessian", len(total) + 2, objective.rows * hessian.sample_work(model))
     rounding = total.new_tensor([hessian.rounding_of(model, len(data.store))])

@@ -19,7 +19,7 @@ from dfl_unlearn.unlearning.certificates.adaptivity import (
 )
 from dfl_unlearn.unlearning.certificates.cap import ROUNDING_SHARE, rounding_within_cap
 from dfl_unlearn.unlearning.certificates.noise_modes import NOT_REPEATABLE
-from dfl_unlearn.unlearning.certificates.parties import covered_observers, exposure_of
+from dfl_unlearn.unlearning.certificates.parties import exposure_of
 from dfl_unlearn.unlearning.newton.bounds import PriorBound
 from dfl_unlearn.unlearning.newton.noise import ReleasePlan
 from dfl_unlearn.unlearning.newton.variant import Correction, Variant
@@ -155,7 +155,7 @@ def write_certificate(
         accountant="exact_gaussian" if curve is None else "rdp",
         curve=curve,
         assumptions=assumptions,
-        observers=covered_observers(run, request) if protocol.views else ("public",),
+        observers=variant.covered(run, request) if protocol.views else ("public",),
         exposure=(
             *exposure_of(run, request),
             *variant.exposure(),

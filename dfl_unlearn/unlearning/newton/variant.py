@@ -18,7 +18,11 @@ from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import ResidualExceedsCapError, UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.cap import ROUNDING_SHARE
-from dfl_unlearn.unlearning.certificates.parties import convexity, held_multiples
+from dfl_unlearn.unlearning.certificates.parties import (
+    convexity,
+    covered_observers,
+    held_multiples,
+)
 from dfl_unlearn.unlearning.newton.bounds import PriorBound
 from dfl_unlearn.unlearning.newton.fields import NewtonFields
 from dfl_unlearn.unlearning.newton.noise import ReleasePlan, calibrate
@@ -206,6 +210,10 @@ class Variant(ABC):
     @abstractmethod
     def exposure(self) -> tuple[str, ...]:
         """Say which messages about the correction the claim does not cover."""
+
+    def covered(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
+        """Return the observers that a claim about all messages covers."""
+        return covered_observers(run, request)
 
     def model_assumptions(self, run: TrainedRun) -> list[Assumption]:
         """Return what the claim needs of the model."""

@@ -89,6 +89,10 @@ class FromStatistics(Variant):
         """Say why there is none."""
         return no_bound("for a step from stored statistics")
 
+    def covered(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
+        """Return no peer: each was sent the statistics, whatever gossip had reached."""
+        return ("public",)
+
     def exposure(self) -> tuple[str, ...]:
         """Name the statistics, and the model that they keep."""
         return (

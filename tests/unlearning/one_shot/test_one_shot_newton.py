@@ -38,6 +38,7 @@ from dfl_unlearn.errors import (
     UnsupportedModelError,
     UnsupportedRequestError,
 )
+from dfl_unlearn.unlearning.certificates.parties import covered_observers
 from dfl_unlearn.unlearning.certificates.retained import (
     exact_minimizer,
     network_objective,
@@ -350,6 +351,13 @@ def test_a_claim_about_all_messages_allows_no_message_without_noise():
         unlearn(unused, SAMPLES, replace(view, residual_cap=1e-9))
 
 
+def test_no_peer_is_covered_even_where_gossip_had_not_reached_it():
+    run = simulate("path", *settings("logistic", rounds=1))
+    assert "peer:4" in covered_observers(run, run.resolved(SAMPLES))
+    outcome = unlearn(run, SAMPLES, replace(LOOSE, scope="view_joint"))
+    assert outcome.certificate.observers == ("public",)
+
+
 @pytest.mark.parametrize(("l2", "cap"), [(1e-8, 0.06), (1e-4, 0.06), (0.01, 0.006)])
 def test_the_default_cap_follows_from_l2_alone(l2, cap):
     model = zoo.build("head", input_shape=(6,), num_classes=3, l2=l2)
@@ -459,7 +467,15 @@ def test_states_from_elsewhere_are_served():
 def test_what_cannot_be_stored_is_refused_before_training():
     wide = zoo.build("logistic", input_shape=(6,), num_classes=600)
     own_loss = FlatModel.from_module(nn.Linear(6, 3), nn.MultiMarginLoss())
-    for model, got in ((wide, "got 4,200"), (own_loss, "got a loss of your own")):
+    tokens = nn.Unflatten(1, (2, 3)), nn.Flatten(0, 1), nn.Linear(3, 3)
+    merged = nn.Sequential(*tokens, nn.Unflatten(0, (-1, 2)), nn.Flatten())
+    twice = nn.Sequential(*[nn.Linear(6, 6), nn.Tanh()] * 2)
+    for model, got in (
+        (wide, "got 4,200"),
+        (own_loss, "got a loss of your own"),
+        (merged, "the layer '2', whose first dimension"),
+        (twice, "called twice"),
+    ):
         with pytest.raises(UnsupportedModelError, match=f"{got}.*newton-fisher"):
             simulate("ring", peers(), model, SimulationConfig(record=STORED))
     small = replace(STORED, memory_budget=1000)
