@@ -55,9 +55,7 @@ def test_the_demo_shows_a_trigger_go_on_one_screen(tmp_path, capsys, monkeypatch
     assert "peer 3 has reached everybody after round 4" in out
     page = (tmp_path / "runs/first/report.html").read_text()
     assert "Forgetting class 3" in page
-    assert (
-        page.count("<h1>") == page.count("<h1>A backdoored peer is forgotten") == 1
-    )
+    assert page.count("<h1>") == page.count("<h1>A backdoored peer is forgotten") == 1
     lines = lines[:exact]
     rows = [line.split() for line in lines if line.count(" % ") >= 3 and line[0] == " "]
     trigger, test = ({row[0]: float(row[k]) for row in rows} for k in (1, 5))

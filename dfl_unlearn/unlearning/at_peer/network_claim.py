@@ -47,6 +47,7 @@ from dfl_unlearn.engine.training.loop import initial_state
 from dfl_unlearn.errors import SensitivityUnprovenError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.unlearning.certificates.exact import certify_exact
 from dfl_unlearn.unlearning.certificates.parties import (
     exposure_of,
     observers_of,
@@ -308,17 +309,10 @@ def _conditions(run: TrainedRun, request: ForgetRequest, form: str) -> list[Assu
 
 def exact_certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
     """Return the certificate of a network that never had the data."""
-    return certify(
+    return certify_exact(
+        run,
+        request,
         method="at-peer",
-        request_id=request.request_id,
-        group_size=None,
-        scope="joint",
-        epsilon=0.0,
-        delta=0.0,
-        sensitivity=0.0,
-        bound="none",
-        noise_std=0.0,
-        accountant="none",
         assumptions=(
             Assumption(
                 name="training data",
@@ -329,10 +323,6 @@ def exact_certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
             ),
             *run.conditions(request),
         ),
-        observers=("public",),
-        exposure=exposure_of(run, request),
-        adaptive=request.adaptive,
-        exact=True,
     )
 
 

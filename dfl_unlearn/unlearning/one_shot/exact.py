@@ -1,14 +1,14 @@
 """The variant for ``ridge-head``: subtract the forget set's sums and solve again."""
 
 from dfl_unlearn._base.assumption import Assumption
-from dfl_unlearn.accounting.certificate import Certificate, certify
+from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.curvature.stored.ridge import RidgeCost, RidgeSums
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rounds.least_squares import solved
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.training.statistics import Statistics
-from dfl_unlearn.unlearning.certificates.parties import exposure_of
+from dfl_unlearn.unlearning.certificates.exact import certify_exact
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, UnlearningProtocol
 from dfl_unlearn.unlearning.one_shot import routes
 
@@ -60,17 +60,10 @@ def unlearn_exactly(
 
 
 def _certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
-    return certify(
+    return certify_exact(
+        run,
+        request,
         method="one-shot-newton",
-        request_id=request.request_id,
-        group_size=None,
-        scope="joint",
-        epsilon=0.0,
-        delta=0.0,
-        sensitivity=0.0,
-        bound="none",
-        noise_std=0.0,
-        accountant="none",
         assumptions=(
             Assumption(
                 name="reduced sums",
@@ -81,12 +74,6 @@ def _certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
             ),
             *run.conditions(request, steps=False),
         ),
-        observers=("public",),
-        exposure=(
-            *exposure_of(run, request),
-            *routes.exposure(run, request, "X'X and X'Y"),
-        ),
+        exposure=routes.exposure(run, request, "X'X and X'Y"),
         notes=("how many samples each peer stores and retains is taken as public",),
-        adaptive=request.adaptive,
-        exact=True,
     )

@@ -119,7 +119,7 @@ class StoredHessian(FromStatistics):
         request: ForgetRequest,
         transport: Transport,
     ) -> Correction:
-        """Take the step; where its bound misses the cap, go on with the solver."""
+        """Take the step; where its bound misses the cap, continue with the solver."""
         protocol, model, requester = self.protocol, run.model, request.requester
         gradients = self._reduce(run, kept, request, transport)
         shared = self.statistics.shared

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from dfl_unlearn._base import validate
 from dfl_unlearn._base.assumption import Assumption
-from dfl_unlearn.accounting.certificate import Certificate, certify
+from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.curvature.stored.ridge import RidgeCost, RidgeSums
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
@@ -28,7 +28,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.certificates.parties import exposure_of
+from dfl_unlearn.unlearning.certificates.exact import certify_exact
 from dfl_unlearn.unlearning.certificates.retained import network_objective
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
 from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
@@ -248,17 +248,10 @@ def _by_token(
 
 
 def _certificate(run: TrainedRun, request: ForgetRequest, fit: _Fit) -> Certificate:
-    return certify(
+    return certify_exact(
+        run,
+        request,
         method="fast-retrain",
-        request_id=request.request_id,
-        group_size=None,
-        scope="joint",
-        epsilon=0.0,
-        delta=0.0,
-        sensitivity=0.0,
-        bound="none",
-        noise_std=0.0,
-        accountant="none",
         assumptions=(
             Assumption(
                 name="training data",
@@ -269,14 +262,10 @@ def _certificate(run: TrainedRun, request: ForgetRequest, fit: _Fit) -> Certific
             ),
             *fit.assumptions,
         ),
-        observers=("public",),
-        exposure=exposure_of(run, request),
         notes=(
             f"compares with {fit.method} without the forget set, not with a "
             "repetition of gossip training",
             "the requester, the number of samples that each peer stores, and which of "
             "them are removed are taken as public",
         ),
-        adaptive=request.adaptive,
-        exact=True,
     )

@@ -277,7 +277,15 @@ def full_run():
         ),
         (STACK, 1, 1),
     ],
-    ids=["model", "one-shot", "one model", "independent", "one of them", "view", "stack"],
+    ids=[
+        "model",
+        "one-shot",
+        "one model",
+        "independent",
+        "one of them",
+        "view",
+        "stack",
+    ],
 )
 def test_secure_models_lie_on_a_grid_and_cost_what_is_claimed(
     exact_run, full_run, protocol, releases, seen
