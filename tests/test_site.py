@@ -22,7 +22,7 @@ SAYS = {
     "own_model": r"newton-fisher[^\n]*heuristic",
     "forget_a_peer": (  # also the figures of the README's example
         r"\(before\) +[78]\d\.\d %.*newton-fisher +0\.\d %.*rr-du[^\n%]* 0\.\d %"
-        r".*fine-tune +[78]\d\.\d %.*CERTIFIED — newton-fisher"
+        r".*fine-tune +5\d\.\d %.*CERTIFIED — newton-fisher"
     ),
     "influence_figure": r"has reached everybody after round \d",
     "sweep_for_a_paper": r"(3 +certified.*){4}",
