@@ -90,12 +90,13 @@ def test_the_removal_table_is_made_once_and_measures_against_retraining(ran_once
     table = pd.read_csv(BytesIO(written["removal.csv"]))
     assert set(table.request) == {"samples", "class", "peer"}
     by_method = table.set_index(["model", "request", "method"]).sort_index()
-    for key, row in by_method[by_method.status == "exact"].iterrows():
-        assert key[2] == "retrain"
+    assert set(table[table.status == "exact"].method) == {"retrain", "fast-retrain"}
+    for row in table[table.method == "retrain"].itertuples():
         assert row.distance == 0
         assert row.accuracy == row.retrained_accuracy
         assert row.gradients_share == row.bytes_share == 1
     claimed = by_method.loc["logistic", "samples"]
+    assert claimed.to_minimizer["fast-retrain"] < 1e-3 < claimed.to_minimizer["retrain"]
     for method in ("certified per peer", "certified, cap 0.001"):
         assert claimed.status[method] == "certified"
         # What the certificate is about: the exact minimizer of what is kept.
