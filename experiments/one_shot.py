@@ -46,6 +46,7 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.rng import RngTree
 
 Line = dict[str, Any]
 OWNER = 3
@@ -182,7 +183,7 @@ def cosines(data: PeerData, side: int) -> PeerData:
 
 def some_samples(data: PeerData, count: int, seed: int) -> ForgetRequest:
     """Return a request for random samples of the owner."""
-    indices = np.random.default_rng(seed).permutation(data.sizes[OWNER])[:count]
+    indices = RngTree(seed).numpy("forget").permutation(data.sizes[OWNER])[:count]
     return ForgetRequest.samples(peer=OWNER, indices=indices.tolist())
 
 
