@@ -154,6 +154,7 @@ def test_the_committed_table_has_all_controls_and_says_what_was_tuned():
     assert (exact.certificate == "exact").all()
     assert set(table[table.certificate == "certified"].method) == {
         "newton-fisher",
+        "one-shot-newton",
         "rr-du",
         "fine-tune, epsilon",
         "dp-gossip",
