@@ -25,7 +25,7 @@ from dfl_unlearn.graph.methods.graph_editor import GraphEditor
 from dfl_unlearn.graph.networks.ridge import RidgeState, one_hot, readings
 from dfl_unlearn.unlearning import apply
 from dfl_unlearn.unlearning.certificates.parties import observers_of
-from dfl_unlearn.unlearning.newton import claim
+from dfl_unlearn.unlearning.newton import variant
 from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
 
 
@@ -134,6 +134,6 @@ FAULTS = [
     Fault(
         name="who holds a model from before is named as an observer",
         test=lambda: test_what_claims_rest_on.check_observers("newton-fisher, view"),
-        plant=lambda: mock.patch.object(claim, "covered_observers", observers_of),
+        plant=lambda: mock.patch.object(variant, "covered_observers", observers_of),
     ),
 ]
