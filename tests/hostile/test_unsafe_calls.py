@@ -199,13 +199,13 @@ def test_the_scan_reaches_every_folder():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "path", scanned(), ids=lambda p: str(p.relative_to(REPOSITORY))
-)
-def test_nothing_unsafe_or_unrepeatable_is_called(path):
-    file = path.relative_to(REPOSITORY).as_posix()
-    tree = ast.parse(path.read_text())
-    assert list(unsafe(tree, file, timing=file.startswith("benchmarks/"))) == []
+def test_nothing_unsafe_or_unrepeatable_is_called():
+    found = {}
+    for path in scanned():
+        file = path.relative_to(REPOSITORY).as_posix()
+        tree = ast.parse(path.read_text())
+        found[file] = list(unsafe(tree, file, timing=file.startswith("benchmarks/")))
+    assert {file: calls for file, calls in found.items() if calls} == {}
 
 
 @pytest.mark.parametrize(
