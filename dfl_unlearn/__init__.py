@@ -1,8 +1,8 @@
-"""Certified unlearning in decentralized learning: simulate, forget, prove, compare.
+"""Certified machine unlearning in decentralized federated learning.
 
 The names below are loaded on first use, so importing the package imports no
-third-party library. Graph networks (``dfl_unlearn.graph``), language models
-(``dfl_unlearn.language``) and exceptions (``dfl_unlearn.errors``) keep their names in
+third-party library. Graph neural networks (``dfl_unlearn.graph``), language models
+(``dfl_unlearn.language``) and exceptions (``dfl_unlearn.errors``) are imported from
 their own modules.
 """
 
@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 from dfl_unlearn._moved import keep_old_paths
 
-__version__ = "0.1.0"
+__version__ = "0.2.0.dev0"
 
 keep_old_paths()
 
 # Topic -> name -> its module. The site's reference has a section for each topic.
 _TOPICS = {
-    "Networks": {
+    "Topologies": {
         "load_topology": "dfl_unlearn.topology.files",
         "Topology": "dfl_unlearn.topology.graph",
         "RandomMatching": "dfl_unlearn.topology.changing.matching",
@@ -53,7 +53,7 @@ _TOPICS = {
         "RecordPlan": "dfl_unlearn.record.plan",
         "ExecutionConfig": "dfl_unlearn.engine.config",
     },
-    "Kinds of gossip": {
+    "Trainers": {
         "DSgd": "dfl_unlearn.engine.trainers.d_sgd",
         "GradientTracking": "dfl_unlearn.engine.trainers.gradient_tracking",
         "AsyncGossip": "dfl_unlearn.engine.trainers.asynchronous.gossip",
@@ -65,14 +65,14 @@ _TOPICS = {
         "RobustGossip": "dfl_unlearn.engine.trainers.robust_gossip",
         "NetworkClock": "dfl_unlearn.engine.messages.clock",
     },
-    "Peers that lie": {
+    "Faults and Byzantine peers": {
         "FaultPlan": "dfl_unlearn.engine.failures.plan",
         "SignFlip": "dfl_unlearn.engine.failures.lies",
         "NoisyMessages": "dfl_unlearn.engine.failures.lies",
         "LittleIsEnough": "dfl_unlearn.engine.failures.lies",
         "LabelFlip": "dfl_unlearn.engine.failures.lies",
     },
-    "Forgetting": {
+    "Unlearning": {
         "ForgetRequest": "dfl_unlearn.data.forget",
         "unlearn": "dfl_unlearn.unlearning.apply",
         "Outcome": "dfl_unlearn.unlearning.contracts",
@@ -96,7 +96,7 @@ _TOPICS = {
         "CertifiedRemoval": "dfl_unlearn.baselines.certified_removal",
         "Langevin": "dfl_unlearn.baselines.langevin",
     },
-    "Comparing": {
+    "Evaluation": {
         "compare": "dfl_unlearn.comparing",
         "ProtocolComparison": "dfl_unlearn.comparing",
         "evaluate": "dfl_unlearn.evaluation.view",
@@ -127,7 +127,7 @@ _TOPICS = {
         "failed_cases": "dfl_unlearn.sweeps.failures",
         "SweepView": "dfl_unlearn.results.sweep",
     },
-    "Adding your own": {
+    "Extension points": {
         "topologies": "dfl_unlearn.topology.generators",
         "mixing_rules": "dfl_unlearn.topology.mixing",
         "protocols": "dfl_unlearn.unlearning.contracts",
@@ -149,13 +149,13 @@ _TOPICS = {
     },
 }
 _HOMES = {name: home for names in _TOPICS.values() for name, home in names.items()}
-# What a name is called in its module, where a subpackage has that name here.
+# Names that differ in their module, because a subpackage has that name here.
 _AT_HOME = {"zoo": "models"}
 
 # Written out, like the imports below, for editors and type checkers.
 __all__ = [  # noqa: RUF022
     "__version__",
-    # Networks
+    # Topologies
     "load_topology",
     "Topology",
     "RandomMatching",
@@ -187,7 +187,7 @@ __all__ = [  # noqa: RUF022
     "LeastSquares",
     "RecordPlan",
     "ExecutionConfig",
-    # Kinds of gossip
+    # Trainers
     "DSgd",
     "GradientTracking",
     "AsyncGossip",
@@ -198,13 +198,13 @@ __all__ = [  # noqa: RUF022
     "ChocoSgd",
     "RobustGossip",
     "NetworkClock",
-    # Peers that lie
+    # Faults and Byzantine peers
     "FaultPlan",
     "SignFlip",
     "NoisyMessages",
     "LittleIsEnough",
     "LabelFlip",
-    # Forgetting
+    # Unlearning
     "ForgetRequest",
     "unlearn",
     "Outcome",
@@ -226,7 +226,7 @@ __all__ = [  # noqa: RUF022
     "ProjectedAscent",
     "CertifiedRemoval",
     "Langevin",
-    # Comparing
+    # Evaluation
     "compare",
     "ProtocolComparison",
     "evaluate",
@@ -253,7 +253,7 @@ __all__ = [  # noqa: RUF022
     "run_sweep",
     "failed_cases",
     "SweepView",
-    # Adding your own
+    # Extension points
     "topologies",
     "mixing_rules",
     "protocols",
@@ -373,7 +373,7 @@ if TYPE_CHECKING:
 
 
 def __getattr__(name: str) -> Any:
-    """Import a public name from its home on first use."""
+    """Import a public name from its module on first use."""
     if name not in _HOMES:
         raise AttributeError(f"module 'dfl_unlearn' has no attribute {name!r}")
     value = getattr(import_module(_HOMES[name]), _AT_HOME.get(name, name))
