@@ -1,13 +1,14 @@
-"""Opacus, imported where it is used: that takes seconds, and configures logging."""
+"""Lazy import of Opacus, which takes seconds to load and configures logging."""
 
 import logging
 from typing import Any
 
 
 def load_opacus() -> Any:
-    """Return the package, and leave the root logger as the user has set it up."""
-    # Its ``basicConfig`` does nothing where there is a handler. Without one, our lines
-    # would be printed twice and the user's own ``basicConfig`` would come too late.
+    """Import Opacus without changing the root logger."""
+    # Opacus calls ``basicConfig``, which does nothing if a handler exists. Otherwise
+    # our messages would print twice and the user's ``basicConfig`` would have no
+    # effect.
     root, in_the_way = logging.getLogger(), logging.NullHandler()
     root.addHandler(in_the_way)
     try:

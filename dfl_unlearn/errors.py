@@ -1,19 +1,19 @@
-"""Every exception of the package: one root, each class with its exit code.
+"""All exceptions of the package, with their exit codes.
 
-Wording: ``<argument or file: key>: <what it must be>, got <value>; <what to do>``.
-The command line prints the message without a traceback and exits with the class's
-``exit_code``. Only errors that something raises are defined here.
+Messages have the form ``<argument or file: key>: <requirement>, got <value>;
+<remedy>``. The command line prints the message without a traceback and exits with the
+class's ``exit_code``.
 """
 
 from typing import Any, ClassVar
 
 
 class DflUnlearnError(Exception):
-    """Root of all errors raised on purpose; never raised itself.
+    """Base class of all errors of the package; never raised directly.
 
     Attributes:
-        outcomes: Where a list of requests ended with this error: the outcomes of those
-            that were carried out before.
+        outcomes: If this error ended a list of requests, the outcomes of the requests
+            that completed before it.
     """
 
     exit_code: ClassVar[int] = 1
@@ -24,7 +24,7 @@ class DflUnlearnError(Exception):
 
 
 class InvalidArgumentError(DflUnlearnError, ValueError):
-    """An argument's value lies outside what is allowed."""
+    """An argument has an invalid value."""
 
     exit_code = 2
 
@@ -36,11 +36,11 @@ class InvalidTypeError(DflUnlearnError, TypeError):
 
 
 class InvalidHyperparameterError(InvalidArgumentError):
-    """A protocol's or trainer's field lies outside what is allowed."""
+    """A hyperparameter of a protocol or trainer has an invalid value."""
 
 
 class InvalidPrivacyParameterError(InvalidArgumentError):
-    """An epsilon, delta or noise scale lies outside what is allowed."""
+    """An epsilon, delta or noise scale has an invalid value."""
 
 
 class UnknownNameError(InvalidArgumentError):
@@ -59,51 +59,51 @@ class InvalidForgetSetError(InvalidArgumentError):
 
 
 class TopologyError(DflUnlearnError, ValueError):
-    """A graph cannot serve as a network of peers."""
+    """A graph is not a valid communication topology."""
 
     exit_code = 2
 
 
 class DisconnectedGraphError(TopologyError):
-    """A graph falls into several components."""
+    """A graph has more than one connected component."""
 
 
 class InvalidMixingMatrixError(TopologyError):
-    """A mixing matrix is negative, not stochastic, off the graph, or does not mix."""
+    """A mixing matrix is negative, not stochastic, uses non-edges, or does not mix."""
 
 
 class DataError(DflUnlearnError, ValueError):
-    """Data has NaN, a label out of range, or leaves a peer without rows."""
+    """The data contain NaN or an invalid label, or leave a peer without samples."""
 
     exit_code = 2
 
 
 class UnsupportedModelError(DflUnlearnError, TypeError):
-    """A module has state that crosses samples, or randomness that is not keyed."""
+    """A module has state shared between samples, or randomness that is not keyed."""
 
     exit_code = 2
 
 
 class UnsupportedRequestError(DflUnlearnError, ValueError):
-    """A method does not serve this kind of request, trainer or model."""
+    """A method does not support this kind of request, trainer or model."""
 
     exit_code = 2
 
 
 class AppError(DflUnlearnError):
-    """A Flower app failed; its own exception, if it raised one, is the cause."""
+    """A Flower app failed; its exception, if any, is the ``__cause__``."""
 
     exit_code = 2
 
 
 class MissingNeedError(DflUnlearnError):
-    """Something a protocol needs is absent; raised before any compute."""
+    """A requirement of a protocol is not met; raised before any computation."""
 
     exit_code = 2
 
 
 class MissingRecordError(MissingNeedError):
-    """Training did not keep a part of the record that a protocol needs."""
+    """Training did not record something that a protocol needs."""
 
 
 class MissingInputError(MissingNeedError):
@@ -126,19 +126,19 @@ class InputFileError(DflUnlearnError, OSError):
 
 
 class ConfigMismatchError(DflUnlearnError):
-    """A resumed run is asked for with other settings than it began with."""
+    """A run is resumed with settings that differ from its original ones."""
 
     exit_code = 2
 
 
 class DataMismatchError(DflUnlearnError):
-    """A resumed run is given other data than it was trained on."""
+    """A run is resumed with data that differ from its training data."""
 
     exit_code = 2
 
 
 class MissingDataError(InputFileError):
-    """A data set's files are absent."""
+    """A dataset's files were not found."""
 
 
 class InputTooLargeError(InputFileError):
@@ -146,11 +146,11 @@ class InputTooLargeError(InputFileError):
 
 
 class UnsupportedFormatError(InputFileError):
-    """A file's type is not one that is read here."""
+    """A file type is not supported."""
 
 
 class UnsafeFormatError(InputFileError):
-    """A file's format can carry code or an expansion attack, or a link misleads."""
+    """A file may contain code or a decompression bomb, or a link is unsafe."""
 
 
 class DependencyError(DflUnlearnError, ImportError):
@@ -171,17 +171,17 @@ class TorchvisionBuildError(DependencyError):
 
 
 class NumericalError(DflUnlearnError, ArithmeticError):
-    """NaN or infinity in a state, bound, noise or curve."""
+    """A state, bound, noise value or curve is NaN or infinite."""
 
     exit_code = 2
 
 
 class NonPositiveCurvatureError(NumericalError):
-    """A solver met a direction with v'Hv <= 0."""
+    """A solver encountered a direction with v'Hv <= 0."""
 
 
 class SolverDivergedError(NumericalError):
-    """A series grows that should shrink: its scale or damping is too small."""
+    """A series diverges because its scale or damping is too small."""
 
 
 class SolverNotConvergedError(NumericalError):
@@ -189,84 +189,83 @@ class SolverNotConvergedError(NumericalError):
 
 
 class ReconstructionError(NumericalError):
-    """A step of training cannot be undone: it is too long, or a residual stays."""
+    """A training step cannot be inverted: it is too large, or a residual remains."""
 
 
 # --- refusals ------------------------------------------------------------------
 
 
 class RefusedError(DflUnlearnError):
-    """Base of the refusals: nothing was sent, no number is printed."""
+    """Base class for refused operations: nothing was sent and no value is printed."""
 
     exit_code = 4
 
 
 class PrivacyBudgetExceededError(RefusedError):
-    """A release would pass the privacy budget."""
+    """A release would exceed the privacy budget."""
 
 
 class ResidualExceedsCapError(RefusedError):
-    """A measured residual is above the public cap.
+    """A measured residual exceeds its public bound.
 
-    The message tells nothing that was measured, since that depends on the rows that are
-    to be forgotten.
+    The message contains no measured value, since those depend on the forget set.
 
     Attributes:
-        evidence: What was measured, for the owner of the rows alone; "" where the
-            refusal follows from public numbers.
+        evidence: The measured values, intended only for the data's owner; "" if the
+            refusal follows from public values.
     """
 
     def __init__(self, message: str, *, evidence: str = "") -> None:
-        """Take the message, and what must not be part of it."""
+        """Store the message and, separately, the private evidence."""
         super().__init__(message)
         self.evidence = evidence
 
 
 class SensitivityUnprovenError(RefusedError):
-    """A sensitivity is claimed that does not follow."""
+    """A claimed sensitivity bound cannot be derived."""
 
 
 class StaleModelError(RefusedError):
-    """A peer was to send a model from before a request that was carried out."""
+    """A peer would send a model that predates an executed forget request."""
 
 
 class SubsamplingAssumptionError(RefusedError):
-    """Less is charged for sampling without what the bound for it needs."""
+    """Amplification by subsampling is claimed, but its conditions do not hold."""
 
 
 class AdjacencyMismatchError(RefusedError):
-    """Curves of different neighbouring relations were combined."""
+    """Privacy curves with different neighbouring relations were combined."""
 
 
 class GroupPrivacyError(RefusedError):
-    """The group rule was asked of a curve that is not Gaussian-like."""
+    """Group privacy was requested for a curve that is not Gaussian-like."""
 
 
 class UnsupportedMechanismError(RefusedError):
-    """The accountant does not know the mechanism."""
+    """The accountant does not support the mechanism."""
 
 
 class RequestRateError(RefusedError):
-    """An owner asks for more of its data at once than screening allows."""
+    """An owner requests more deletions at once than screening allows."""
 
 
 class InsecureRayError(RefusedError):
-    """Ray listens where other machines can reach it."""
+    """Ray listens on an address that other machines can reach."""
 
 
 class ResumeWouldUndoUnlearningError(RefusedError):
-    """Only states from before a committed forget request are left to go on from."""
+    """The only states left to resume from predate a committed forget request."""
 
 
 class InsecureNoiseError(RefusedError):
-    """A model with simulated noise was to be exported as secure."""
+    """A model with simulated noise would be exported as secure."""
 
 
 # --- resources and stored state --------------------------------------------------
 
 
 class ResourceError(DflUnlearnError):
-    """Memory, peers, edges or parameters would pass a limit."""
+    """Memory, peers, edges or parameters would exceed a limit."""
 
     exit_code = 5
 
@@ -276,17 +275,17 @@ class StoreWriteError(ResourceError):
 
 
 class RunLockedError(ResourceError):
-    """Another process uses the run folder."""
+    """Another process is using the run folder."""
 
 
 class CorruptStateError(DflUnlearnError):
-    """Base of the errors about damaged stored state."""
+    """Base class for errors caused by damaged stored state."""
 
     exit_code = 6
 
 
 class NoValidCheckpointError(CorruptStateError):
-    """There are checkpoints and none of them verifies."""
+    """Checkpoints exist, but none of them passes verification."""
 
 
 class StoreCorruptError(CorruptStateError):
@@ -294,7 +293,7 @@ class StoreCorruptError(CorruptStateError):
 
 
 class LedgerCorruptError(CorruptStateError):
-    """The ledger's chain of hashes is broken."""
+    """The ledger's hash chain is broken."""
 
 
 class LedgerFormatError(CorruptStateError):
@@ -302,11 +301,11 @@ class LedgerFormatError(CorruptStateError):
 
 
 class ReplayDivergedError(CorruptStateError):
-    """A replay of training ends in another state than the run's."""
+    """A replay of training ends in a different state than the original run."""
 
 
 class NoiseStreamChangedError(CorruptStateError):
-    """The keyed noise generator gives other values than when the run was made."""
+    """The keyed noise generator's output has changed since the run was created."""
 
 
 # --- the engine ------------------------------------------------------------------
@@ -319,4 +318,4 @@ class StalledError(DflUnlearnError):
 
 
 class StaleStateError(DflUnlearnError):
-    """A worker does not hold the rows it was asked for; the driver sends them again."""
+    """A worker lacks the requested state rows; the driver sends them again."""

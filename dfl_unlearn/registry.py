@@ -1,7 +1,8 @@
-"""Names for extension points, found without a list that must be edited.
+"""Registries that map names to components, with automatic discovery.
 
-A registry imports every module of its package on first use and then loads its
-entry-point group, so a new file or an installed package is enough to add an entry.
+On first use, a registry imports every module of its packages and then loads its
+entry-point group. A new file or an installed package is therefore enough to add an
+entry.
 """
 
 import difflib
@@ -21,14 +22,14 @@ T = TypeVar("T")
 E = TypeVar("E", bound=Callable[..., Any])
 
 ADDED_NAMES: set[str] = set()
-"""Names that code outside this package has registered, in any registry."""
+"""Names registered by code outside this package, in any registry."""
 
 
 class Registry(Generic[T]):
     """Maps registered names to classes or functions of one kind.
 
     Attributes:
-        kind: The plural word that ``dfl-unlearn list`` and the entry-point group use.
+        kind: Plural noun used by ``dfl-unlearn list`` and the entry-point group.
     """
 
     def __init__(self, kind: str, *, packages: tuple[str, ...]) -> None:
@@ -42,11 +43,11 @@ class Registry(Generic[T]):
         self.kind = kind
         self._packages = packages
         self._entries: dict[str, Callable[..., Any]] = {}
-        self._names: dict[int, str] = {}  # by the entry's id; empty is not made yet
+        self._names: dict[int, str] = {}  # by id(entry); built lazily
         self._loaded = False
 
     def register(self, name: str) -> Callable[[E], E]:
-        """Return a decorator that files its argument under ``name``.
+        """Return a decorator that registers its argument under ``name``.
 
         Args:
             name: Lower case with hyphens; the first docstring line of the decorated
@@ -80,7 +81,7 @@ class Registry(Generic[T]):
         return tuple(sorted(self._entries))
 
     def get(self, name: str) -> Callable[..., Any]:
-        """Return the class or function filed under ``name``.
+        """Return the class or function registered under ``name``.
 
         Args:
             name: A registered name.
@@ -89,7 +90,7 @@ class Registry(Generic[T]):
             The entry.
 
         Raises:
-            UnknownNameError: If nothing is filed under it; lists the nearest names.
+            UnknownNameError: If the name is not registered; suggests similar names.
             InvalidTypeError: If ``name`` is not a string.
         """
         if not isinstance(name, str):
@@ -119,10 +120,10 @@ class Registry(Generic[T]):
             **fields: The entry's keyword arguments.
 
         Returns:
-            What the entry builds.
+            The object that the entry builds.
 
         Raises:
-            InvalidArgumentError: If the entry does not know a field, or needs another.
+            InvalidArgumentError: If a field is unknown or a required one is missing.
         """
         entry = self.get(name)
         allowed = field_names(entry)
@@ -147,7 +148,7 @@ class Registry(Generic[T]):
         return (self.get(name).__doc__ or "").strip().split("\n")[0]
 
     def name_of(self, entry: object) -> str:
-        """Return the name under which an entry, or an instance of it, is filed."""
+        """Return the registered name of an entry, or of an instance's class."""
         name = self.find(entry)
         if name is not None:
             return name
@@ -157,22 +158,22 @@ class Registry(Generic[T]):
         )
 
     def find(self, entry: object) -> str | None:
-        """Return what ``name_of`` does, or None if the entry is not filed here."""
+        """Like ``name_of``, but return None if the entry is not registered."""
         self._load()
         if not self._names:
-            # Of an entry's several names the first one counts.
+            # If an entry has several names, the first one wins.
             entries = reversed(self._entries.items())
             self._names = {id(known): name for name, known in entries}
         return self._names.get(id(entry)) or self._names.get(id(type(entry)))
 
     def elsewhere(self, name: str) -> str:
-        """Say where a name belongs that is not here, if that is known.
+        """Return a hint about where an unregistered name belongs, if known.
 
         Args:
-            name: What was asked for.
+            name: The requested name.
 
         Returns:
-            A remedy, or an empty text.
+            The hint, or an empty string.
         """
         return ""
 
@@ -180,7 +181,7 @@ class Registry(Generic[T]):
         return f"@{self.kind}.register('a-name')"
 
     def __contains__(self, name: object) -> bool:
-        """Tell whether ``name`` is registered."""
+        """Return whether ``name`` is registered."""
         self._load()
         return name in self._entries
 
@@ -202,7 +203,7 @@ class Registry(Generic[T]):
 
 
 def _installed() -> Any:
-    """Return all entry points; packages are looked through again after a change."""
+    """Return all entry points, cached until ``sys.path`` or its folders change."""
     folders = [folder for folder in sys.path if os.path.isdir(folder)]
     return _entry_points((*sys.path, *(os.stat(f).st_mtime_ns for f in folders)))
 
@@ -213,13 +214,13 @@ def _entry_points(state: Hashable) -> Any:
 
 
 class JoinedRegistry(Registry[T]):
-    """Several registries of one contract, read as one; filing goes to a part."""
+    """A combined view of registries with one interface; register in the parts."""
 
     def __init__(self, kind: str, *parts: Registry[T]) -> None:
         """Join registries.
 
         Args:
-            kind: How messages call what is in them, e.g. ``"protocols and baselines"``.
+            kind: Plural noun for messages, e.g. ``"protocols and baselines"``.
             *parts: The registries; no name may be in two of them.
         """
         super().__init__(kind, packages=())
@@ -229,7 +230,7 @@ class JoinedRegistry(Registry[T]):
         return " or ".join(part._decorators() for part in self._parts)
 
     def _load(self) -> None:
-        # Parts may have grown since the last look.
+        # The parts may have gained entries since the last call.
         entries: dict[str, Callable[..., Any]] = {}
         for part in self._parts:
             part._load()
@@ -259,7 +260,7 @@ def field_names(entry: Any) -> tuple[str, ...] | None:
 
 
 def required_names(entry: Callable[..., Any]) -> tuple[str, ...]:
-    """Return the keyword names that a registered entry cannot do without."""
+    """Return the names of a registered entry's required arguments."""
     return tuple(
         parameter.name
         for parameter in _parameters(entry)
@@ -269,7 +270,7 @@ def required_names(entry: Callable[..., Any]) -> tuple[str, ...]:
 
 
 def _parameters(entry: Callable[..., Any]) -> tuple[Any, ...]:
-    """Return those of an entry's signature; a class's or function's are kept."""
+    """Return an entry's parameters, cached for classes and plain functions."""
     kept = isinstance(entry, type | FunctionType)
     return _signature(entry) if kept else _signature.__wrapped__(entry)
 

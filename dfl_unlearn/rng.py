@@ -1,8 +1,8 @@
-"""Keyed, order-independent random draws: the package's only source of randomness.
+"""Keyed, order-independent random streams: the package's only source of randomness.
 
-A draw is addressed by what is drawn and where, so it depends neither on the order of
-calls nor on the number of workers nor on what else was added to the program. The key
-is the first 16 bytes of SHA-256 over
+A stream is identified by what is drawn and where. It therefore depends neither on the
+order of calls, nor on the number of workers, nor on other code that draws random
+numbers. The key is the first 16 bytes of the SHA-256 of
 ``dfl-unlearn/1|<seed>|<purpose>|<who>|<request>|<round>|<draw>``.
 """
 
@@ -42,7 +42,7 @@ PURPOSES = frozenset(
 
 
 class _Key(ISeedSequence):
-    """Gives ``Philox(key=key)``, which would first gather entropy and drop it."""
+    """Seeds like ``Philox(key=key)``, without gathering entropy that goes unused."""
 
     def __init__(self, key: int) -> None:
         self._key = key
@@ -54,12 +54,13 @@ class _Key(ISeedSequence):
 
 @dataclass(frozen=True)
 class RngTree:
-    """Independent random draws addressed by purpose, peer, request and round.
+    """Independent random streams, keyed by purpose, peer, request and round.
 
     Attributes:
-        seed: The run's seed; a child's is a label below its parent's.
+        seed: The run's seed. A child's seed is its parent's followed by a label.
 
     Example:
+        >>> from dfl_unlearn import RngTree
         >>> RngTree(0).numpy("batch", who=3).integers(100)
         np.int64(44)
     """
@@ -83,7 +84,7 @@ class RngTree:
                 or None.
             request: A forget request's id, or None.
             round: Round, step or epoch of the draw.
-            draw: Counts repeated draws of the same kind.
+            draw: Counter for repeated draws of the same kind.
 
         Returns:
             An integer below 2**128.
@@ -119,9 +120,9 @@ class RngTree:
             who: A peer, ``"block:<k>"``, or None.
             request: A forget request's id, or None.
             round: Round, step or epoch of the draw.
-            draw: Counts repeated draws of the same kind.
-            skip: Uniform draws to jump over: ``skip=k`` followed by ``random(n)`` gives
-                entries ``k .. k+n-1`` of what ``random(k + n)`` would have given.
+            draw: Counter for repeated draws of the same kind.
+            skip: Number of uniform draws to skip: ``skip=k`` followed by ``random(n)``
+                gives entries ``k .. k+n-1`` of ``random(k + n)``.
 
         Returns:
             The generator; two calls with equal arguments give equal streams.
@@ -162,7 +163,7 @@ class RngTree:
     ) -> torch.Generator:
         """Return a CPU ``torch.Generator`` seeded from the key; not for privacy noise.
 
-        Its stream may change with the version of torch, unlike ``numpy``'s.
+        Unlike the stream of ``numpy``, it may change between versions of torch.
         """
         key = self.key(purpose, who=who, request=request, round=round, draw=draw)
         generator = torch.Generator()
@@ -179,22 +180,22 @@ class RngTree:
         round: int = 0,
         draw: int = 0,
     ) -> NDArray[np.float64]:
-        """Return the uniforms at some places of one key's sequence, in any order.
+        """Return the uniform numbers at given positions of one key's sequence.
 
-        The sequence is SplitMix64 (Steele, Lea and Flood 2014) started at the
-        key's low 64 bits, which can be entered anywhere; for coins of the simulated
-        network, never for privacy noise.
+        The sequence is SplitMix64 (Steele, Lea and Flood 2014) seeded with the key's
+        low 64 bits, which allows random access. Use it for random events in the
+        simulated network, never for privacy noise.
 
         Args:
-            places: Non-negative integers, any shape.
+            places: Positions in the sequence: non-negative integers, any shape.
             purpose: One of ``PURPOSES``.
-            who: What the sequence belongs to.
+            who: Owner of the sequence, as in ``key``.
             request: A forget request's id, or None.
             round: Round of the draw.
-            draw: Counts repeated draws of the same kind.
+            draw: Counter for repeated draws of the same kind.
 
         Returns:
-            Numbers in [0, 1) with 53 bits, one per place.
+            One 53-bit number in [0, 1) per position.
         """
         key = self.key(purpose, who=who, request=request, round=round, draw=draw)
         start = np.uint64(key % 2**64)
@@ -215,8 +216,8 @@ class RngTree:
 def noise_self_check() -> tuple[str, ...]:
     """Return the first four normals of a fixed key as hex floats.
 
-    A manifest keeps them: if they differ on another machine or NumPy version, noise
-    would not be the noise that was certified.
+    The manifest stores them. If they differ on another machine or NumPy version, the
+    noise would not be the noise that was certified.
     """
     values = RngTree(0).numpy("unlearn-noise", who=0, request="self-check")
     return tuple(float(x).hex() for x in values.standard_normal(4))

@@ -1,1 +1,1 @@
-"""What every layer may use: checks, names, settings, statistics."""
+"""Utilities shared by all packages: validation, naming, settings and statistics."""

@@ -1,7 +1,7 @@
-"""Small array conventions that several layers share.
+"""Array helpers shared by several packages.
 
-Images are stored as uint8 and become floats in [0, 1] in the gathered batch; this is
-the one place that says so.
+Images are stored as uint8 and converted to floats in [0, 1] when a batch is gathered.
+That convention is defined only here.
 """
 
 import numpy as np
@@ -14,11 +14,7 @@ _CPU = torch.device("cpu")
 
 
 def as_features(inputs: Tensor, dtype: torch.dtype) -> Tensor:
-    """Return inputs as floats: uint8 is divided by 255, floats are cast.
-
-    - inputs: Any shape; uint8 images or floating-point features.
-    - returns: Same shape; the input itself where nothing had to change.
-    """
+    """Convert inputs to floats, dividing uint8 by 255; copies only if needed."""
     if inputs.dtype == torch.uint8:
         return inputs.to(dtype) / IMAGE_SCALE
     return inputs.to(dtype)
@@ -27,12 +23,11 @@ def as_features(inputs: Tensor, dtype: torch.dtype) -> Tensor:
 def empty_rows(
     shape: tuple[int, ...], dtype: torch.dtype, device: torch.device = _CPU
 ) -> Tensor:
-    """Return a new tensor, on the CPU one whose large memory comes in large pages.
+    """Allocate an uninitialised tensor, using huge pages for large CPU tensors.
 
-    NumPy asks the kernel for them and torch does not: the first write to 200 MB takes
-    0.03 s in place of 0.13 s, and sparse products read it faster.
+    NumPy requests huge pages from the kernel and torch does not. With them, the first
+    write to 200 MB takes 0.03 s instead of 0.13 s, and sparse products read faster.
 
-    - shape: Its shape.
     """
     if device != _CPU:
         return torch.empty(shape, dtype=dtype, device=device)
@@ -41,9 +36,9 @@ def empty_rows(
 
 
 def raw_bytes(array: Tensor | NDArray[np.generic]) -> memoryview:
-    """Return an array's bytes, row by row and little end first, to hash or to write.
+    """Return an array's bytes in C order, little-endian, for hashing or writing.
 
-    Nothing is copied where they lie like that.
+    No copy is made if the array already has that layout.
     """
     values = array.detach().cpu().numpy() if isinstance(array, Tensor) else array
     kind = values.dtype.newbyteorder("<")
@@ -51,7 +46,7 @@ def raw_bytes(array: Tensor | NDArray[np.generic]) -> memoryview:
 
 
 def take_rows(rows: Tensor, index: NDArray[np.int64]) -> Tensor:
-    """Return copies of some rows, in memory as of ``empty_rows``."""
+    """Copy the selected rows into a tensor allocated by ``empty_rows``."""
     if rows.device != _CPU:
         return rows[torch.from_numpy(index)]
     out = empty_rows((len(index), *rows.shape[1:]), rows.dtype)
@@ -60,9 +55,9 @@ def take_rows(rows: Tensor, index: NDArray[np.int64]) -> Tensor:
 
 
 def put_rows(rows: Tensor, index: NDArray[np.int64], values: Tensor) -> None:
-    """Write some rows, each once, in place."""
+    """Overwrite the selected rows in place; the indices must be distinct."""
     if rows.device == _CPU:
-        rows.numpy()[index] = values.numpy()  # four times as fast as torch's
+        rows.numpy()[index] = values.numpy()  # four times faster than torch indexing
     else:
         rows[torch.from_numpy(index)] = values
 
@@ -70,11 +65,11 @@ def put_rows(rows: Tensor, index: NDArray[np.int64], values: Tensor) -> None:
 def gather_rows(
     store: NDArray[np.generic], index: NDArray[np.intp], out: NDArray[np.floating]
 ) -> None:
-    """Write rows of a store into a float buffer, converting images as above.
+    """Copy rows of a store into a float buffer, dividing uint8 by 255.
 
-    - store: Rows of any number type, shape ``(R, F)``.
-    - index: Row numbers, shape ``(K,)``.
-    - out: Receives the rows, shape ``(K, F)``.
+    store: Any numeric dtype, shape ``(R, F)``.
+    index: Row indices, shape ``(K,)``.
+    out: Output buffer, shape ``(K, F)``.
     """
     if store.dtype == out.dtype:
         np.take(store, index, axis=0, out=out, mode="clip")
@@ -85,7 +80,7 @@ def gather_rows(
 
 
 def contiguous(index: NDArray[np.int64]) -> slice | None:
-    """Return the slice that an index is, or None where it is not one."""
+    """Return the slice equivalent to an index, or None if it is not contiguous."""
     first, count = int(index[0]), len(index)
     if np.array_equal(index, np.arange(first, first + count)):
         return slice(first, first + count)

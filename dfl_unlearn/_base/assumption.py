@@ -1,4 +1,4 @@
-"""A constant behind a guarantee: its value, where it comes from, whether it holds."""
+"""An assumption of a guarantee, with its value, source and state."""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -9,17 +9,17 @@ State = Literal["held", "violated", "unknown"]
 
 @dataclass(frozen=True, kw_only=True)
 class Assumption:
-    """One constant or condition that a certificate rests on.
+    """A constant or condition that a certificate assumes.
 
     Attributes:
-        name: What it is, e.g. ``"strong convexity (lambda)"``.
+        name: Name of the assumption, e.g. ``"strong convexity (lambda)"``.
         value: Its value, or a word such as ``"convex"``.
-        source: ``proven`` (from a registered type, enforced by the algorithm, or
-            computed from public quantities), ``clipped``, ``set`` (a public cap that
-            is checked), ``measured`` (an a-posteriori bound checked against a cap),
-            ``estimated`` or ``assumed``.
+        source: ``proven`` (follows from a registered type, is enforced by the
+            algorithm, or is computed from public quantities), ``clipped``, ``set`` (a
+            public bound that is checked), ``measured`` (an a-posteriori bound checked
+            against a public bound), ``estimated`` or ``assumed``.
         state: ``held``, ``violated`` or ``unknown``.
-        note: How it was obtained, in one sentence.
+        note: One sentence on how the value was obtained.
     """
 
     name: str

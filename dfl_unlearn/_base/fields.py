@@ -1,16 +1,17 @@
-"""Fields of settings as stored files have them, so that later versions may add some.
+"""Backward-compatible serialisation of the fields of settings classes.
 
-Configurations, protocols and requests are written down with all fields that they had in
-the first release, see ``fields.json``. One that came since then is written only where
-it differs from its default. So whoever does not use it gets the files, names of cases,
-keys of noise and comparisons of an earlier version. Two rules follow:
+Configurations, protocols and requests are stored with every field they had in the first
+release (listed in ``fields.json``). A field added later is stored only if it differs
+from its default. Code that does not use the new field therefore produces the same
+files, case names, noise keys and comparisons as an earlier version. This implies two
+rules:
 
-- A default of a field that came later stays what it is. Another behaviour needs another
-  value, or another field.
-- Where that default does something else than the first release did, the field is always
-  written, and a stored file that lacks it means what it meant: see ``MEANT``. A
-  protocol leaves such a field out at that earlier value instead, so that its stored
-  form, which identifies attempts and seeds their noise, stays the same.
+- The default of a later field never changes. New behaviour needs a new value or a new
+  field.
+- If that default behaves differently from the first release, the field is always
+  stored, and a file without it keeps its original meaning (see ``MEANT``). A protocol
+  instead omits such a field at its original value, so that its stored form, which
+  identifies attempts and seeds their noise, stays the same.
 """
 
 import json
@@ -29,11 +30,11 @@ MEANT: Mapping[str, Mapping[str, Any]] = {
     "datasets breast-cancer-unit": {"statistics": "all"},
     "FineTune": {"learning_rate": "last"},
 }
-"""Later fields whose default is not what version 0.1.0 did -> what it did."""
+"""For later fields whose default differs from version 0.1.0: its implied value."""
 
 
 def stored_fields(value: Any) -> dict[str, Any]:
-    """Return a dataclass's fields by name, as they are stored; values as they are."""
+    """Return the fields of a dataclass that are stored, without converting values."""
     cls = type(value)
     ours = cls.__module__.startswith("dfl_unlearn.")
     first = _first_release().get(cls.__name__) if ours else None
@@ -48,10 +49,11 @@ def stored_fields(value: Any) -> dict[str, Any]:
 
 
 def omitted_fields(cls: Any, table: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the values of the fields in ``MEANT`` that a stored dataclass leaves out.
+    """Return the ``MEANT`` values of fields that a stored dataclass omits.
 
-    A table without all fields of the first release was written by a user, for example
-    as an override of a stored experiment. It gets none, and so the present defaults.
+    A table that lacks a field of the first release was written by a user, for example
+    to override a stored experiment. Nothing is returned for it, so the current defaults
+    apply.
     """
     if cls.__name__ not in MEANT or not cls.__module__.startswith("dfl_unlearn."):
         return {}
@@ -66,9 +68,10 @@ def to_tables(
     entries: Callable[[Any], Mapping[str, Any]] = stored_fields,
     scalar: Callable[[Any], Any] = lambda value: value,
 ) -> Any:
-    """Return settings as plain tables, which ``read_strict`` takes again.
+    """Convert settings to plain tables that ``read_strict`` can read back.
 
-    - returns: Dictionaries with texts as keys, lists, and scalars; sets are sorted.
+    The result consists of dictionaries with string keys, lists and scalars. Sets become
+    sorted lists.
     """
 
     def plain(value: Any) -> Any:
@@ -91,7 +94,7 @@ def to_tables(
 
 
 def stored_options(kind: str, entry: Any, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the arguments of a registered function, as they are stored."""
+    """Return the arguments of a registered function that are stored."""
     first, settings = _first_release().get(kind), declared_settings(entry)
     return {
         name: value
@@ -105,7 +108,7 @@ def stored_options(kind: str, entry: Any, given: Mapping[str, Any]) -> dict[str,
 
 
 def unnamed(kind: str, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return stored arguments without later ones that say what version 0.1.0 did."""
+    """Drop later arguments whose value reproduces the behaviour of version 0.1.0."""
     first, meant = _first_release().get(kind, frozenset()), MEANT.get(kind, {})
     return {
         name: value
@@ -125,6 +128,6 @@ def _equal(one: Any, other: Any) -> bool:
 
 @cache
 def _first_release() -> Mapping[str, frozenset[str]]:
-    """Return the fields of version 0.1.0 by class, or by registry and name."""
+    """Return the field names of version 0.1.0, by class or by registry entry."""
     text = Path(__file__).with_name("fields.json").read_text("utf-8")
     return {name: frozenset(known.split()) for name, known in json.loads(text).items()}

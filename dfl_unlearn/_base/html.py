@@ -1,4 +1,4 @@
-"""Markup from parts: whatever is not markup already is escaped."""
+"""HTML building blocks that escape everything not marked as ``Html``."""
 
 import html
 import re
@@ -8,28 +8,28 @@ from dfl_unlearn._base import validate
 
 
 class Html(str):
-    """Text that is markup already; any other text is escaped when it joins."""
+    """A string of HTML markup; other strings are escaped when joined with it."""
 
     __slots__ = ()
 
 
 def as_html(value: object) -> Html:
-    """Return a value as markup: markup as it is, anything else as escaped text."""
+    """Return ``Html`` unchanged, and any other value as escaped text."""
     if isinstance(value, Html):
         return value
     return Html(html.escape(validate.clean(str(value))))
 
 
 def join(*parts: object, between: str = "") -> Html:
-    """Return parts one after the other as markup."""
+    """Concatenate parts into markup, escaping those that are not ``Html``."""
     return Html(between.join(as_html(part) for part in parts))
 
 
 def tag(name: str, *content: object, **attributes: str) -> Html:
-    """Return an element.
+    """Return an HTML element.
 
-    - **attributes: Values are escaped; ``class_`` stands for ``class`` and
-      ``aria_label`` for ``aria-label``.
+    Attribute values are escaped. Write ``class_`` for ``class`` and ``aria_label`` for
+    ``aria-label``.
     """
     words = "".join(
         f' {key.rstrip("_").replace("_", "-")}="{as_html(str(value))}"'
@@ -39,26 +39,23 @@ def tag(name: str, *content: object, **attributes: str) -> Html:
 
 
 def image(data: str, *, alt: str, width: int) -> Html:
-    """Return an embedded picture.
-
-    - data: A ``data:`` address.
-    """
+    """Return an ``img`` element for an image embedded as a ``data:`` URL."""
     return Html(f'<img src="{as_html(data)}" alt="{as_html(alt)}" width="{width}">')
 
 
 def section(title: str, *content: object) -> Html:
-    """Return a section with its heading, which also gives its address."""
+    """Return a section with a heading and an anchor derived from the title."""
     address = "-".join(["on", *re.findall(r"\w+", title.lower())])
     return tag("section", tag("h2", title), *content, id=address)
 
 
 def folded(summary: object, *content: object, **attributes: str) -> Html:
-    """Return content that shows when its summary is clicked."""
+    """Return a ``details`` element that expands when its summary is clicked."""
     return tag("details", tag("summary", summary), *content, **attributes)
 
 
 def text_block(text: str) -> Html:
-    """Return text with its lines and spaces as they are."""
+    """Return a ``pre`` element that preserves line breaks and spaces."""
     return tag("pre", join(*text.splitlines(), between="\n"), tabindex="0")
 
 
@@ -68,7 +65,7 @@ def facts(pairs: Iterable[tuple[str, object]]) -> Html:
 
 
 def items(lines: Iterable[object]) -> Html:
-    """Return a list with one point per line."""
+    """Return a bulleted list with one item per line."""
     return tag("ul", *(tag("li", line) for line in lines))
 
 
@@ -78,7 +75,7 @@ def table(
     rows: Iterable[Sequence[object]],
     numbers: Iterable[int] = (),
 ) -> Html:
-    """Return a table that scrolls sideways where it does not fit."""
+    """Return a table that scrolls horizontally if it is too wide."""
     right = set(numbers)
 
     def line(cells: Sequence[object], kind: str) -> Html:

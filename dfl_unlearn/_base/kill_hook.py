@@ -1,8 +1,8 @@
-"""A test hook: the process kills itself at a named point, as nothing else could.
+"""Fault injection for crash tests: the process kills itself at a named point.
 
-``DFL_UNLEARN_FAULT`` holds points such as ``checkpoint:12:fsync``, with commas between:
-who, in which round, after which step. A process that is killed so has no chance to tidy
-up, which is what the tests want to see.
+``DFL_UNLEARN_FAULT`` holds a comma-separated list of points such as
+``checkpoint:12:fsync``, which name a component, a round and the step after which to
+crash. SIGKILL gives the process no chance to clean up.
 """
 
 import os
@@ -12,7 +12,7 @@ FAULT = "DFL_UNLEARN_FAULT"
 
 
 def die_if_asked(who: str, when: int, where: str) -> None:
-    """Kill this process if the variable names this point."""
+    """Kill this process if ``DFL_UNLEARN_FAULT`` lists this point."""
     asked = os.environ.get(FAULT)
     if asked and f"{who}:{when}:{where}" in asked.split(","):
         os.kill(os.getpid(), signal.SIGKILL)

@@ -1,7 +1,7 @@
-"""Caps on what one run may ask for: each has a name, and one error that says it.
+"""Hard limits on the size of a run.
 
-They stop a slip of the keyboard, or a hostile file, before memory is taken. Memory
-itself is estimated apart, before training, against what is free.
+The limits reject a typo or a malicious file before memory is allocated. Memory use is
+estimated separately, before training, and compared with the free memory.
 """
 
 from typing import NamedTuple
@@ -10,12 +10,12 @@ from dfl_unlearn.errors import ResourceError
 
 
 class Cap(NamedTuple):
-    """A limit that no run may pass.
+    """A limit that no run may exceed.
 
     Attributes:
-        name: What is counted, as messages call it.
+        name: The quantity that is limited, as named in error messages.
         most: The largest allowed value.
-        remedy: What to do instead.
+        remedy: Advice appended to the error message.
     """
 
     name: str
@@ -23,12 +23,12 @@ class Cap(NamedTuple):
     remedy: str
 
 
-MAX_ROUNDS = 10_000_000  # of training or recovery; an InvalidArgumentError above
+MAX_ROUNDS = 10_000_000  # for training or recovery; more raises an error
 
 PEERS = Cap("peers", 100_000, "use a smaller or sparser network")
 EDGES = Cap("edges", 5_000_000, "use a smaller or sparser network")
 PARAMETERS = Cap("parameters", 500_000_000, "use a smaller model")
-REPLICAS = Cap("replicas", 1_000_000, "ask for fewer")
+REPLICAS = Cap("replicas", 1_000_000, "request fewer")
 MESSAGES = Cap(
     "messages in flight", 1_000_000, "use dissemination='tree' or fewer edges"
 )
@@ -39,7 +39,7 @@ DENSE_PEERS = Cap(
 
 
 def check_cap(cap: Cap, value: float, where: str) -> None:
-    """Refuse a value beyond a cap."""
+    """Raise ``ResourceError`` if a value exceeds a limit."""
     if not value <= cap.most:
         raise ResourceError(
             f"{where}: must have at most {cap.most} {cap.name}, got {value:.0f}; "

@@ -1,7 +1,7 @@
-"""Peers by the names of their vertices, and how texts call them.
+"""Lookup of peers by name, and formatting of peers in messages.
 
-A network gives every peer a label: its number, or the name of its vertex in the graph
-that the network was made from. The number stays what everything is stored by.
+A topology gives every peer a label: either its index or the name of its vertex in the
+source graph. Everything is stored by index.
 """
 
 import difflib
@@ -13,30 +13,25 @@ from dfl_unlearn.errors import UnknownPeerError
 
 
 def has_names(labels: Sequence[str]) -> bool:
-    """Tell whether a network has names of its own, other than the peers' numbers."""
+    """Return whether any label differs from the index of its peer."""
     return any(label != str(peer) for peer, label in enumerate(labels))
 
 
 def peer_labels(labels: Sequence[str]) -> Sequence[str]:
-    """Return a name per peer; "" for all of them where they are only numbered."""
+    """Return the name of each peer, or "" for each if the peers are unnamed."""
     return labels if has_names(labels) else [""] * len(labels)
 
 
 def called(labels: Sequence[str], peer: int) -> str:
-    """Return what texts call a peer: ``peer 3``, or ``peer 3 (bob)`` where it is named.
+    """Format a peer for a message: ``peer 3``, or ``peer 3 (bob)`` if it is named.
 
-    Args:
-        labels: Of the network, one per peer.
-        peer: Its number.
-
-    Returns:
-        Clean text. A name that is a number is said to be a name.
+    Control characters are removed, and a numeric name is shown as ``(named 7)``.
     """
     return f"peer {number_and_name(labels, peer)}"
 
 
 def number_and_name(labels: Sequence[str], peer: int) -> str:
-    """Return what ``called`` does without the word, e.g. ``3 (bob)``."""
+    """Format a peer like ``called`` but without the word "peer", e.g. ``3 (bob)``."""
     label = validate.clean(labels[peer])
     if label == str(peer):
         return label
@@ -44,10 +39,7 @@ def number_and_name(labels: Sequence[str], peer: int) -> str:
 
 
 def find_peer(name: str, labels: Sequence[str]) -> int:
-    """Return the number of the peer with a name.
-
-    - name: As in the graph; accents may be written in another form.
-    """
+    """Return the index of the peer with a name, up to Unicode normalisation."""
     found = [peer for peer, label in enumerate(labels) if label == name]
     if not found:
         same = _composed(name)
@@ -55,15 +47,15 @@ def find_peer(name: str, labels: Sequence[str]) -> int:
     if len(found) > 1:
         numbers = ", ".join(map(str, found[:10]))
         raise UnknownPeerError(
-            f"peer: must be one peer's name, got {validate.show(name)}, which is that "
-            f"of peers {numbers}{', ...' if len(found) > 10 else ''}; give the number"
+            f"peer: must be a unique name, got {validate.show(name)}, which is shared "
+            f"by peers {numbers}{', ...' if len(found) > 10 else ''}; give the number"
         )
     if found:
         return found[0]
     if not has_names(labels):
         raise UnknownPeerError(
             f"peer: must be in 0..{len(labels) - 1}, got {validate.show(name)}; the "
-            "peers of this network have numbers only"
+            "peers of this topology have no names"
         )
     number = (
         f"; for peer number {int(name)} give the integer" if _fits(name, labels) else ""
@@ -75,7 +67,7 @@ def find_peer(name: str, labels: Sequence[str]) -> int:
 
 
 def peer_number(peer: int | str, labels: Sequence[str]) -> int:
-    """Return the number of a peer that is given by its number or by its name."""
+    """Return the index of a peer given by index or by name."""
     if isinstance(peer, str):
         return find_peer(peer, labels)
     validate.integer(
@@ -83,13 +75,13 @@ def peer_number(peer: int | str, labels: Sequence[str]) -> int:
         at_least=0,
         at_most=len(labels) - 1,
         error=UnknownPeerError,
-        why="give a peer's number, or its name as a text",
+        why="give a peer's number, or its name as a string",
     )
     return int(peer)
 
 
 def other_meaning(peer: int, labels: Sequence[str]) -> str:
-    """Return which peer a number means where another one has it as its name."""
+    """Return a note if a peer's index is also another peer's name, else ""."""
     if not 0 <= peer < len(labels) or labels[peer] == str(peer):
         return ""
     others = [i for i, label in enumerate(labels) if label == str(peer)]
@@ -102,7 +94,7 @@ def other_meaning(peer: int, labels: Sequence[str]) -> str:
 
 
 def _nearest(name: str, labels: Sequence[str]) -> str:
-    """Return names that may have been meant, or some that there are."""
+    """Suggest similar names, or list a few existing ones."""
     folded = {label.casefold().strip(): label for label in reversed(labels)}
     near = difflib.get_close_matches(name.casefold().strip(), folded, n=3)
     if near:
@@ -110,7 +102,7 @@ def _nearest(name: str, labels: Sequence[str]) -> str:
             "did you mean " + " or ".join(validate.show(folded[n]) for n in near) + "?"
         )
     some = ", ".join(validate.show(label) for label in labels[:5])
-    return f"there are {some}{', ...' if len(labels) > 5 else ''}"
+    return f"the names are {some}{', ...' if len(labels) > 5 else ''}"
 
 
 def _composed(name: str) -> str:

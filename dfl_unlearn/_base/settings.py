@@ -1,7 +1,7 @@
-"""Settings as one line of words ``key=value``, as the command line takes them.
+"""Settings formatted as a line of ``key=value`` pairs, as on the command line.
 
-A line says what is not at its default. Lines are compared word by word, so that two of
-them can be told apart by what differs and by nothing else.
+A line lists the settings that differ from their defaults. Lines are compared pair by
+pair, so that each can be labelled with only the settings that distinguish it.
 """
 
 import json
@@ -14,37 +14,35 @@ from typing import Any
 _PLAIN = re.compile(r"[A-Za-z_][\w./:-]*")  # needs no quotes
 _WORDS = ("true", "false", "null")
 DEFAULT = "default"
-"""Stands for the value of a key that one line has and another one leaves out."""
+"""Placeholder for the value of a key that a line omits and another line has."""
 
 
 def changed_settings(value: Any, always: Collection[str] = ()) -> dict[str, Any]:
-    """Return the fields of a dataclass that are not at their defaults.
+    """Return the fields of a dataclass that differ from their defaults.
 
-    - value: An instance; dataclasses inside it are followed.
-    - returns: Value by dotted name, in the order of the fields. A dataclass of another
-      class than the default's stands there by its class's name.
+    Nested dataclasses are followed, and keys are dotted names in field order. A nested
+    dataclass of a different class than the default is listed by its class name.
     """
     return _changed(value, None, always)
 
 
 def settings_line(settings: Mapping[str, Any]) -> str:
-    """Return settings as words ``key=value`` with single spaces between them.
+    """Format settings as ``key=value`` pairs separated by single spaces.
 
-    - settings: Value by key; keys have neither spaces nor ``=``.
-    - returns: A line; equal settings give equal lines.
+    Keys must not contain spaces or ``=``. Equal settings give equal lines.
     """
     return " ".join(f"{key}={_word(value)}" for key, value in settings.items())
 
 
 def told_apart(lines: Iterable[str]) -> dict[str, str]:
-    """Return what tells lines of settings apart, by line.
+    """Return, for each line of settings, the pairs that distinguish it.
 
     Args:
-        lines: As ``settings_line`` gives them, or "" for none.
+        lines: Output of ``settings_line``, or "" for no settings.
 
     Returns:
-        Each different line with the words that are not in all of them; a key that a
-        line leaves out is at its ``DEFAULT``. Equal lines alone have no such words.
+        A mapping from each distinct line to the pairs on which the lines disagree. An
+        omitted key is shown as ``DEFAULT``. If all lines are equal, the value is "".
 
     Example:
         >>> told_apart(["epsilon=1 steps=2", "epsilon=9 steps=2"])
@@ -62,13 +60,13 @@ def told_apart(lines: Iterable[str]) -> dict[str, str]:
 def told_apart_in_groups(
     pairs: Iterable[tuple[Hashable, str]],
 ) -> dict[tuple[Hashable, str], str]:
-    """Return what tells lines apart from the others of their group; see ``told_apart``.
+    """Apply ``told_apart`` within each group.
 
     Args:
-        pairs: A group and a line each.
+        pairs: ``(group, line)`` pairs.
 
     Returns:
-        The telling words, by pair.
+        The distinguishing settings of each pair.
     """
     groups: dict[Hashable, list[str]] = {}
     for group, line in dict.fromkeys(pairs):
@@ -81,7 +79,7 @@ def told_apart_in_groups(
 
 
 def _words(line: str) -> dict[str, str]:
-    """Return the words of a line, by key; one without ``=`` is its own key."""
+    """Parse a line into a dictionary; a word without ``=`` maps to ""."""
     parts = (word.partition("=") for word in line.split())
     return {key: value for key, _, value in parts}
 
@@ -104,7 +102,7 @@ def _changed(value: Any, base: Any, always: Collection[str]) -> dict[str, Any]:
     return found
 
 
-@lru_cache(maxsize=512)  # defaults are only compared with
+@lru_cache(maxsize=512)  # safe to share: defaults are only compared
 def _default(each: Field[Any]) -> Any:
     if each.default_factory is not MISSING:
         return each.default_factory()
@@ -112,7 +110,7 @@ def _default(each: Field[Any]) -> Any:
 
 
 def _same(one: Any, other: Any) -> bool:
-    """Compare values; those without a truth of their own, such as arrays, differ."""
+    """Compare two values; arrays and others without a truth value count as unequal."""
     try:
         return one is other or bool(one == other)
     except (TypeError, ValueError, RuntimeError):
@@ -120,7 +118,7 @@ def _same(one: Any, other: Any) -> bool:
 
 
 def _word(value: Any) -> str:
-    """Return a value without spaces: a plain text as it is, else JSON."""
+    """Format a value without spaces: simple strings verbatim, otherwise as JSON."""
     if isinstance(value, str) and _PLAIN.fullmatch(value) and value not in _WORDS:
         return value
     if isinstance(value, float) and value.is_integer() and abs(value) < 1e15:
@@ -129,8 +127,8 @@ def _word(value: Any) -> str:
         value = sorted(value, key=str)
     try:
         text = json.dumps(value, separators=(",", ":"), ensure_ascii=False)
-    except (TypeError, ValueError):  # of a type that JSON does not know
+    except (TypeError, ValueError):  # not JSON-serialisable
         text = repr(value)
-        if " at 0x" in text:  # which is another one in every process
+        if " at 0x" in text:  # an address differs between processes
             text = type(value).__name__
     return re.sub(r"\s", lambda found: f"\\u{ord(found[0]):04x}", text)

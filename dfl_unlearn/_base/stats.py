@@ -1,4 +1,4 @@
-"""Small exact statistics and number formats that several layers need."""
+"""Exact statistics and number formatting shared by several packages."""
 
 from decimal import ROUND_CEILING, Context, Decimal
 
@@ -10,20 +10,20 @@ from dfl_unlearn.errors import InvalidArgumentError, NumericalError
 
 
 def auc(scores_members: ArrayLike, scores_nonmembers: ArrayLike) -> NDArray[np.float64]:
-    """Return the chance that a member scores above a non-member, ties counting half.
+    """Return the probability that a member scores above a non-member (ROC AUC).
 
-    The Mann-Whitney form of the area under the ROC curve, computed from ranks and exact
-    up to the last division.
+    This is the Mann-Whitney statistic, with ties counting one half. It is computed from
+    ranks and is exact up to the final division.
 
     Args:
-        scores_members: Shape ``(..., K)``; higher means more like a member.
+        scores_members: Shape ``(..., K)``; a higher score indicates membership.
         scores_nonmembers: Shape ``(..., L)``, same leading axes.
 
     Returns:
         In [0, 1], shape ``(...,)``.
 
     Raises:
-        InvalidArgumentError: If a side is empty or the leading axes differ.
+        InvalidArgumentError: If either input is empty or the leading axes differ.
         NumericalError: If a score is NaN.
 
     Example:
@@ -39,8 +39,8 @@ def auc(scores_members: ArrayLike, scores_nonmembers: ArrayLike) -> NDArray[np.f
         or members.shape[:-1] != others.shape[:-1]
     ):
         raise InvalidArgumentError(
-            "scores: must be at least one on each side with equal leading axes, got "
-            f"shapes {members.shape} and {others.shape}"
+            "scores: must be non-empty for members and non-members, with equal "
+            f"leading axes, got shapes {members.shape} and {others.shape}"
         )
     if np.isnan(members).any() or np.isnan(others).any():
         raise NumericalError("scores: must not be NaN, got NaN; check the model's loss")
@@ -55,10 +55,10 @@ def auc(scores_members: ArrayLike, scores_nonmembers: ArrayLike) -> NDArray[np.f
 def auc_standard_error(
     value: ArrayLike, members: ArrayLike, nonmembers: ArrayLike
 ) -> NDArray[np.float64]:
-    """Return the standard error of an AUC from its value and the two counts.
+    """Return the standard error of an AUC from its value and the two sample sizes.
 
-    Hanley and McNeil's form: it needs no second look at the scores and works for one
-    member too; it is 0 at an AUC of 0 or 1, where it says nothing.
+    Hanley and McNeil's formula does not need the scores and also works for a single
+    member. At an AUC of 0 or 1 it gives 0, which is uninformative.
 
     Args:
         value: AUC, in [0, 1], shape ``(...,)``.
@@ -99,7 +99,8 @@ def clopper_pearson(k: int, n: int, level: float = 0.95) -> tuple[float, float]:
         level: Confidence, in (0, 1).
 
     Returns:
-        Lower and upper end; each side errs with at most half of ``1 - level``.
+        The lower and upper limit, each with error probability at most ``(1 - level) /
+        2``.
 
     References:
         Clopper and Pearson (1934), The use of confidence or fiducial limits
@@ -117,10 +118,7 @@ def clopper_pearson(k: int, n: int, level: float = 0.95) -> tuple[float, float]:
 
 
 def clopper_pearson_upper(k: int, n: int, tail: float) -> float:
-    """Return the exact one-sided upper limit of a proportion.
-
-    - returns: The limit; 1 when every trial succeeded.
-    """
+    """Return the exact one-sided upper confidence limit; 1 if ``k == n``."""
     from scipy.special import betainccinv
 
     validate.integer(at_least=1, n=n)
@@ -130,14 +128,14 @@ def clopper_pearson_upper(k: int, n: int, tail: float) -> float:
 
 
 def round_up(value: float, digits: int = 6) -> float:
-    """Return a number rounded up to some significant digits, for printing bounds.
+    """Round a number up to a number of significant digits, for printing bounds.
 
     Args:
-        value: Any float; infinities and NaN come back as they are.
+        value: Any float; infinities and NaN are returned unchanged.
         digits: Significant decimal digits to keep.
 
     Returns:
-        The nearest such number that is not below ``value`` as Python prints it.
+        The smallest such number that is not below ``value`` as Python prints it.
 
     Example:
         >>> round_up(0.43441638), round_up(1e-5)
@@ -150,7 +148,7 @@ def round_up(value: float, digits: int = 6) -> float:
 def _twice_average_ranks(ordered: NDArray[np.float64]) -> NDArray[np.int64]:
     """Return twice the tie-averaged ranks (from 1) of rows sorted along the last axis.
 
-    Equal values share the mean of the first and the last place of their run.
+    Tied values receive the mean of their first and last rank.
     """
     size = ordered.shape[-1]
     places = np.broadcast_to(np.arange(size), ordered.shape)
@@ -165,7 +163,7 @@ def _twice_average_ranks(ordered: NDArray[np.float64]) -> NDArray[np.int64]:
 
 
 def short(value: float) -> str:
-    """Return a count with three digits and k, M or G, e.g. ``"1.2 M"``."""
+    """Format a count with three digits and k, M or G, e.g. ``"1.2 M"``."""
     for size, unit in ((1e9, " G"), (1e6, " M"), (1e3, " k")):
         if abs(value) >= size:
             return f"{value / size:.3g}{unit}"
@@ -173,6 +171,6 @@ def short(value: float) -> str:
 
 
 def size(count: float) -> str:
-    """Return a number of bytes with three digits and its unit, e.g. ``"1.2 MB"``."""
+    """Format a number of bytes with three digits and a unit, e.g. ``"1.2 MB"``."""
     number, _, prefix = short(count).partition(" ")
     return f"{number} {prefix}B"

@@ -1,9 +1,9 @@
-"""Stopping on SIGINT and SIGTERM without losing what was trained.
+"""Graceful shutdown on SIGINT and SIGTERM without losing training progress.
 
-Inside ``stops_between_rounds`` the first signal is only noted, so that the loop can
-finish its round and write a checkpoint; a round that takes longer than the grace time
-is abandoned. Anywhere else it ends the program at once, and so does a second signal
-everywhere: whatever is on disk is valid at any moment.
+Inside ``stops_between_rounds`` the first signal is only recorded, so that the training
+loop can finish its round and write a checkpoint. A round that outlasts the grace period
+is abandoned. Elsewhere the first signal stops the program immediately, and a second
+signal always does. This is safe because the files on disk are valid at all times.
 """
 
 import multiprocessing
@@ -16,14 +16,14 @@ from multiprocessing.connection import wait
 from typing import Any
 
 GRACE_S = 5.0
-"""Seconds that a round may still take after a signal."""
+"""Grace period: the seconds a round may continue after a signal."""
 
-_AT_ONCE = "interrupted; nothing that was finished is lost"
+_AT_ONCE = "interrupted; no completed work is lost"
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 class StoppedError(BaseException):
-    """The program was told to end; no handler of ordinary errors may catch it.
+    """A stop signal was received; ``except Exception`` does not catch this.
 
     Attributes:
         signum: The signal.
@@ -31,14 +31,14 @@ class StoppedError(BaseException):
     """
 
     def __init__(self, signum: int, message: str) -> None:
-        """Note the signal and what to tell the user."""
+        """Store the signal and the message for the user."""
         super().__init__(message)
         self.signum = signum
         self.exit_code = 128 + signum
 
 
 class _Watch:
-    """What the handlers and the loop tell each other."""
+    """State shared between the signal handlers and the training loop."""
 
     asked: int | None = None
     between_rounds = False
@@ -50,7 +50,7 @@ _watch = _Watch()
 
 @contextmanager
 def stopped_by_signals() -> Iterator[None]:
-    """Turn SIGINT and SIGTERM into ``StoppedError`` while a block runs."""
+    """Convert SIGINT and SIGTERM into ``StoppedError`` within this context."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -74,10 +74,10 @@ def stopped_by_signals() -> Iterator[None]:
 
 @contextmanager
 def stops_between_rounds() -> Iterator[None]:
-    """Let the first signal wait for ``asked`` to be read while a block runs."""
+    """Defer the first signal within this context; poll it with ``asked``."""
     before, _watch.between_rounds = _watch.between_rounds, _watch.installed
     if _watch.installed:
-        _install()  # Ray puts a handler of its own in their place
+        _install()  # Ray replaces the handlers with its own
     try:
         yield
     finally:
@@ -85,7 +85,7 @@ def stops_between_rounds() -> Iterator[None]:
 
 
 def end_with_program() -> None:
-    """Let this process end when the one that started it does, however that ended."""
+    """Exit this process when its parent exits, for whatever reason."""
     program = multiprocessing.parent_process()
     assert program is not None
 
@@ -97,7 +97,7 @@ def end_with_program() -> None:
 
 
 def asked() -> int | None:
-    """Return the signal that was noted, and let the grace time run no further."""
+    """Return the pending signal, if any, and cancel the grace timer."""
     if _watch.asked is not None:
         signal.setitimer(signal.ITIMER_REAL, 0)
     return _watch.asked

@@ -1,11 +1,11 @@
-"""Plain tables turned into frozen dataclasses, without surprises.
+"""Strict conversion of parsed configuration tables into frozen dataclasses.
 
-Every scalar is checked by pydantic's ``TypeAdapter`` in strict mode, so nothing is
-converted silently; unknown keys are refused; all errors of a file are reported
-together, each with its key path.
+Every scalar is validated by pydantic's ``TypeAdapter`` in strict mode, so nothing is
+coerced silently. Unknown keys are rejected. All errors in a file are reported together,
+each with its key path.
 
-A registered thing stands under ``use``, the other keys of its table are its fields.
-TOML has no null, so the word ``"none"`` stands for None where a field allows it.
+The key ``use`` names a registered component, and the other keys of its table are its
+fields. TOML has no null, so the string ``"none"`` means None where a field allows it.
 """
 
 import dataclasses
@@ -31,11 +31,11 @@ MAX_ERRORS = 20
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Setting:
-    """One field that a file may give.
+    """A setting that a configuration file may specify.
 
     Attributes:
         annotation: Its type.
-        default: Its default, or ``inspect.Parameter.empty`` if it must be given.
+        default: Its default, or ``inspect.Parameter.empty`` if it is required.
     """
 
     annotation: Any
@@ -50,8 +50,8 @@ class Setting:
 def declared_settings(entry: Any, *, positional: bool = True) -> dict[str, Setting]:
     """Return the fields of a dataclass or the keyword arguments of a function.
 
-    - positional: Whether a function's arguments before ``*`` count; where they are
-      supplied by the package they do not.
+    positional: Whether to include a function's arguments before ``*``. Pass False if
+      the package supplies them.
     """
     return {
         name: setting if made is None else Setting(annotation=setting, default=made())
@@ -61,7 +61,7 @@ def declared_settings(entry: Any, *, positional: bool = True) -> dict[str, Setti
 
 @lru_cache(maxsize=512)
 def _declared(entry: Any, positional: bool) -> list[tuple[str, Any, Any]]:
-    """Return each name with its setting, or with its type and what makes a default."""
+    """Return ``(name, Setting, None)`` or ``(name, type, factory)`` for each field."""
     empty, missing = inspect.Parameter.empty, dataclasses.MISSING
     found: list[tuple[str, Any, Any]] = []
     if dataclasses.is_dataclass(entry):
@@ -92,26 +92,26 @@ def read_strict(
     forms: Mapping[Any, Any] | None = None,
     path: str = "",
 ) -> T:
-    """Build a frozen dataclass from plain tables, refusing everything doubtful.
+    """Build a frozen dataclass from plain tables, with strict validation.
 
     Args:
-        cls: The dataclass, or a type that ``registries`` knows.
+        cls: The dataclass, or a type listed in ``registries``.
         mapping: Tables, lists and scalars, e.g. from ``read_config_file``.
-        where: The file's name, put before every error; may be empty.
-        registries: Registry by annotated type. Where its entry is a class, the table
-            gives the entry's fields. Where it is a function, the annotated type is a
-            dataclass with fields ``use`` and ``fields`` (and further ones of its own);
-            a class attribute ``positional = True`` lets the file set the function's
-            arguments before ``*``, too. Entries with ``in_files = False`` are refused.
-        forms: By annotated type, the dataclass that a table of it is read as; its
-            method ``build()`` gives the value.
+        where: File name that prefixes every error; may be empty.
+        registries: Registry for each annotated type. If the entry is a class, the table
+            gives its fields. If it is a function, the annotated type is a dataclass
+            with the fields ``use`` and ``fields`` (and possibly others); a class
+            attribute ``positional = True`` also lets the file set the function's
+            arguments before ``*``. Entries with ``in_files = False`` are rejected.
+        forms: For each annotated type, the dataclass that its table is parsed into.
+            That dataclass's ``build()`` method returns the value.
         path: Key path of ``mapping`` inside the file.
 
     Returns:
-        The instance, all defaults filled in.
+        The instance, with all defaults filled in.
 
     Raises:
-        ConfigError: With all errors found, at most 20, one on each line.
+        ConfigError: Listing up to 20 errors, one per line.
     """
     reader = _Reader(registries or {}, forms or {})
     built = reader.value(cls, mapping, path)
@@ -126,7 +126,7 @@ def read_strict(
 
 
 class _Reader:
-    """Walks annotations and tables side by side and collects what does not fit."""
+    """Traverses annotations and tables in parallel and collects the errors."""
 
     def __init__(
         self, registries: Mapping[Any, Registry[Any]], forms: Mapping[Any, Any]
@@ -224,7 +224,8 @@ class _Reader:
         entry = registry.get(name)
         if not getattr(entry, "in_files", True):
             return self._fail(
-                at, f"{name} is made of objects, which no file can give; use Python"
+                at,
+                f"{name} takes Python objects and cannot be set in a file; use Python",
             )
         rest = {key: value for key, value in table.items() if key != "use"}
         if inspect.isclass(entry):
@@ -291,14 +292,14 @@ class _Reader:
             if not huge:
                 raise
             built = None
-        for key, value in huge:  # no range of the field's own refused it
+        for key, value in huge:  # not caught by the field's own range check
             got = validate.show(value)
-            self._fail(_join(path, key), f"must be below 2**64 in size, got {got}")
+            self._fail(_join(path, key), f"must be below 2**64 in magnitude, got {got}")
         return None if huge else built
 
 
 def _huge(fields: Mapping[str, Any]) -> Iterator[tuple[str, int]]:
-    """Yield the fields, or entries of them, that no library counts with."""
+    """Yield the integers of magnitude 2**64 or more, including nested ones."""
     for key, value in fields.items():
         if isinstance(value, int):
             if abs(value) >= 2**64:
@@ -336,18 +337,20 @@ def _takes_table(annotation: Any, registries: Mapping[Any, Registry[Any]]) -> bo
 
 
 def _is_single(annotation: Any, registries: Mapping[Any, Registry[Any]]) -> bool:
-    """Tell whether a file gives such a value as one word or number."""
+    """Return whether a file specifies this type as a single scalar."""
     kind = typing.get_origin(annotation) or annotation
     return not (
         annotation is type(None)
-        or getattr(kind, "_is_protocol", False)  # an object, whatever its registry
+        or getattr(
+            kind, "_is_protocol", False
+        )  # a Protocol is an object, registered or not
         or typing.get_origin(annotation) in _SEQUENCES
         or _takes_table(annotation, registries)
     )
 
 
 def _readable(annotation: Any, registries: Mapping[Any, Registry[Any]]) -> bool:
-    """Tell whether a file can give a value of this type; an object it cannot."""
+    """Return whether a value of this type can be specified in a file."""
     return any(
         member in _WORDS
         or typing.get_origin(member) in (Literal, *_SEQUENCES)
@@ -383,7 +386,7 @@ _WORDS = {
 
 
 def _describe(annotation: Any) -> str:
-    """Say in words what an annotation allows."""
+    """Describe in words the values that an annotation allows."""
     words = []
     for member in _members(annotation):
         origin, args = typing.get_origin(member), typing.get_args(member)
@@ -401,7 +404,7 @@ def _describe(annotation: Any) -> str:
 
 
 def _kind(value: Any) -> str:
-    """Name a value's kind and show it, in the words of a configuration file."""
+    """Format a value with its type, using the type names of configuration files."""
     if value is None:
         return "null"
     if isinstance(value, bool):

@@ -1,4 +1,4 @@
-"""Argument checks whose messages name the argument, its value and the remedy."""
+"""Argument validation with messages that give the name, the value and a remedy."""
 
 import math
 import numbers
@@ -12,20 +12,20 @@ from dfl_unlearn.errors import (
 )
 
 RUN_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
-# Device names of Windows: a folder of this name cannot be copied there.
+# Reserved device names: a folder with such a name cannot be copied to Windows.
 _DEVICE = re.compile(r"(?:con|prn|aux|nul|(?:com|lpt)[1-9])(?:\..*)?", re.IGNORECASE)
-# Control characters, marks of direction and width that nobody sees, and halves of
-# letters: undecodable bytes of a command line, which no terminal can print.
+# Control characters, invisible direction and width marks, and lone surrogates
+# (undecodable command-line bytes, which a terminal cannot print).
 _CONTROL = re.compile(
     r"[\x00-\x1f\x7f-\x9f\xad\u061c\u180e\u200b-\u200f\u2028-\u202e\u2060-\u206f"
     r"\ufeff\ufff9-\ufffb\U000e0000-\U000e007f\ud800-\udfff]"
 )
-# The plain types come first, since an abstract one takes ten times as long to ask.
+# Concrete types come first: checking an abstract type is ten times slower.
 _REAL, _INTEGRAL = (float, int, numbers.Real), (int, numbers.Integral)
 
 
 def show(value: object) -> str:
-    """Return a value as text for a message: control characters out, 200 letters."""
+    """Return a ``repr`` without control characters, cut to 200 characters."""
     try:
         text = repr(value)
     except ValueError:  # integers beyond Python's limit for decimal conversion
@@ -37,7 +37,7 @@ def show(value: object) -> str:
 
 
 def clean(text: str) -> str:
-    """Return text without control and direction characters, fit for a terminal."""
+    """Remove control and direction characters, so that text is safe to print."""
     return _CONTROL.sub("", text)
 
 
@@ -53,7 +53,8 @@ def number(
 ) -> None:
     """Check that each named value is a finite real number inside the bounds.
 
-    - error: The class to raise; types are always ``InvalidTypeError``.
+    error: Raised for a value out of range. A wrong type always raises
+      ``InvalidTypeError``.
     """
 
     def refusal(name: str, value: object) -> str:
@@ -84,7 +85,7 @@ def integer(
     why: str = "",
     **named: Any,
 ) -> None:
-    """Check that each named value is an integer inside the bounds; bools are not."""
+    """Check that each named value is an integer (not a bool) inside the bounds."""
 
     def refusal(name: str, value: object) -> str:
         bounds = (">=", at_least), ("<=", at_most)
@@ -130,7 +131,7 @@ def of_type(kind: type | tuple[type, ...], why: str = "", **named: Any) -> None:
 def identifier(
     *, error: type[DflUnlearnError] = InvalidArgumentError, **named: Any
 ) -> None:
-    """Check that each named value may name a run or a request on disk."""
+    """Check that each named value is a valid on-disk name for a run or a request."""
     for name, value in named.items():
         if not isinstance(value, str) or not RUN_NAME.fullmatch(value):
             raise error(
@@ -139,8 +140,8 @@ def identifier(
             )
         if _DEVICE.fullmatch(value):
             raise error(
-                f"{name}: must match [A-Za-z0-9][A-Za-z0-9._-]{{0,63}} and be no name "
-                f"of a device (con, nul, com1, ...), got {show(value)}; rename it"
+                f"{name}: must match [A-Za-z0-9][A-Za-z0-9._-]{{0,63}} and not be a "
+                f"device name (con, nul, com1, ...), got {show(value)}; rename it"
             )
 
 

@@ -1,1 +1,1 @@
-"""Files, read and written so that a crash, a bad byte or a weak disk does no harm."""
+"""File I/O that is robust to crashes, corruption and limited file systems."""

@@ -1,10 +1,10 @@
-"""Arrays from files of others: ``.npy``, ``.npz`` and ``.safetensors``, nothing else.
+"""Safe loading of untrusted ``.npy``, ``.npz`` and ``.safetensors`` files.
 
-Nothing in such a file is believed. Sizes come from the zip directory and the headers
-and are compared with the file before any memory is taken for an array, object arrays
-and everything that carries pickle are refused, so no file runs code and none takes more
-memory than the limit. Formats: the NumPy enhancement proposal on ``.npy`` (versions 1
-and 2), PKZIP, and safetensors.
+Sizes declared in the zip directory and the headers are checked against the file before
+memory is allocated for an array. Object arrays and pickle-based formats are rejected. A
+file can therefore neither run code nor use more memory than the limit. The formats are
+those of the NumPy enhancement proposal on ``.npy`` (versions 1 and 2), PKZIP and
+safetensors.
 """
 
 import math
@@ -41,20 +41,20 @@ Arrays = dict[str, NDArray[Any]]
 MAX_MEMBERS = 4096
 DTYPES = ("float32", "float64", "int64", "uint8", "bool")
 
-# Endings of files that run code when they are opened.
+# Extensions of formats that can run code when loaded.
 _CODE = {".bin", ".ckpt", ".dill", ".joblib", ".pickle", ".pkl", ".pt", ".pth"}
 _HEADERS = {(1, 0): npy.read_array_header_1_0, (2, 0): npy.read_array_header_2_0}
-_MOST_RATIO = 1032  # deflate cannot shrink further
+_MOST_RATIO = 1032  # maximum compression ratio of deflate
 _BLOCK = 2**20
-# What the parsers of headers and zip files raise on bytes that are not theirs.
+# Exceptions that the header and zip parsers raise on malformed input.
 _DAMAGED = (
-    *SENSELESS,  # JSON and Unicode errors too
+    *SENSELESS,  # includes JSON and Unicode errors
     SyntaxError,
     EOFError,
     MemoryError,
     RuntimeError,
     struct.error,
-    tokenize.TokenError,  # NumPy reads odd headers token by token
+    tokenize.TokenError,  # NumPy tokenizes unusual headers
     zipfile.BadZipFile,
     zlib.error,
     OSError,
@@ -67,25 +67,24 @@ def read_arrays(
     names: Sequence[str] | None = None,
     max_load_bytes: int = LOAD_BYTES.most,
 ) -> Arrays:
-    """Read the arrays of a file without trusting it.
+    """Read the arrays of an untrusted file.
 
     Args:
-        path: A file that ends in ``.npz``, ``.npy`` or ``.safetensors``. The one array
-            of a ``.npy`` has the name in ``names``, or ``array``.
-        names: The names that the file must hold, all and no others; None takes any.
-        max_load_bytes: Limit of all arrays together, in bytes.
+        path: A ``.npz``, ``.npy`` or ``.safetensors`` file. The single array of a
+            ``.npy`` file takes its name from ``names``, or is called ``array``.
+        names: The exact set of names that the file must contain; None accepts any.
+        max_load_bytes: Limit on the total size of the arrays, in bytes.
 
     Returns:
-        Name -> array, float32, float64, int64, uint8 or bool, little-endian, of the
-        shape in the file; they may be written to.
+        Writable arrays by name, with the stored shapes. Each is little-endian float32,
+        float64, int64, uint8 or bool.
 
     Raises:
-        UnsafeFormatError: If the file can carry code: its ending is that of a pickle,
-            or an array holds objects.
-        UnsupportedFormatError: If it is of another type, or an array has another dtype.
+        UnsafeFormatError: If the file has a pickle extension or an object array.
+        UnsupportedFormatError: If the file type or a dtype is not supported.
         InputTooLargeError: If its arrays are larger than the limit.
-        InputFileError: If it is missing or damaged, says different things in different
-            places, or holds other names.
+        InputFileError: If the file is missing, damaged or inconsistent, or contains
+            other names.
     """
     path = Path(path)
     where = validate.clean(str(path))
@@ -123,10 +122,7 @@ def read_arrays(
 
 
 def _opened(path: Path, where: str) -> IO[bytes]:
-    """Open a regular file; a pipe or device would never end.
-
-    - returns: The file, to be closed.
-    """
+    """Open a regular file; pipes and devices are rejected as they may never end."""
     try:
         handle = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except (FileNotFoundError, NotADirectoryError) as error:
@@ -138,7 +134,7 @@ def _opened(path: Path, where: str) -> IO[bytes]:
     mode = os.fstat(handle).st_mode
     if not stat.S_ISREG(mode):
         os.close(handle)
-        what = "is a directory" if stat.S_ISDIR(mode) else "is no regular file"
+        what = "is a directory" if stat.S_ISDIR(mode) else "is not a regular file"
         raise InputFileError(f"{where}: {what}; give a file with arrays")
     return os.fdopen(handle, "rb")
 
@@ -158,7 +154,7 @@ def _word(name: str) -> str:
 
 
 class _Reader:
-    """Reads one file, all sizes checked against the limit and the file itself."""
+    """Reads one file, checking every size against the limit and the file size."""
 
     def __init__(self, where: str, limit: int, size: int) -> None:
         self.where = where
@@ -192,25 +188,27 @@ class _Reader:
         parts = []
         for name, entry in header.items():
             if set(entry) != {"dtype", "shape", "data_offsets"}:
-                raise ValueError(f"{_word(name)}: an entry with other keys")
+                raise ValueError(f"{_word(name)}: an entry with unexpected keys")
             dtype = np.dtype(self._known(KINDS.get(entry["dtype"]), name, entry))
             begin, end = (_count(offset) for offset in entry["data_offsets"])
             shape = tuple(_count(side) for side in entry["shape"])
             if math.prod(shape) * dtype.itemsize != end - begin:
-                raise ValueError(f"{_word(name)}: a shape that its offsets contradict")
+                raise ValueError(
+                    f"{_word(name)}: a shape that does not match its offsets"
+                )
             parts.append((begin, end, name, dtype, shape))
         found: Arrays = {}
         place = 0
         for begin, end, name, dtype, shape in sorted(parts, key=lambda part: part[:2]):
             if begin != place:
-                raise ValueError(f"{_word(name)}: data that does not follow the last")
+                raise ValueError(f"{_word(name)}: a gap or an overlap before its data")
             found[name] = _filled(file, dtype, shape)
             place = end
         if rest := self.size - 8 - length - place:
-            raise ValueError(f"{rest} bytes that belong to none")
+            raise ValueError(f"{rest} bytes that belong to no array")
         return {name: found[name] for name in header}
 
-    # --- checks, all before memory is taken -----------------------------------------
+    # --- checks that run before memory is allocated ---------------------------------
 
     def _check_total(self, nbytes: int) -> None:
         if nbytes > self.limit:
@@ -220,7 +218,7 @@ class _Reader:
             )
 
     def _check_directory(self, file: IO[bytes]) -> None:
-        """Refuse a zip directory that would itself take much memory."""
+        """Reject a zip directory that would itself use too much memory."""
         file.seek(max(0, self.size - 2**16 - 22))
         tail = file.read()
         at = tail.rfind(b"PK\x05\x06")
@@ -247,22 +245,24 @@ class _Reader:
                 f"{self.where}: holds {len(members)} arrays; limit {MAX_MEMBERS}"
             )
         if len(set(names)) < len(names):
-            raise ValueError("two arrays of one name")
+            raise ValueError("two arrays with the same name")
         for member in members:
             if not member.filename.endswith(".npy") or "/" in member.filename:
-                raise ValueError(f"{_word(member.filename)!r}, which is no array")
+                raise ValueError(f"{_word(member.filename)!r}, which is not an array")
             if member.flag_bits & 1:
-                raise ValueError("encrypted parts")
+                raise ValueError("encrypted members")
             if member.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED):
                 raise ValueError("a compression that NumPy does not write")
         self._check_total(sum(member.file_size for member in members))
         if sum(member.compress_size for member in members) > self.size:
-            raise ValueError("parts that lie over each other")
+            raise ValueError("overlapping members")
         for member in members:
             packed = member.compress_type == zipfile.ZIP_DEFLATED
             most = member.compress_size * (_MOST_RATIO if packed else 1)
             if member.file_size > most:
-                raise ValueError(f"{_word(member.filename)}: more than is stored of it")
+                raise ValueError(
+                    f"{_word(member.filename)}: an impossible declared size"
+                )
 
     def _npy_array(self, file: IO[bytes], size: int, name: str) -> NDArray[Any]:
         """Read one array of ``size`` bytes, header included."""
@@ -309,7 +309,7 @@ _READERS = {
 def _filled(
     file: IO[bytes], dtype: np.dtype[Any], shape: tuple[int, ...]
 ) -> NDArray[Any]:
-    """Return an array read in pieces; memory is touched only as far as bytes come."""
+    """Read an array in blocks, touching memory only as bytes arrive."""
     try:
         array: NDArray[Any] = np.empty(shape, dtype)
     except MemoryError as error:
@@ -318,10 +318,10 @@ def _filled(
     for begin in range(0, len(view), _BLOCK):
         piece = file.read(min(_BLOCK, len(view) - begin))
         if len(piece) != min(_BLOCK, len(view) - begin):
-            raise EOFError("fewer bytes than it says")
+            raise EOFError("fewer bytes than declared")
         view[begin : begin + len(piece)] = np.frombuffer(piece, np.uint8)
     if dtype == np.bool_ and len(view) and view.max() > 1:
-        raise ValueError("truth values that are neither 0 nor 1")
+        raise ValueError("booleans that are neither 0 nor 1")
     return array
 
 

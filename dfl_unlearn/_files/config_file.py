@@ -1,8 +1,9 @@
-"""Configuration files as plain tables, after a safety scan; and TOML written.
+"""Safe reading of TOML and JSON configuration files, and writing of TOML.
 
-Size, encoding, depth, duplicate keys and huge integers are checked before or while a
-file is parsed, since the parsers of the standard library fail on them silently or with
-errors of their own. YAML is refused: it reads ``no`` as False and ``1e-5`` as text.
+Size, encoding, nesting depth, duplicate keys and huge integers are checked before or
+during parsing, because the standard library's parsers either ignore these problems or
+raise unhelpful errors. YAML is rejected: it reads ``no`` as False and ``1e-5`` as a
+string.
 """
 
 import json
@@ -27,8 +28,8 @@ MAX_BYTES = 2**20
 MAX_DEPTH = 32
 
 _INT_DIGITS = 4300  # Python's own limit for reading a decimal integer
-_MARK = 10**3000  # stands for the first integer beyond it, _MARK + 1 for the second
-# Strings and comments are consumed whole, closed or not, so the scan is linear.
+_MARK = 10**3000  # placeholder for the first longer integer; _MARK + 1 is next
+# Strings and comments match as one token even if unclosed, so the scan is linear.
 _TOML_TOKEN = re.compile(
     r'"""(?:\\.?|[^\\])*?(?:"""|\Z)|'
     r"'''.*?(?:'''|\Z)|"
@@ -37,7 +38,7 @@ _TOML_TOKEN = re.compile(
     re.DOTALL,
 )
 _STRAIGHT = 'type straight quotes, as in "ring"'
-# What word processors, chats and web pages make of plain letters.
+# Characters that word processors, chat programs and web pages substitute or insert.
 _TYPESET = {
     **{
         letter: (f"the curly quote {letter}", _STRAIGHT)
@@ -45,7 +46,7 @@ _TYPESET = {
     },
     "\u00a0": ("a no-break space", "type a plain one"),
     "\u202f": ("a no-break space", "type a plain one"),
-    "\u200b": ("a space that nobody sees", "type the line again"),
+    "\u200b": ("a zero-width space", "type the line again"),
     "\u2013": ("a dash \u2013", "type a minus sign, -"),
     "\u2212": ("a typeset minus \u2212", "type a minus sign, -"),
     "```": ("the fence of a code block", "remove it"),
@@ -63,8 +64,8 @@ def read_config_file(path: str | Path) -> dict[str, Any]:
         path: A file that ends in ``.toml`` or ``.json``; at most 1 MiB of UTF-8.
 
     Returns:
-        The file's tables. Numbers may still be infinite or NaN:
-        ``_base.strict.read_strict`` refuses them with their key path.
+        The file's tables. Numbers may still be infinite or NaN;
+        ``_base.strict.read_strict`` rejects those with their key path.
 
     Raises:
         UnsupportedFormatError: If the file is of another type.
@@ -82,7 +83,7 @@ def read_config_file(path: str | Path) -> dict[str, Any]:
     raw = read_utf8(
         Path(path), where, max_bytes=MAX_BYTES, remedy="for a configuration"
     )
-    # Old Mac line ends, and those of Windows in texts of several lines.
+    # Normalise old Mac line endings, and Windows ones inside multi-line strings.
     text = raw.decode().replace("\r\n", "\n").replace("\r", "\n")
     if kind == ".json":
         return _parse_json(text, where)
@@ -147,8 +148,8 @@ def _parse_toml(text: str, where: str) -> dict[str, Any]:
         except tomllib.TOMLDecodeError:
             raise
         except ValueError:
-            # An integer beyond Python's limit. Read again with a stand-in, so that the
-            # error that must follow can name its key.
+            # An integer exceeds Python's digit limit. Parse again with a placeholder,
+            # so that the validation error that follows can name its key.
             tables = tomllib.loads(_LONG_NUMBER.sub(shorten, text))
     except RecursionError as error:
         raise ConfigError(_too_deep(where)) from error
@@ -161,7 +162,7 @@ def _parse_toml(text: str, where: str) -> dict[str, Any]:
 
 
 def _typeset(text: str) -> str:
-    """Return what to do about the first letter that an editor or a page exchanged."""
+    """Return a hint about the first typographic character in the text, or ""."""
     bare = _TOML_TOKEN.sub(lambda found: re.sub(r"[^\n]", " ", found[0]), text)
     found = re.search("|".join(map(re.escape, _TYPESET)), bare)
     if found is None:
@@ -172,7 +173,7 @@ def _typeset(text: str) -> str:
 
 
 def _restore(value: Any, digits: list[str]) -> Any:
-    """Put back what stand-ins stood for: digits in texts, and a number as long."""
+    """Replace placeholders: by the digits in strings, else by an equally long int."""
     if not digits:
         return value
     if isinstance(value, dict):
@@ -229,13 +230,13 @@ def _parse_json(text: str, where: str) -> dict[str, Any]:
 
 
 def _check_pairs(text: str, where: str) -> None:
-    """Refuse half of a surrogate pair, which no file can be written with."""
+    """Reject lone surrogates, which cannot be written to a file."""
     try:
         text.encode()
     except UnicodeEncodeError as error:
         raise ConfigError(
             f"{where}: must be Unicode text, got half of a surrogate pair "
-            f"{validate.show(text[error.start])}; write the letter itself"
+            f"{validate.show(text[error.start])}; write the character itself"
         ) from error
 
 
@@ -251,7 +252,7 @@ def _check_depth(token: re.Pattern[str], text: str, where: str) -> None:
 
 
 def _check_nesting(tables: dict[str, Any], where: str) -> None:
-    """Refuse depth made by dotted keys; walks level by level, without recursion."""
+    """Reject excessive nesting from dotted keys, without using recursion."""
     level: list[Any] = [tables]
     for _ in range(MAX_DEPTH + 1):
         level = [
@@ -270,11 +271,10 @@ def _too_deep(where: str) -> str:
 
 
 def to_toml(tables: Mapping[str, Any]) -> str:
-    """Write plain tables as TOML text that ``read_config_file`` reads back.
+    """Serialise plain tables as TOML that ``read_config_file`` can read back.
 
-    - tables: String keys; values are tables, lists, strings, numbers, booleans, or
-      None, which is written as ``"none"``.
-    - returns: The text: scalars of a table first, then its tables.
+    Keys are strings. Values are tables, lists, strings, numbers, booleans or None,
+    which is written as ``"none"``. A table's scalars precede its sub-tables.
     """
     lines: list[str] = []
     _write_table(tables, (), lines)
@@ -282,7 +282,7 @@ def to_toml(tables: Mapping[str, Any]) -> str:
 
 
 def toml_value(value: Any) -> str:
-    """Write one value as TOML in one line, tables and lists included."""
+    """Format a value, which may be a table or a list, as one line of TOML."""
     return _literal(value)
 
 

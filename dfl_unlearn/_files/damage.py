@@ -1,4 +1,4 @@
-"""What a stored file says must make sense; where it does not, the file is named."""
+"""Conversion of errors caused by malformed stored files into ``StoreCorruptError``."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,15 +14,16 @@ SENSELESS = (
     TypeError,
     ValueError,
 )
-"""What values raise that make no sense where they stand."""
+"""Exceptions that a missing or malformed stored value can cause."""
 
 
 @contextmanager
 def understood(where: object) -> Iterator[None]:
-    """Turn what a reader stumbles over into ``StoreCorruptError``.
+    """Convert errors caused by malformed values into ``StoreCorruptError``.
 
-    Errors of the package pass as they are. For blocks that make objects of a file's
-    values: a missing key, a text in place of a number, a list too short.
+    Wrap code that builds objects from a file's values, where a key may be missing, a
+    string may replace a number, or a list may be too short. The package's own errors
+    propagate unchanged.
     """
     try:
         yield
@@ -34,5 +35,5 @@ def understood(where: object) -> Iterator[None]:
         raise StoreCorruptError(
             f"{where}: must have every value of its format, got {got} "
             f"{validate.clean(str(error))[:200]}; the file was changed or damaged, "
-            "make the run again"
+            "repeat the run"
         ) from error

@@ -1,8 +1,9 @@
-"""What stored files ask of a file system, and what is done where it cannot do it.
+"""Low-level file operations, with fallbacks for limited file systems.
 
-Network, cluster and FUSE mounts, exFAT and the like lack some of it: locks, flushing a
-folder, refusing links, rights. Work goes on there, and what is weaker is said once.
-Only "not supported" counts; a full or failing disk is an error everywhere.
+Network, cluster and FUSE mounts, exFAT and similar file systems may lack locks,
+directory fsync, ``O_NOFOLLOW`` or permissions. The operation then continues, and the
+weaker guarantee is logged once. This applies only to "not supported" errors: a full or
+failing disk always raises.
 """
 
 import errno
@@ -24,14 +25,14 @@ _said: set[str] = set()
 PUT_OFF: ContextVar[Callable[[str | Path], bool] | None] = ContextVar(
     "PUT_OFF", default=None
 )
-"""Tells the files and folders that ``unflushed.flushed_at_end`` will flush."""
+"""Predicate for the paths whose flush ``unflushed.flushed_at_end`` has deferred."""
 
 
 def open_file(path: str | Path, flags: int, mode: int = 0o644) -> int:
-    """Open a file unless a symbolic link stands in its place.
+    """Open a file like ``os.open``, close-on-exec and without following a symlink.
 
-    - flags: As for ``os.open``; the handle is closed in programs that are started.
-    - raises OSError: As from ``os.open``; ``ELOOP`` is a link.
+    Raises:
+        OSError: As from ``os.open``; ``ELOOP`` means that the path is a symlink.
     """
     flags |= os.O_CLOEXEC
     try:
@@ -43,18 +44,18 @@ def open_file(path: str | Path, flags: int, mode: int = 0o644) -> int:
             raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path)) from error
         handle = os.open(path, flags, mode)
     if flags & os.O_EXCL and not mode & 0o077 and os.fstat(handle).st_mode & 0o077:
-        _say("keeps no rights: other users of the machine may read private files", path)
+        _say("does not support permissions: other users may read private files", path)
     return handle
 
 
 def is_put_off(path: str | Path) -> bool:
-    """Tell whether a file or folder is flushed later, with all that belongs to it."""
+    """Return whether flushing this file or folder is deferred."""
     later = PUT_OFF.get()
     return later is not None and later(path)
 
 
 def sync(handle: int, path: str | Path) -> None:
-    """Return when a file's content, or a folder's entries, are on the disk."""
+    """Flush a file's content, or a folder's entries, to disk."""
     if is_put_off(path):
         return
     try:
@@ -66,9 +67,9 @@ def sync(handle: int, path: str | Path) -> None:
 
 
 def start_writing(handle: int) -> None:
-    """Let the disk begin with a file, so that a later ``sync`` has less to wait for."""
+    """Start writing a file to disk, so that a later ``sync`` waits less."""
     if hasattr(os, "posix_fadvise"):
-        with suppress(OSError):  # advice: what fails, fails again in ``sync``
+        with suppress(OSError):  # only a hint; a real failure recurs in ``sync``
             os.posix_fadvise(handle, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
@@ -97,10 +98,10 @@ def sync_folder(path: str | Path) -> None:
 
 
 def lock(handle: int) -> bool:
-    """Lock an open file for this handle alone, without waiting.
+    """Take an exclusive lock on an open file without blocking.
 
-    - handle: Open for writing; the lock ends with it.
-    - returns: Whether it is locked; False where the file system knows no locks.
+    The handle must be open for writing, and closing it releases the lock. Returns
+    False if the file system does not support locks.
     """
     try:
         fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -112,10 +113,10 @@ def lock(handle: int) -> bool:
 
 
 def say_unguarded(path: str | Path) -> None:
-    """Say, once, that nothing keeps a second program from writing."""
+    """Warn once that no lock prevents a second process from writing."""
     _say(
-        "knows no locks: nothing stops two programs from writing into one folder, so "
-        "start only one at a time",
+        "does not support locks: nothing stops two programs from writing into one "
+        "folder, so start only one at a time",
         path,
     )
 

@@ -1,7 +1,7 @@
-"""Single files: written whole or not at all, read strictly.
+"""Atomic, durable file writes and strict serialisation.
 
-A file is written beside its place, made durable and then moved there, so neither a
-reader nor a crash ever sees half of it. Rules: ``docs/run-folder.md``.
+A file is written under a temporary name in the same folder, flushed and then renamed,
+so neither a reader nor a crash ever sees a partial file. See ``docs/run-folder.md``.
 """
 
 import errno
@@ -52,9 +52,9 @@ _CHECKPOINT = re.compile(r"round-([0-9]{6,9})")
 
 @dataclass
 class _Waiting:
-    """What a block of ``together`` has written and not yet put in its place."""
+    """Files written in a ``together`` block that are not yet renamed into place."""
 
-    files: dict[Path, Path] = field(default_factory=dict)  # place -> temporary file
+    files: dict[Path, Path] = field(default_factory=dict)  # destination -> temporary
     folders: dict[Path, None] = field(default_factory=dict)
 
 
@@ -63,17 +63,14 @@ _WAITING: ContextVar[_Waiting | None] = ContextVar("_WAITING", default=None)
 
 @contextmanager
 def together() -> Iterator[None]:
-    """Make the files written in this block durable together, at its end.
+    """Batch the writes of this block and make them durable together at its end.
 
-    A disk needs less time for several small files than for one after the other. None
-    is in its place before the block ends, so none can be read in it; if the block
-    fails, none ever is. What says that they are complete is written after it.
-
-    Yields:
-        Nothing.
+    Flushing several small files at once is faster than flushing each in turn. The files
+    appear only when the block ends, so they cannot be read inside it, and they never
+    appear if it fails. Write any completion marker after the block.
     """
     if _WAITING.get() is not None:
-        yield  # the outer block's end is this one's
+        yield  # nested: the outer block flushes
         return
     waiting = _Waiting()
     token = _WAITING.set(waiting)
@@ -99,10 +96,10 @@ def together() -> Iterator[None]:
 
 
 def write_file(path: Path, data: bytes | memoryview, *, private: bool = False) -> None:
-    """Write a file whole or not at all, and durably; see also ``together``.
+    """Write a file atomically and durably; see also ``together``.
 
     Args:
-        path: Where it goes; its folder exists. A link there is replaced, not followed.
+        path: Destination in an existing folder. A symlink is replaced, not followed.
         data: The content.
         private: Whether only the owner may read it.
     """
@@ -113,7 +110,7 @@ def write_file(path: Path, data: bytes | memoryview, *, private: bool = False) -
 def replace_file(
     path: Path, data: bytes | memoryview, *, private: bool = False
 ) -> None:
-    """Do what ``write_file`` does for callers with a message of their own."""
+    """Write like ``write_file``, but leave ``OSError`` to the caller."""
     temporary = path.with_name(f".{path.name}.tmp-{os.getpid()}")
     durable = _WAITING.get() is None
     try:
@@ -125,20 +122,21 @@ def replace_file(
 
 
 def link_file(path: Path, data: bytes | memoryview, *, source: Path) -> bool:
-    """Make a new private file as a second name of one that has the same content.
+    """Create a private file as a hard link to a file with the same content.
 
-    Either name can be moved, replaced or removed without harm to the other. The file
-    becomes read-only, since writing into it would change both.
+    Either name can be moved, replaced or removed without affecting the other. The file
+    is made read-only, because writing to it would change both.
 
-    - returns: Whether it was done; not if the source is gone or has other content, or
-      if the file system has no hard links.
+    Returns:
+        Whether the link was made. False if ``path`` exists, the source is missing or
+        has different content, or the file system has no hard links.
     """
     if path.exists():
         return False
     temporary = path.with_name(f".{path.name}.tmp-{os.getpid()}")
     try:
         os.link(source, temporary, follow_symlinks=False)
-        # Read under the new name: the source may be replaced at any moment.
+        # Read through the new name: the source may be replaced at any moment.
         same = _holds(temporary, data)
         if same:
             temporary.chmod(0o400)
@@ -147,7 +145,7 @@ def link_file(path: Path, data: bytes | memoryview, *, source: Path) -> bool:
     with writing(path):
         if same:
             if _WAITING.get() is None:
-                _sync(temporary)  # the source's flush may have been put off
+                _sync(temporary)  # the source's flush may have been deferred
             _put_in_place(temporary, path)
         else:
             temporary.unlink(missing_ok=True)
@@ -155,7 +153,7 @@ def link_file(path: Path, data: bytes | memoryview, *, source: Path) -> bool:
 
 
 def _holds(path: Path, data: bytes | memoryview) -> bool:
-    """Compare a file with bytes, a part at a time."""
+    """Return whether a file has exactly this content, reading it in chunks."""
     left = memoryview(data)
     with open(open_file(path, os.O_RDONLY), "rb") as file:
         while part := file.read(2**20):
@@ -166,7 +164,7 @@ def _holds(path: Path, data: bytes | memoryview) -> bool:
 
 
 def _put_in_place(temporary: Path, path: Path) -> None:
-    """Move a file to its place: at once, or at the end of a block of ``together``."""
+    """Rename a temporary file, immediately or at the end of a ``together`` block."""
     if (waiting := _WAITING.get()) is not None:
         waiting.files[path] = temporary
         waiting.folders[path.parent] = None
@@ -187,10 +185,10 @@ def new_file(
     private: bool = False,
     durable: bool = True,
 ) -> None:
-    """Write a file in its place, where nothing may be; a crash may leave half of it.
+    """Create a file that must not exist yet; a crash may leave it incomplete.
 
-    - path: The file; its folder's entry is not made durable.
-    - raises OSError: What the system refuses; the file is gone then.
+    The directory entry is not flushed. If writing fails, the file is removed and the
+    ``OSError`` propagates.
     """
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
     handle = open_file(path, flags, 0o600 if private else 0o644)
@@ -212,7 +210,7 @@ def new_file(
 def extend_file(
     handle: int, path: Path, data: bytes | memoryview, *, durable: bool = True
 ) -> None:
-    """Add to the end of a file; where that fails the file is as it was."""
+    """Append to a file; on failure, truncate it to its previous length."""
     before = os.fstat(handle).st_size
     try:
         write_all(handle, data)
@@ -225,14 +223,14 @@ def extend_file(
 
 
 def make_folder(path: Path) -> None:
-    """Make a folder and those above it, durably; one that is there stays."""
+    """Create a folder and its parents durably, unless they exist."""
     missing = []
     while not path.is_dir():
         missing.append(path)
         path = path.parent
     for folder in reversed(missing):
         with writing(folder):
-            folder.mkdir(exist_ok=True)  # another program may have been faster
+            folder.mkdir(exist_ok=True)  # another process may have created it
             if (waiting := _WAITING.get()) is None:
                 sync_folder(folder.parent)
             else:
@@ -240,7 +238,7 @@ def make_folder(path: Path) -> None:
 
 
 def write_all(handle: int, data: bytes | memoryview) -> None:
-    """Write every byte; the system may take them in several parts."""
+    """Write all bytes, retrying after partial writes."""
     left = memoryview(data)
     while left:
         left = left[os.write(handle, left) :]
@@ -248,17 +246,14 @@ def write_all(handle: int, data: bytes | memoryview) -> None:
 
 @contextmanager
 def writing(path: Path, size: int = 0) -> Iterator[None]:
-    """Turn the system's refusals while writing into ``StoreWriteError``.
+    """Convert an ``OSError`` raised while writing into ``StoreWriteError``.
 
     Args:
-        path: What is being written.
-        size: Bytes needed.
-
-    Yields:
-        Nothing.
+        path: The file or folder being written.
+        size: Number of bytes needed, for the message.
 
     Raises:
-        StoreWriteError: If the disk is full or the place is not writable.
+        StoreWriteError: If the disk is full or the path is not writable.
     """
     try:
         yield
@@ -266,17 +261,17 @@ def writing(path: Path, size: int = 0) -> Iterator[None]:
         if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
             raise StoreWriteError(
                 f"{path.name}: no space left in {path.parent}/ (needed "
-                f"{max(1, math.ceil(size / 1000))} kB); {_safe(path)}; free some and "
-                "repeat"
+                f"{max(1, math.ceil(size / 1000))} kB); {_safe(path)}; free some "
+                "space and try again"
             ) from error
         raise StoreWriteError(
             f"{path}: must be writable, got {cause(error)}; {_safe(path)}; check the "
-            "folder's rights or choose another one"
+            "folder's permissions or choose another one"
         ) from error
 
 
 def _safe(path: Path) -> str:
-    """Return what of the run that a file belongs to is on disk already."""
+    """Describe how much of the run that contains a file is already on disk."""
     for folder in path.parents:
         if not (folder / "lock").is_file():
             continue
@@ -301,12 +296,12 @@ def _sync(path: Path) -> None:
 
 
 def cause(error: OSError) -> str:
-    """Return the system's reason in words."""
+    """Return the description of an ``OSError`` in lower case."""
     return (error.strerror or type(error).__name__).lower()
 
 
 def to_json(where: str, value: object, *, indent: int | None = None) -> str:
-    """Return canonical JSON: sorted keys, finite numbers, equal text for equal values.
+    """Return canonical JSON: keys are sorted and equal values give equal strings.
 
     Args:
         where: The file's name, for the message.
@@ -315,7 +310,7 @@ def to_json(where: str, value: object, *, indent: int | None = None) -> str:
         indent: Spaces per level, or None for one line without spaces.
 
     Returns:
-        The text, without a newline at the end.
+        The JSON string, without a trailing newline.
 
     Raises:
         InvalidArgumentError: If the value holds anything else.
@@ -325,7 +320,7 @@ def to_json(where: str, value: object, *, indent: int | None = None) -> str:
     except (TypeError, ValueError, RecursionError) as error:
         raise InvalidArgumentError(
             f"{where}: must hold finite numbers, strings, lists and dictionaries, got "
-            f"{validate.show(value)} ({error}); write null for what is not finite"
+            f"{validate.show(value)} ({error}); write null for non-finite values"
         ) from error
 
 

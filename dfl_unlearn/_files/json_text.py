@@ -1,4 +1,4 @@
-"""Strict JSON: what Python's reader lets pass silently is refused."""
+"""Strict JSON parsing that rejects input which ``json.loads`` accepts silently."""
 
 import json
 import math
@@ -6,7 +6,7 @@ from typing import Any
 
 
 def from_json(text: str) -> Any:
-    """Return the value of strict JSON."""
+    """Parse JSON, rejecting duplicate keys, non-finite numbers and lone surrogates."""
     try:
         value = json.loads(
             text,
@@ -16,7 +16,7 @@ def from_json(text: str) -> Any:
         )
     except RecursionError as error:
         raise ValueError("nesting that is too deep") from error
-    if "\\u" in text:  # the only way to half a pair, which no file can be written with
+    if "\\u" in text:  # only an escape can produce a lone surrogate, which won't encode
         json.dumps(value, ensure_ascii=False).encode()
     return value
 

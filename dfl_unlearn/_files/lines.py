@@ -1,9 +1,9 @@
-"""Files of lines with a checksum each, so that a torn or changed one is noticed.
+"""Append-only log files with one checksummed JSON record per line.
 
-A record is one line. Records are written by one call and cut off again if that fails.
-What a crash may leave is a last line that was cut short; it is set aside when the file
-is opened. A damaged line anywhere else is an error that names it, and nothing is
-skipped unasked.
+Records are appended in a single write, which is truncated away if it fails. A crash can
+leave only an incomplete last line, which is moved to a separate file when the log is
+read. A corrupt line anywhere else raises an error with its line number; no line is
+skipped unless the user asks for it.
 """
 
 import errno
@@ -33,7 +33,7 @@ from dfl_unlearn.errors import (
 )
 
 _LOG = logging.getLogger(__name__)
-_MANY = 32  # records with the same keys that are worth encoding column by column
+_MANY = 32  # encode by column from this many records with the same keys
 
 
 def encode_line(where: str, record: Mapping[str, Any]) -> bytes:
@@ -42,7 +42,7 @@ def encode_line(where: str, record: Mapping[str, Any]) -> bytes:
 
 
 def encode_lines(where: str, records: Iterable[Mapping[str, Any]]) -> bytes:
-    """Return the ``encode_line`` of every record; many alike take half the time."""
+    """Apply ``encode_line`` to all records; twice as fast if many share their keys."""
     bodies: list[str] = []
     for keys, group in groupby(records, key=tuple):
         rows = list(group)
@@ -57,7 +57,7 @@ def encode_lines(where: str, records: Iterable[Mapping[str, Any]]) -> bytes:
 def _entries(where: str, key: str, values: list[Any]) -> Iterable[str]:
     """Return ``"key":value`` as JSON for every value of a column."""
     name, kinds = to_json(where, key) + ":", set(map(type, values))
-    if kinds in ({str}, {int}):  # of which equal ones look the same
+    if kinds in ({str}, {int}):  # equal values have equal JSON
         texts = {value: name + to_json(where, value) for value in set(values)}
         return map(texts.__getitem__, values)
     if kinds == {float}:
@@ -87,10 +87,7 @@ def decode_line(line: bytes) -> dict[str, Any] | None:
 def append_line(
     place: Path, line: bytes, *, durable: bool, private: bool = False
 ) -> None:
-    """Add lines with one write; where that fails the file is as it was.
-
-    - place: The file; made where it is not there.
-    """
+    """Append in one write, creating the file if needed; roll back on failure."""
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT
     with writing(place, len(line)):
         handle = open_file(place, flags, 0o600 if private else 0o644)
@@ -104,7 +101,7 @@ def append_line(
 
 
 class LineFile:
-    """One file of checked lines.
+    """An append-only file of checksummed records.
 
     Attributes:
         place: The file; it need not exist yet.
@@ -118,9 +115,9 @@ class LineFile:
         private: bool = False,
         remedy: str = "",
     ) -> None:
-        """Open a file of lines.
+        """Open the log.
 
-        - remedy: What to do if a line is damaged; "" is a run's.
+        ``remedy`` is the advice shown for a corrupt line; "" gives that for a run.
         """
         self.place = place
         self._remedy = remedy
@@ -129,7 +126,7 @@ class LineFile:
         self._checked = False
 
     def append(self, *records: Mapping[str, Any], durable: bool) -> None:
-        """Add records with one write; first a torn last line is set aside, once."""
+        """Append records in one write, first removing an incomplete last line."""
         if not self._checked:
             with self._held():
                 for _ in self.records():
@@ -144,12 +141,10 @@ class LineFile:
             append_line(self.place, b"", durable=True)
 
     def records(self) -> Iterator[dict[str, Any]]:
-        """Iterate over the records, each checked.
+        """Iterate over the records, verifying each checksum.
 
-        A damaged last line, as a crash leaves it, is moved to ``<name>.torn-<n>``,
-        unless another process may still be writing it or the disk is read-only.
-
-        - yields: One record after the other.
+        A damaged last line, as left by a crash, is moved to ``<name>.torn-<n>``, unless
+        another process may still be writing it or the disk is read-only.
         """
         if not self.place.exists():
             return
@@ -170,17 +165,17 @@ class LineFile:
                 offset += len(line)
 
     def _told(self, number: int) -> str:
-        """Return what to do about a damaged line."""
+        """Return the advice to show for a damaged line."""
         return self._remedy or (
-            "to go on without that line: dfl-unlearn resume "
+            "to continue without that line: dfl-unlearn resume "
             f"{self.place.parent.name} --drop-line {number}"
         )
 
     def drop(self, number: int) -> Path:
-        """Take a damaged line out: a repaired copy takes the file's place.
+        """Remove a damaged line by replacing the file with a repaired copy.
 
-        - number: Which line, from 1; an intact one is never dropped.
-        - returns: ``<name>.dropped-<n>``, where the line is kept.
+        number: Line number, from 1. An intact line is never dropped.
+        returns: The path ``<name>.dropped-<n>`` where the line is saved.
         """
         validate.integer(at_least=1, line=number)
         with self._held():
@@ -205,11 +200,11 @@ class LineFile:
         return kept
 
     def _set_aside(self, offset: int, line: bytes) -> None:
-        """Move a damaged last line out of the file, if nobody else is writing."""
+        """Move a damaged last line out of the file, unless another process writes."""
         try:
             with self._held():
                 if self.place.stat().st_size != offset + len(line):
-                    return  # somebody went on writing it before we held it
+                    return  # another process appended before the lock was taken
                 torn = self._free("torn")
                 write_file(torn, line, private=self._private)
                 with writing(self.place):
@@ -225,14 +220,14 @@ class LineFile:
             if getattr(error.__cause__, "errno", None) != errno.EROFS:
                 raise
             _LOG.warning(
-                "%s: the last line was cut off (%d bytes) and is left out; it stays, "
-                "since nothing can be written there",
+                "%s: the last line was cut off (%d bytes) and is ignored; it stays "
+                "in the file because the file system is read-only",
                 self.place,
                 len(line),
             )
             return
         _LOG.warning(
-            "%s: the last line was cut off (%d bytes) and is now in %s",
+            "%s: the last line was cut off (%d bytes) and was moved to %s",
             self.place,
             len(line),
             torn.name,

@@ -1,7 +1,7 @@
-"""Folders for temporary files that can do what is asked of them.
+"""Selection of a usable temporary folder.
 
-The usual one may have a path that is too long for sockets, be full, be read-only or
-forbid programs; others of the machine may do.
+The default folder may be full, read-only or mounted ``noexec``, or its path may be too
+long for a socket. Other temporary folders are then tried.
 """
 
 import os
@@ -15,10 +15,7 @@ from dfl_unlearn.errors import ResourceError
 
 
 def temporary_folders() -> Iterator[Path]:
-    """Iterate over the machine's folders for temporary files, the usual one first.
-
-    - yields: Existing folders, each once; not all need be writable.
-    """
+    """Yield each existing temporary folder, writable or not, the default first."""
     named = [os.environ.get(name) for name in ("TMPDIR", "TEMP", "TMP")]
     usual = [tempfile.tempdir, *named, "/tmp", "/var/tmp"]
     seen = set()
@@ -30,10 +27,10 @@ def temporary_folders() -> Iterator[Path]:
 
 
 def program_folders() -> Iterator[Path]:
-    """Iterate over folders from which programs may run, the usual one first.
+    """Yield candidate folders for executables.
 
-    - yields: Those for temporary files, which may forbid it, then the user's cache and
-      the folder that the program works in.
+    These are the temporary folders, which may be mounted ``noexec``, then the user's
+    cache folder and the working directory.
     """
     yield from temporary_folders()
     cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
@@ -43,13 +40,13 @@ def program_folders() -> Iterator[Path]:
 
 
 def socket_folder(prefix: str, below: int, *, nbytes: int = 0) -> Path:
-    """Make a folder of this user alone in which local sockets can be opened.
+    """Create a private folder in which Unix sockets can be opened.
 
-    Their paths may have about a hundred bytes only, which the usual folder's may have
-    already.
+    A socket path is limited to about 100 bytes, which the path of the default temporary
+    folder may already exceed.
 
-    - returns: The folder; whoever asked removes it.
-    - raises ResourceError: If there is none; names what was tried.
+    returns: The new folder, which the caller must remove.
+    raises ResourceError: If no folder is suitable; lists those that were tried.
     """
     tried = []
     for folder in temporary_folders():
@@ -68,13 +65,13 @@ def socket_folder(prefix: str, below: int, *, nbytes: int = 0) -> Path:
         tried.append(f"{folder} ({cause})")
     raise ResourceError(
         "TMPDIR: must be a writable folder with a short path and free space, for the "
-        f"sockets of worker processes, got {', '.join(tried) or 'none'}; name one in "
-        "the environment variable TMPDIR, or work in one process"
+        f"sockets of worker processes, got {', '.join(tried) or 'none'}; set the "
+        "environment variable TMPDIR to one, or use a single process"
     )
 
 
 def holds_sockets(folder: str | Path, below: int) -> bool:
-    """Tell whether a local socket can be opened below a folder."""
+    """Return whether a Unix socket with a name of ``below`` bytes fits in a folder."""
     try:
         _try_socket(Path(folder) / ("s" * below))
     except OSError:

@@ -1,4 +1,4 @@
-"""Tensors in the safetensors format, as this package writes it and reads it again."""
+"""Reading and writing of the package's own safetensors files."""
 
 import json
 import math
@@ -20,7 +20,7 @@ from dfl_unlearn._files.json_text import from_json
 from dfl_unlearn.errors import InvalidTypeError
 
 MAX_HEADER = 16 * 2**20
-DTYPES = {  # in the order in which a file has them
+DTYPES = {  # in the order in which tensors are stored
     "I64": "int64",
     "F64": "float64",
     "F32": "float32",
@@ -29,16 +29,16 @@ DTYPES = {  # in the order in which a file has them
 }
 
 TensorForm: TypeAlias = tuple[torch.dtype | str, tuple[int, ...]]
-"""Type and shape that a stored tensor must have."""
+"""Expected dtype and shape of a stored tensor."""
 
 
 def to_safetensors(
     where: str, tensors: Mapping[str, Tensor | NDArray[Any]]
 ) -> memoryview:
-    """Return tensors in the safetensors format, byte for byte as the library writes it.
+    """Serialise tensors to the same bytes as the safetensors library.
 
-    The library's own function copies everything twice, into memory that is new each
-    time; this one takes a tenth of its time on 200 MB.
+    The library copies the data twice into freshly allocated memory. This function takes
+    a tenth of its time on 200 MB.
 
     Args:
         where: The file's name, for the message.
@@ -59,7 +59,7 @@ def to_safetensors(
                 f"{dtype}; convert it first"
             )
         array = value.detach().cpu().numpy() if isinstance(value, Tensor) else value
-        # ascontiguousarray alone would turn a scalar into a row of one.
+        # ascontiguousarray alone would give a scalar the shape (1,).
         arrays[name] = np.ascontiguousarray(array).reshape(array.shape)
     rank = {dtype: (place, kind) for place, (kind, dtype) in enumerate(DTYPES.items())}
     order = sorted(arrays, key=lambda name: (rank[str(arrays[name].dtype)], name))
@@ -86,20 +86,20 @@ def to_safetensors(
 def from_safetensors(
     path: Path, expected: Mapping[str, TensorForm] | None = None
 ) -> dict[str, Tensor]:
-    """Return the tensors of a safetensors file, checked before any is allocated.
+    """Load a safetensors file, validating it before any tensor is allocated.
 
     Args:
         path: The file.
-        expected: Name -> (dtype, shape) of exactly the tensors it must hold; None
-            accepts what the header says.
+        expected: Name -> (dtype, shape) of exactly the tensors it must contain; None
+            accepts whatever the header declares.
 
     Returns:
         Name -> tensor on the CPU.
 
     Raises:
-        ValueError: If it is damaged, its header is over 16 MiB, the tensors are not
-            one after the other and all of the file, it has a type that is never
-            written here, or other tensors than expected.
+        ValueError: If the file is damaged, its header exceeds 16 MiB, the tensors are
+            not contiguous or do not fill the file, a dtype is not supported, or the
+            tensors differ from ``expected``.
     """
     with path.open("rb") as file:
         size = os.fstat(file.fileno()).st_size
@@ -123,12 +123,9 @@ def from_safetensors(
 
 
 def _forms(header: Any, size: int) -> dict[str, tuple[str, tuple[int, ...]]]:
-    """Return dtype and shape of every tensor after checking where its bytes lie.
-
-    - returns: Name -> (dtype, shape).
-    """
+    """Validate the byte offsets and return name -> (dtype, shape)."""
     if not isinstance(header, dict):
-        raise ValueError("a header that is no dictionary")
+        raise ValueError("a header that is not a dictionary")
     forms, parts = {}, []
     for name, entry in header.items():
         if name == "__metadata__":
@@ -140,9 +137,9 @@ def _forms(header: Any, size: int) -> dict[str, tuple[str, tuple[int, ...]]]:
         if not isinstance(dtype, str) or dtype not in DTYPES:
             raise ValueError(f"the type {validate.show(dtype)}")
         if not _counts(shape) or not _counts(offsets) or len(offsets) != 2:
-            raise ValueError(f"a damaged shape or place of {validate.show(name)}")
+            raise ValueError(f"an invalid shape or offset of {validate.show(name)}")
         kind = np.dtype(DTYPES[dtype])
-        # One length may be 0 beside others that no array can have.
+        # A zero dimension can hide others that are too large for any array.
         if math.prod(length or 1 for length in shape) >= 2**60:
             raise ValueError(f"the shape {validate.show(tuple(shape))}")
         begin, end = offsets

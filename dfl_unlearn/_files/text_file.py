@@ -1,4 +1,4 @@
-"""Text files from others, read within a limit and refused with a reason."""
+"""Reading of untrusted text files, with a size limit and clear errors."""
 
 import codecs
 import stat
@@ -6,7 +6,7 @@ from pathlib import Path
 
 from dfl_unlearn.errors import InputFileError, InputTooLargeError
 
-# Longer marks first: that of UTF-32 begins with that of UTF-16.
+# Longer byte order marks come first: UTF-32's starts with UTF-16's.
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),
@@ -17,15 +17,15 @@ _MARKS = (
 
 
 def read_utf8(path: Path, where: str, *, max_bytes: int, remedy: str) -> bytes:
-    """Return a file's text as UTF-8 without NUL and byte order mark.
+    """Return a file's text as UTF-8, without a byte order mark; NUL is rejected.
 
-    - path: The file: UTF-8, or UTF-16 or UTF-32 with a byte order mark.
+    The file is UTF-8, or UTF-16 or UTF-32 with a byte order mark.
     """
     return to_utf8(read_bytes(path, where, max_bytes=max_bytes, remedy=remedy), where)
 
 
 def read_bytes(path: Path, where: str, *, max_bytes: int, remedy: str) -> bytes:
-    """Return a regular file's bytes as they are."""
+    """Return the bytes of a regular file of at most ``max_bytes``."""
     try:
         mode = path.stat().st_mode
         if stat.S_ISDIR(mode):
@@ -69,5 +69,5 @@ def to_utf8(data: bytes, where: str) -> bytes:
 
 
 def marked(data: bytes) -> tuple[bytes, str] | None:
-    """Return the byte order mark that a text begins with, and its encoding."""
+    """Return the leading byte order mark and its encoding, or None."""
     return next((known for known in _MARKS if data.startswith(known[0])), None)

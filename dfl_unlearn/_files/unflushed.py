@@ -1,9 +1,9 @@
-"""Flush a new folder once, at the end of short work, instead of after every file.
+"""Deferred flushing: flush a new folder once after a short job, not after each file.
 
-Only a machine that goes down loses what is not flushed; a killed program does not. So a
-marker beside the folder names the start of the machine that holds the unflushed files.
-Found after another start, it says that nothing in the folder can be trusted. That suits
-work which can be begun again with the same result, such as a case of a sweep.
+Unflushed data is lost only if the machine goes down, not if the process is killed. A
+marker file next to the folder therefore records the boot id of the machine. If the
+marker is found under a different boot id, nothing in the folder can be trusted. This
+suits jobs that can be repeated with the same result, such as a case of a sweep.
 """
 
 import functools
@@ -24,14 +24,14 @@ from dfl_unlearn._files.disk import (
 from dfl_unlearn._files.files import new_file, writing
 
 LONGEST_S = 2.0
-"""Work that lasts longer flushes what it has, and from then on every file."""
+"""After this many seconds a job flushes its folder, and then every further file."""
 
-_AT_ONCE = 64  # open files
+_AT_ONCE = 64  # maximum number of open files
 
 
 @contextmanager
 def flushed_at_end(folder: Path) -> Iterator[None]:
-    """Put off the flushes of this block in a folder, if that is not there yet."""
+    """Defer flushes inside a folder until the block ends, if the folder is new."""
     folder = folder.resolve()
     if not _marked(folder):
         yield
@@ -40,7 +40,7 @@ def flushed_at_end(folder: Path) -> Iterator[None]:
     try:
         yield
     except BaseException:
-        with suppress(Exception):  # the first error is the one to tell
+        with suppress(Exception):  # report the original error
             flush_now()
         raise
     else:
@@ -50,21 +50,21 @@ def flushed_at_end(folder: Path) -> Iterator[None]:
 
 
 def flush_now() -> None:
-    """End what ``flushed_at_end`` puts off, before work that cannot be done again."""
+    """Run the deferred flushes, before work that cannot be repeated."""
     if isinstance(unflushed := PUT_OFF.get(), _Unflushed):
         with writing(unflushed.folder):
             unflushed.flush()
 
 
 def take_over(folder: Path) -> None:
-    """Flush what a killed program left unflushed, before more is written there."""
+    """Flush files left unflushed by a killed process, before writing more."""
     if not is_put_off(folder) and _marker(folder).exists():
         with writing(folder):
             _Unflushed(folder).flush()
 
 
 def was_cut_off(folder: Path) -> bool:
-    """Tell whether a folder has unflushed files that this machine does not hold."""
+    """Return whether a folder has unflushed files from another boot or machine."""
     try:
         return _marker(folder).read_bytes() != (_machine_start() or None)
     except OSError:
@@ -72,7 +72,7 @@ def was_cut_off(folder: Path) -> bool:
 
 
 def set_aside(folder: Path) -> Path | None:
-    """Rename a folder that was cut off; return its new place, None if it is gone."""
+    """Rename an untrusted folder and return its new path, or None if it is missing."""
     aside, number = None, 1
     with writing(folder):
         if folder.exists():
@@ -85,7 +85,7 @@ def set_aside(folder: Path) -> Path | None:
 
 
 class _Unflushed:
-    """Answers ``disk.is_put_off`` for one folder."""
+    """Implements ``disk.is_put_off`` for one folder."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -97,13 +97,13 @@ class _Unflushed:
         return self._until is not None and f"{path}/".startswith(f"{self.folder}/")
 
     def flush(self) -> None:
-        """Make all of the folder durable, and then take its marker away."""
+        """Flush the entire folder, then remove its marker."""
         if self._until is None:
             return
         self._until, marker = None, _marker(self.folder)
         try:
             _flush_tree(self.folder)
-        except OSError:  # a second flush may report success, and yet write nothing
+        except OSError:  # a retried flush may report success without writing
             with suppress(OSError):
                 os.truncate(marker, 0)
             raise
@@ -112,7 +112,7 @@ class _Unflushed:
 
 
 def _marked(folder: Path) -> bool:
-    """Mark a folder that is to come; tell whether that was done."""
+    """Write the marker for a folder that does not exist yet; return whether it did."""
     marker, start = _marker(folder), _machine_start()
     if not start or folder.exists() or not folder.parent.is_dir():
         return False
@@ -124,7 +124,7 @@ def _marked(folder: Path) -> bool:
 
 
 def _flush_tree(folder: Path) -> None:
-    """Hand the disk many files before waiting for the first."""
+    """Flush a folder recursively, starting many writes before waiting for any."""
     tree = list(os.walk(folder))
     files = [f"{home}/{name}" for home, _, names in tree for name in names]
     for first in range(0, len(files), _AT_ONCE):
@@ -146,7 +146,7 @@ def _marker(folder: Path) -> Path:
 
 @functools.cache
 def _machine_start() -> bytes:
-    """Return what Linux draws at every start; elsewhere nothing is put off."""
+    """Return the Linux boot id, or b"" elsewhere, which disables deferring."""
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_bytes()
     except OSError:

@@ -1,4 +1,4 @@
-"""Rows of inputs with their labels."""
+"""A batch of inputs with their labels."""
 
 import math
 from collections.abc import Callable
@@ -17,12 +17,11 @@ LABEL_TYPES = (torch.int64, torch.float32, torch.float64)
 
 @dataclass(frozen=True, eq=False)
 class TensorBatch:
-    """Inputs and labels of R records; never written to.
+    """Inputs and labels of R samples; never modified.
 
     Attributes:
         inputs: Shape ``(R, ...)``: uint8 images, or float32 or float64 features.
-        labels: Shape ``(R,)``: int64 classes, or float32 or float64 targets of a
-            regression.
+        labels: Shape ``(R,)``: int64 classes, or float32 or float64 regression targets.
     """
 
     inputs: Tensor
@@ -32,7 +31,7 @@ class TensorBatch:
         """Check types and shapes.
 
         Raises:
-            DataError: If a shape or a number type does not fit.
+            DataError: If a shape or a dtype is invalid.
         """
         validate.of_type(Tensor, inputs=self.inputs, labels=self.labels)
         if self.inputs.dtype not in INPUT_TYPES:
@@ -58,13 +57,13 @@ class TensorBatch:
             )
 
     def __repr__(self) -> str:
-        """Return the number of rows and the shape of one."""
+        """Return the number of samples and the shape of one."""
         shape = "x".join(map(str, self.inputs.shape[1:]))
         kind = str(self.inputs.dtype).removeprefix("torch.")
         return f"TensorBatch({len(self)} rows of {shape} {kind})"
 
     def __len__(self) -> int:
-        """Return the number of records R."""
+        """Return the number of samples R."""
         return self.labels.shape[0]
 
     @property
@@ -76,16 +75,16 @@ class TensorBatch:
 def check_values(
     batch: TensorBatch, num_classes: int, place: str, record: Callable[[int], str]
 ) -> None:
-    """Refuse features that are not finite and labels outside the classes.
+    """Reject non-finite features and labels that are out of range.
 
     Args:
-        batch: The rows.
+        batch: The samples.
         num_classes: Number of classes; 0 means regression.
-        place: Name of the rows in messages about all of them.
-        record: Gives the name of one row in messages.
+        place: Name of the batch in error messages.
+        record: Maps a sample index to its name in error messages.
 
     Raises:
-        DataError: Names the first record that does not fit.
+        DataError: Naming the first invalid sample.
     """
     inputs, labels = batch.inputs, batch.labels
     if batch.is_regression != (num_classes == 0):
@@ -94,7 +93,7 @@ def check_values(
             f"{place}: labels must be {needed} (num_classes={num_classes}), got "
             f"{labels.dtype}; num_classes=0 means regression"
         )
-    # One NaN or infinity makes the sum non-finite; only then look closer.
+    # Any NaN or infinity makes the sum non-finite; search only in that case.
     if inputs.is_floating_point() and not math.isfinite(inputs.sum().item()):
         bad = torch.nonzero(~inputs.isfinite())
         if len(bad):
@@ -116,8 +115,8 @@ def check_values(
         row = int(torch.nonzero(wrong)[0])
         if num_classes and int(labels[row]) < 0:
             remedy = (
-                "leave out rows without a label, or count the classes from 0 or name "
-                "them: classes=(...)"
+                "drop unlabelled samples, or count the classes from 0 or name them: "
+                "classes=(...)"
             )
         raise DataError(
             f"{record(row)}: label must be {needed}, got {labels[row].item()}; {remedy}"

@@ -1,14 +1,15 @@
-r"""Features of a frozen extractor in place of the rows, for a linear head on them.
+r"""Features from a frozen extractor, for training a linear head.
 
-A network with a frozen extractor and a linear head is convex in the head. Where the
-extractor saw none of the peers' rows, forgetting concerns the head alone, and every
-claim about linear models holds for it. Who saw what no program can check for weights
-from elsewhere, so it is stated and stands in the certificate.
+A neural network with a frozen extractor and a linear head is convex in the head. If the
+extractor was not trained on the peers' samples, unlearning concerns only the head, and
+every guarantee for linear models applies. The training data of third-party weights
+cannot be verified, so the user states it and the certificate records that statement.
 
-``PeerData.with_features`` is the usual way: it loads extractors, keeps their features
-and scales them for the model ``head``. The two functions here leave features unscaled.
+``PeerData.with_features`` is the usual entry point: it loads extractors, caches their
+features and scales them for the model ``head``. The two functions here leave features
+unscaled.
 
-``random_features`` needs no statement: its extractor is drawn from a seed. With
+``random_features`` needs no such statement: it is generated from a seed. With
 :math:`w_k \sim N(0, I/s^2)` and :math:`b_k` uniform on :math:`[0, 2\pi)`,
 
 .. math:: \phi_k(x) = \sqrt{2/K}\,\cos(w_k^T x + b_k), \qquad \|\phi(x)\| \le \sqrt 2,
@@ -41,7 +42,7 @@ from dfl_unlearn.errors import InvalidTypeError
 Saw = Literal["other_data", "these_data"]
 
 _CHUNK = 1024
-_PROBES = 2  # rows whose features are computed alone as well
+_PROBES = 2  # samples also extracted alone, to check batch independence
 
 
 def frozen_features(
@@ -52,25 +53,26 @@ def frozen_features(
     saw: Saw | None = None,
     feature_bound: float | None = None,
 ) -> PeerData:
-    """Return the data with every row replaced by its features.
+    """Return the data with every input replaced by its features.
 
     Args:
         data: The peers' data.
-        extractor: Takes inputs ``(B, ...)`` as models see them (float32, or float64
-            where the rows are), returns features ``(B, K)``, each row's from that row
-            alone. A module is used in evaluation mode.
-        name: What certificates call it.
-        saw: What its weights were trained on: ``other_data``, none of the peers' rows
-            being among them, or ``these_data``. Claims on the first are conditional on
-            the statement, on the second heuristic. None, for not known, is conditional.
-        feature_bound: Public bound on the size of every feature, or None.
+        extractor: Maps inputs ``(B, ...)`` as models receive them (float32, or float64
+            if stored so) to features ``(B, K)``. Each sample's features must depend on
+            that sample alone. A module is put in evaluation mode.
+        name: Name of the extractor in certificates.
+        saw: The extractor's training data: ``other_data`` if it includes none of the
+            peers' samples, else ``these_data``. Guarantees are conditional on the
+            statement in the first case and heuristic in the second. None (unknown)
+            gives conditional guarantees.
+        feature_bound: Public bound on the absolute value of every feature, or None.
 
     Returns:
-        Data of the same peers and rows, for a model with inputs of shape ``(K,)``.
+        The same peers and samples, with inputs of shape ``(K,)``.
 
     Raises:
         InvalidTypeError: If the extractor cannot be called.
-        DataError: If the features are no matrix, or a row's depend on other rows.
+        DataError: If the features are not a matrix, or depend on other samples.
     """
     validate.of_type(PeerData, data=data)
     validate.of_type(str, name=name)
@@ -88,17 +90,17 @@ def frozen_features(
 def random_features(
     data: PeerData, width: int, *, scale: float | None = None, seed: int = 0
 ) -> PeerData:
-    """Return the data with every row replaced by random Fourier features.
+    """Return the data with every input replaced by random Fourier features.
 
     Args:
         data: The peers' data.
         width: Number of features K.
-        scale: Distance s over which the features change; None is the square root of
-            the number of inputs. Set it without looking at the rows.
-        seed: Of the extractor; public.
+        scale: Length scale s of the features; None is the square root of the input
+            dimension. Choose it without looking at the data.
+        seed: Public seed of the extractor.
 
     Returns:
-        Data of the same peers and rows; every feature lies within ``sqrt(2 / K)``.
+        The same peers and samples, with every feature bounded by ``sqrt(2 / K)``.
     """
     validate.of_type(PeerData, data=data)
     validate.integer(width=width, at_least=1)
@@ -110,9 +112,10 @@ def random_features(
         name="feature extractor",
         value=f"{width} random Fourier features",
         source="proven",
-        note=f"drawn from seed {seed} and scale {scale:g} alone: it saw no data",
+        note=f"generated from seed {seed} and scale {scale:g} only, without training "
+        "data",
     )
-    # Rounding to the inputs' type may pass the height by half a unit in the last place.
+    # Rounding to the input dtype may exceed the amplitude by half an ulp.
     return _replaced(data, extractor, source, height * (1 + 2.0**-22))
 
 
@@ -122,9 +125,9 @@ def _replaced(
     source: Assumption,
     feature_bound: float | None,
 ) -> PeerData:
-    """Return the data on features."""
+    """Apply an extractor to the training and test sets and record its assumption."""
     own, former, condition = data.own_tests, data.extractor, data.condition
-    # What a former extractor saw stays in the features of its features.
+    # The assumption about an earlier extractor still applies to derived features.
     doubt = former if former is not None and former.source == "assumed" else None
     if doubt is not None and (condition is None or doubt.state == "violated"):
         condition = doubt
@@ -135,19 +138,19 @@ def _replaced(
         own_tests=own and tuple(_extracted(batch, extractor) for batch in own),
         name=f"{data.name} ({source.value})",
         feature_bound=feature_bound,
-        norm_bound=None,  # it was about the rows before
+        norm_bound=None,  # it referred to the old inputs
         recipe=None,
         extractor=source,
         condition=condition,
         triggered=None,
-        backdoor=None,  # the rows are no images any more
+        backdoor=None,  # the inputs are not images
     )
 
 
 def _extracted(
     batch: TensorBatch, extractor: Callable[[Tensor], Tensor]
 ) -> TensorBatch:
-    """Return a batch of features."""
+    """Apply an extractor to a batch in chunks, checking batch independence."""
     double = batch.inputs.dtype == torch.float64
     dtype = torch.float64 if double else torch.float32
     with torch.no_grad():

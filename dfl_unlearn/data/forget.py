@@ -1,8 +1,9 @@
-"""What is to be forgotten: samples of a peer, a class, a whole peer, parts of a graph.
+"""Forget requests for samples, a class, an entire peer or parts of a graph.
 
-A request says what goes and what retraining would mean; how private the forgetting
-must be (epsilon, delta, scope) belongs to the protocol. Rows are named by their local
-index: row k of peer i is stored row ``offsets[i] + k`` whatever was forgotten before.
+A request specifies the forget set and the retraining objective. The privacy target
+(epsilon, delta, scope) belongs to the protocol. Samples are identified by their local
+index: sample k of peer i is row ``offsets[i] + k`` of the store, regardless of earlier
+requests.
 """
 
 from collections.abc import Iterable, Sequence
@@ -50,36 +51,39 @@ class RequestOptions(TypedDict, total=False):
 
 @dataclass(frozen=True, kw_only=True)
 class ForgetRequest:
-    """What is to be forgotten, and what training without it would mean.
+    """A forget set, together with the definition of retraining without it.
 
     Attributes:
-        kind: ``samples`` (rows of one peer), ``class`` (all rows of a class), ``peer``
-            (all rows of a peer); of a peer's graph ``nodes``, ``node_features``,
-            ``edges`` or ``subgraph`` (nodes and edges).
-        peers: Owners of the data, ascending; filled by ``resolve`` for a class. Owners
-            given by the names of their vertices stand last, as text, until
-            ``numbered`` has looked them up in a network.
-        items: Per owner its local row indices, or its graph's nodes, ascending; empty
-            for ``peer`` and ``edges`` and until ``resolve`` has filled them.
+        kind: ``samples`` (some samples of one peer), ``class`` (all samples of a class)
+            or ``peer`` (all samples of a peer). For a peer's graph: ``nodes``,
+            ``node_features``, ``edges`` or ``subgraph`` (nodes and edges).
+        peers: Owners of the data, ascending; ``resolve`` fills this in for a class.
+            Owners given by vertex name come last, as strings, until ``numbered`` looks
+            them up in a topology.
+        items: For each owner, the ascending local indices of its samples or graph
+            nodes. Empty for ``peer`` and ``edges``, and until ``resolve`` fills it in.
         class_id: The class to forget, for kind ``class``.
-        fraction: Share of the peer's rows in (0, 1], for ``samples`` without indices.
-        seed: Of the draw that a fraction asks for.
-        normalization: ``local_mean``: the peer's objective averages over what is
-            left; ``fixed``: the sum over what is left keeps the old divisor.
-        adaptive: Whether it was chosen after seeing released models; lowers the
-            certificate's status.
-        reason: ``privacy``, ``mislabel``, ``backdoor`` or free text; never changes
-            the mathematics.
-        request_id: Name on disk and in noise keys; empty until it is filled.
-        coalesced: Of requests that ``coalesce`` put together, their ids; kind
-            ``samples`` then, with all rows that go, of one owner or several.
+        fraction: Fraction of the peer's samples, in (0, 1], for ``samples`` without
+            indices.
+        seed: Seed for drawing that fraction.
+        normalization: With ``local_mean``, the peer's objective is the mean over its
+            retain set. With ``fixed``, the sum over the retain set is divided by the
+            original number of samples.
+        adaptive: Whether the request was chosen after seeing released models. This
+            lowers the certificate's status.
+        reason: ``privacy``, ``mislabel``, ``backdoor`` or free text; has no effect on
+            the computation.
+        request_id: Name used on disk and in noise keys; empty until assigned.
+        coalesced: Ids of the requests that ``coalesce`` merged into this one. The kind
+            is then ``samples``, and the forget set may have several owners.
         edges: Edges of the owner's graph as pairs ``(u, v)`` with u < v, ascending.
-        feature_dims: For ``node_features`` the dimensions that go, ascending; None is
-            all of them.
-        departure: For ``peer``: ``relay``, it goes on passing others' models along, or
-            ``leave``, it is taken out of the network with its links.
+        feature_dims: For ``node_features``, the dimensions to forget, ascending; None
+            means all.
+        departure: For ``peer``: with ``relay`` the peer keeps forwarding other peers'
+            models; with ``leave`` it is removed from the topology with its edges.
 
     Example:
+        >>> from dfl_unlearn import ForgetRequest
         >>> ForgetRequest.samples(peer=3, indices=[5, 2]).items
         ((2, 5),)
     """
@@ -100,7 +104,7 @@ class ForgetRequest:
     departure: Departure = "relay"
 
     def __post_init__(self) -> None:
-        """Check all that can be checked without the data."""
+        """Validate everything that does not depend on the data."""
         validate.one_of(get_args(ForgetKind), kind=self.kind)
         validate.one_of(get_args(Normalization), normalization=self.normalization)
         validate.one_of(get_args(Departure), departure=self.departure)
@@ -134,7 +138,7 @@ class ForgetRequest:
             check_rows(peer, rows)
 
     def _check_kind(self) -> None:
-        """Check that the fields belong to the kind."""
+        """Check that the fields are consistent with the kind."""
         if (self.kind == "class") != (self.class_id is not None):
             raise InvalidArgumentError(
                 "class_id: must be given for kind 'class' and for no other, got "
@@ -143,7 +147,7 @@ class ForgetRequest:
         if self.leaves and self.kind != "peer":
             raise InvalidArgumentError(
                 f"departure: must be left out for kind {self.kind!r}, got 'leave'; a "
-                "peer leaves with all its rows: use ForgetRequest.whole_peer"
+                "peer leaves with all its samples: use ForgetRequest.whole_peer"
             )
         if self.class_id is not None:
             validate.integer(class_id=self.class_id, at_least=0)
@@ -163,7 +167,7 @@ class ForgetRequest:
         if self.kind == "samples" and not self.items and self.fraction is None:
             raise InvalidArgumentError(
                 "items, fraction: one must be given for kind 'samples', got neither; "
-                "name the rows or a share"
+                "give sample indices or a fraction"
             )
         if self.kind != "samples" and self.fraction is not None:
             raise InvalidArgumentError(
@@ -179,7 +183,7 @@ class ForgetRequest:
         self._check_graph()
 
     def _check_graph(self) -> None:
-        """Check the fields that are about a graph."""
+        """Check the fields of graph requests."""
         validate.of_type(tuple, edges=self.edges)
         needs_nodes = self.kind in ("nodes", "node_features", "subgraph")
         needs_edges = self.kind in ("edges", "subgraph")
@@ -218,28 +222,30 @@ class ForgetRequest:
         seed: int = 0,
         **options: Unpack[RequestOptions],
     ) -> "ForgetRequest":
-        """Ask for some rows of one peer.
+        """Create a request to forget some samples of one peer.
 
         Args:
-            peer: The owner, by its number or the name of its vertex.
-            indices: Local row indices; or give ``fraction``.
-            fraction: Share of the peer's rows, drawn when the request is resolved;
-                rounded, at least one row.
-            seed: Of that draw.
+            peer: The owner, by index or vertex name.
+            indices: Local sample indices. Give either this or ``fraction``.
+            fraction: Fraction of the peer's samples, drawn when the request is
+                resolved. The count is rounded, and is at least 1.
+            seed: Seed for drawing that fraction.
             **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``.
 
         Returns:
             The request.
 
         Raises:
-            InvalidArgumentError: Unless exactly one of both is given.
+            InvalidArgumentError: Unless exactly one of ``indices`` and ``fraction`` is
+                given.
             InvalidForgetSetError: If ``indices`` is empty, or has duplicates or
                 anything but integers.
         """
         if (indices is None) == (fraction is None):
             raise InvalidArgumentError(
                 "indices, fraction: exactly one must be given, got "
-                f"{'neither' if indices is None else 'both'}; name the rows or a share"
+                f"{'neither' if indices is None else 'both'}; give sample indices or "
+                "a fraction"
             )
         items: tuple[tuple[int, ...], ...] = ()
         if indices is not None:
@@ -261,13 +267,13 @@ class ForgetRequest:
         departure: Departure = "relay",
         **options: Unpack[RequestOptions],
     ) -> "ForgetRequest":
-        """Ask for all rows of one peer.
+        """Create a request to forget all samples of one peer.
 
         Args:
-            peer: The owner, by its number or the name of its vertex.
-            departure: ``relay``: it goes on passing others' models along. ``leave``:
-                it is taken out of the network, which must stay connected; all peers
-                keep their numbers.
+            peer: The owner, by index or vertex name.
+            departure: With ``relay`` the peer keeps forwarding other peers' models.
+                With ``leave`` it is removed from the topology, which must stay
+                connected; all peers keep their indices.
             **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``.
 
         Returns:
@@ -282,11 +288,11 @@ class ForgetRequest:
         peers: Sequence[int | str] | None = None,
         **options: Unpack[RequestOptions],
     ) -> "ForgetRequest":
-        """Ask for all rows of a class.
+        """Create a request to forget all samples of a class.
 
         Args:
             class_id: Label of the class.
-            peers: Whose rows, by number or name; None for every peer that holds the
+            peers: The owners, by index or name; None means every peer that holds the
                 class.
             **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``.
 
@@ -307,23 +313,24 @@ class ForgetRequest:
         features: Literal["all"] | Iterable[int] | None = None,
         **options: Unpack[RequestOptions],
     ) -> "ForgetRequest":
-        """Ask for parts of a peer's graph.
+        """Create a request to forget parts of a peer's graph.
 
         Args:
-            peer: The owner, by its number or the name of its vertex.
-            nodes: Numbers of nodes: they go with their edges, features and labels.
-            edges: Pairs of nodes, in any order; with ``nodes`` both go.
-            features: With ``nodes``, not the nodes go but their features: ``"all"`` or
-                the numbers of some dimensions.
+            peer: The owner, by index or vertex name.
+            nodes: Nodes to forget, with their edges, features and labels.
+            edges: Edges to forget, as node pairs in any order. May be combined with
+                ``nodes``.
+            features: Forget only the features of ``nodes``: ``"all"``, or the indices
+                of some dimensions.
             **options: ``normalization``, ``adaptive``, ``reason``, ``request_id``.
 
         Returns:
             A request of kind ``nodes``, ``edges``, ``subgraph`` or ``node_features``.
 
         Raises:
-            InvalidArgumentError: If nothing is named, or features without nodes or
-                with edges.
-            InvalidForgetSetError: If a node or an edge is named twice or is none.
+            InvalidArgumentError: If neither nodes nor edges are given, or ``features``
+                is given without nodes or with edges.
+            InvalidForgetSetError: If a node or an edge is repeated or invalid.
 
         Example:
             >>> ForgetRequest.graph(nodes=[4], edges=[(7, 2)]).kind
@@ -331,13 +338,13 @@ class ForgetRequest:
         """
         if nodes is None and edges is None:
             raise InvalidArgumentError(
-                "nodes, edges: one must be given, got neither; name what goes"
+                "nodes, edges: one must be given, got neither; specify what to forget"
             )
         if features is not None and (nodes is None or edges is not None):
             raise InvalidArgumentError(
                 "features: must come with nodes and without edges, got "
-                f"{'no nodes' if nodes is None else 'edges'}; name the nodes whose "
-                "features go, and send edges in a request of their own"
+                f"{'no nodes' if nodes is None else 'edges'}; give the nodes whose "
+                "features to forget, and send edges in a separate request"
             )
         kind: GraphKind = "nodes"
         if features is not None:
@@ -356,16 +363,16 @@ class ForgetRequest:
 
     @classmethod
     def nothing(cls) -> "ForgetRequest":
-        """Return the request of an empty list: no owner, no rows."""
+        """Return the empty request, which stands for an empty list of requests."""
         return cls(kind="samples")
 
     def __repr__(self) -> str:
-        """Return the call that makes it; of many rows the first ones."""
+        """Return the constructor call, abbreviating long lists of indices."""
         return request_call(self)
 
     @property
     def is_nothing(self) -> bool:
-        """Whether it asks for nothing at all."""
+        """Whether this is the empty request."""
         return self.kind == "samples" and not (
             self.peers or self.items or self.fraction is not None
         )
@@ -377,7 +384,7 @@ class ForgetRequest:
 
     @property
     def about_graph(self) -> bool:
-        """Whether it names parts of a graph, which ``graph.forget`` serves."""
+        """Whether the forget set is part of a graph (see ``graph.forget``)."""
         return self.kind in get_args(GraphKind)
 
     @property
@@ -387,13 +394,13 @@ class ForgetRequest:
 
     @property
     def is_resolved(self) -> bool:
-        """Whether owners and rows are known; ``resolve`` also checks them."""
+        """Whether owners and indices are known; ``resolve`` also validates them."""
         known = self.kind in ("peer", "edges") or bool(self.items) or self.is_nothing
         return known and not self.names
 
     @property
     def requester(self) -> int:
-        """The peer that asks: the owner with the lowest index.
+        """The requesting peer: the owner with the lowest index.
 
         Raises:
             InvalidArgumentError: If the owners are not known yet.
@@ -403,7 +410,7 @@ class ForgetRequest:
             raise InvalidArgumentError(
                 "request: must be resolved before it has a requester, got "
                 + (
-                    "one that asks for nothing; name what goes"
+                    "an empty request; specify what to forget"
                     if self.is_nothing
                     else f"class {self.class_id} of all peers; call resolve(data)"
                 )
@@ -412,31 +419,31 @@ class ForgetRequest:
 
     @property
     def group_size(self) -> int:
-        """Number m of rows to forget.
+        """Number m of samples to forget.
 
         Raises:
-            InvalidArgumentError: If it needs the data: for kind ``peer``, and before
-                ``resolve``.
+            InvalidArgumentError: If counting needs the data, that is, for kind ``peer``
+                or before ``resolve``.
         """
         if not self.items and not self.is_nothing:
             raise InvalidArgumentError(
-                f"request: the number of rows of kind {self.kind!r} must be counted "
-                f"in the data, got none here; call size(data)"
+                f"request: the number of samples of kind {self.kind!r} must be "
+                "counted in the data, got none here; call size(data)"
             )
         return sum(len(rows) for rows in self.items)
 
     def numbered(self, labels: Sequence[str]) -> "ForgetRequest":
-        """Look up the owners that are given by name.
+        """Replace the owners' names by their indices.
 
         Args:
-            labels: Of the network, one per peer: ``run.topology.labels``.
+            labels: One label per peer, e.g. ``run.topology.labels``.
 
         Returns:
-            The request with numbers alone; itself where it has no names.
+            The request with indices only, or ``self`` if it has no names.
 
         Raises:
-            UnknownPeerError: If no peer or several have a name.
-            InvalidForgetSetError: If an owner is given twice, by name and number.
+            UnknownPeerError: If a name matches no peer or several.
+            InvalidForgetSetError: If an owner is given by both name and index.
 
         Example:
             >>> ForgetRequest.whole_peer("bob").numbered(["alice", "bob"]).peers
@@ -457,22 +464,22 @@ class ForgetRequest:
         return replace(self, peers=tuple(sorted(owners)))
 
     def resolve(self, data: "PeerData") -> "ForgetRequest":
-        """Fill owners and rows, and check them against the data.
+        """Fill in owners and sample indices, and validate them against the data.
 
         Args:
-            data: What the peers hold, earlier requests already applied.
+            data: The peers' data, with earlier requests already applied.
 
         Returns:
             The same request with ``peers`` and ``items`` filled.
 
         Raises:
-            InvalidForgetSetError: If it is empty, names rows that do not exist or are
-                forgotten already, or leaves nothing behind.
+            InvalidForgetSetError: If the forget set is empty or includes unknown or
+                already forgotten samples, or the retain set would be empty.
         """
         if self.is_nothing:
             raise InvalidForgetSetError(
                 "request: must name something to forget, got nothing; an empty list "
-                "of requests is answered with the run's own state"
+                "of requests returns the run's state unchanged"
             )
         kind = self.row_kind
         self._check_numbered()
@@ -484,17 +491,18 @@ class ForgetRequest:
         size = resolved.size(data)
         if size == 0:
             raise InvalidForgetSetError(
-                f"peers: must still hold something to forget, got peer "
-                f"{self.requester} with no rows left; its data are forgotten already"
+                "peers: must still hold something to forget, got peer "
+                f"{self.requester} with no samples left; its data are forgotten "
+                "already"
             )
         if size == int(data.keep.sum()):
             raise InvalidForgetSetError(
-                f"request: must leave some data in the network, got all {size} rows; "
-                "there would be nothing to train on"
+                f"request: must leave some data in the network, got all {size} "
+                "samples; there would be nothing to train on"
             )
         if (
             kind == "samples"
-            and not self.coalesced  # which may hold a whole peer's request
+            and not self.coalesced  # may include a whole-peer request
             and self.normalization == "local_mean"
             and size == data.retained[self.requester]
         ):
@@ -506,13 +514,13 @@ class ForgetRequest:
         return resolved
 
     def mask(self, data: "PeerData") -> NDArray[np.bool_]:
-        """Return which stored rows go.
+        """Return the forget set as a mask over the store.
 
         Args:
-            data: What the peers hold.
+            data: The peers' data.
 
         Returns:
-            Bool, shape ``(R,)``; rows that an earlier request dropped are False.
+            Bool, shape ``(R,)``. Samples removed by an earlier request are False.
         """
         kind = self.row_kind
         request = self if self.is_resolved else self.resolve(data)
@@ -525,25 +533,25 @@ class ForgetRequest:
         return chosen & data.keep
 
     def size(self, data: "PeerData") -> int:
-        """Return the number m of rows to forget; see ``mask``."""
+        """Return the number m of samples to forget; see ``mask``."""
         return int(self.mask(data).sum())
 
     @property
     def row_kind(self) -> RowKind:
-        """The kind of a request about rows.
+        """The kind of a request that is not a graph request.
 
         Raises:
-            UnsupportedRequestError: If it is about a graph.
+            UnsupportedRequestError: If this is a graph request.
         """
         if self.about_graph:
             raise UnsupportedRequestError(
-                f"request: must be about rows ({', '.join(get_args(RowKind))}), got "
-                f"kind {self.kind!r}; dfl_unlearn.graph.forget serves graphs"
+                f"request: must be about samples ({', '.join(get_args(RowKind))}), "
+                f"got kind {self.kind!r}; use dfl_unlearn.graph.forget for graphs"
             )
         return cast(RowKind, self.kind)
 
     def _check_numbered(self) -> None:
-        """Refuse names, which the data do not know."""
+        """Reject owners given by name, which the data cannot resolve."""
         if self.names:
             raise InvalidArgumentError(
                 f"request: must name its peers by number here, got "
@@ -552,14 +560,14 @@ class ForgetRequest:
             )
 
     def _filled(self, data: "PeerData") -> "ForgetRequest":
-        """Return the request with owners and rows looked up or drawn."""
+        """Return the request with its owners and samples looked up or drawn."""
         if self.kind == "samples":
             assert self.fraction is not None
             free = np.flatnonzero(data.keep[data.rows(self.requester)])
             if not len(free):
                 raise InvalidForgetSetError(
-                    f"peers: must still hold something to forget, got peer "
-                    f"{self.requester} with no rows left; its data are forgotten "
+                    "peers: must still hold something to forget, got peer "
+                    f"{self.requester} with no samples left; its data are forgotten "
                     "already"
                 )
             count = max(1, round(self.fraction * len(free)))
@@ -597,9 +605,9 @@ class ForgetRequest:
 
 
 def _check_owner(peer: object) -> None:
-    """Refuse what is neither a number nor a name."""
+    """Reject an owner that is neither an index nor a name."""
     if not isinstance(peer, str):
-        validate.integer(peer=peer, why="or give the name of its vertex as text")
+        validate.integer(peer=peer, why="or give the name of its vertex as a string")
 
 
 def _plain_owner(peer: int | str) -> Any:
@@ -607,12 +615,12 @@ def _plain_owner(peer: int | str) -> Any:
 
 
 def _place(peer: int | str) -> tuple[bool, int | str]:
-    """Return what owners are sorted by: numbers first, then names."""
+    """Return the sort key of an owner: indices first, then names."""
     return isinstance(peer, str), peer
 
 
 def _owners(*peers: int | str) -> tuple[Any, ...]:
-    """Return owners in their order."""
+    """Validate and sort owners."""
     for peer in peers:
         _check_owner(peer)
     return tuple(sorted(peers, key=_place))

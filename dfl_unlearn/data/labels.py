@@ -1,11 +1,12 @@
-"""Labels as people write them, as classes 0..C-1; what each class was called is kept.
+"""Encoding of raw labels as classes 0..C-1, keeping their original values.
 
-Texts, truth values, -1 and 1, 1..C, 0 and 255: models count classes from 0. Numbers
-that do so already stay as they are, even where a class has no rows, since such a class
-may be missing by chance. The rule for whole numbers, where nobody states the classes:
+Labels may be strings, booleans, -1 and 1, 1..C, or 0 and 255, whereas models number
+classes from 0. Labels that already do so are kept even if a class has no samples, since
+it may be missing by chance. Unless the user states the classes, integer labels are read
+as follows:
 
-- 1..C, all of them present, are counted from 1: label 1 becomes class 0.
-- If more than half of 0..highest occur, the labels stay, and gaps are named.
+- 1..C with all values present is shifted: label 1 becomes class 0.
+- If more than half of 0..highest occur, the labels are kept and gaps are reported.
 - Anything else (0 and 255; 3 and 7; -1 and 1) is a set of codes, mapped in order.
 """
 
@@ -27,24 +28,24 @@ from dfl_unlearn.errors import DataError, InvalidArgumentError
 _LOG = logging.getLogger(__name__)
 
 Value = int | str
-"""What a class is called in the source."""
+"""The original label of a class."""
 
 Labels = Tensor | NDArray[np.object_]
-"""Numbers as a tensor, or texts as an array of objects, shape ``(R,)``."""
+"""Numbers as a tensor, or strings as an object array, shape ``(R,)``."""
 
-_MOST = 100_000  # classes that may be found in labels
-_FEW = 20  # classes that whole numbers may name without many rows of each
-_RANGE = 2**20  # numbers up to here are counted without sorting
+_MOST = 100_000  # maximum number of inferred classes
+_FEW = 20  # with more classes, integer labels need many samples per class
+_RANGE = 2**20  # labels below this are counted without sorting
 
 
 @dataclass(frozen=True, kw_only=True)
 class Classes:
-    """How labels are read.
+    """The classes of a dataset and their original labels.
 
     Attributes:
         count: Number of classes C; 0 means regression.
-        values: What each class is called in the source, where that is not its number.
-        found: Whether this was found in the labels and not stated.
+        values: The original label of each class, or None if it equals the class index.
+        found: Whether the classes were inferred from the labels rather than stated.
     """
 
     count: int
@@ -60,29 +61,29 @@ def read_labels(
     record: Callable[[int, int], str],
     trained: int,
 ) -> tuple[list[Tensor], Classes]:
-    """Return labels as numbers that models take, and what the classes are.
+    """Encode labels as class indices or regression targets.
 
     Args:
-        parts: Labels of every peer, then those of test rows.
-        num_classes: Number of classes, 0 for a regression; None finds it.
-        classes: What the classes are called in the labels, in the order of their
-            numbers, or names for labels 0..C-1; None finds it.
-        record: Gives the name of a row, by part and place, in messages.
-        trained: How many of the parts belong to peers.
+        parts: The labels of each peer, followed by those of the test sets.
+        num_classes: Number of classes, or 0 for regression; None infers it.
+        classes: The labels in class order, or names for the labels 0..C-1; None infers
+            them.
+        record: Maps a part and a sample index to the sample's name in messages.
+        trained: Number of parts that belong to peers.
 
     Returns:
         Each part as int64 classes or floating-point targets, and the classes.
 
     Raises:
-        DataError: If the labels are of different kinds, or one is no class.
+        DataError: If the labels have mixed types, or one is not a valid class.
     """
     texts = [isinstance(part, np.ndarray) for part in parts]
     if any(texts) and not all(texts):
         first = texts.index(not texts[0])
         raise DataError(
             f"{record(first, 0)}: labels must be of one kind, got "
-            f"{validate.show(_plain(parts[first][0]))} beside "
-            f"{validate.show(_plain(parts[0][0]))}; write all as texts or as numbers"
+            f"{validate.show(_plain(parts[first][0]))} and "
+            f"{validate.show(_plain(parts[0][0]))}; use only strings or only numbers"
         )
     stated = None if classes is None else _stated(classes, num_classes)
     if all(texts) and parts:
@@ -98,13 +99,13 @@ def read_labels(
 
 
 def infer_classes(present: NDArray[np.int64]) -> tuple[Value, ...] | None:
-    """Return which whole numbers are the classes, by the module's rule.
+    """Infer the classes of integer labels by the rules in the module docstring.
 
     Args:
-        present: The different labels, ascending, at least one.
+        present: The distinct labels, ascending; at least one.
 
     Returns:
-        The label of each class; None where labels are the numbers of classes.
+        The label of each class, or None if the labels are class indices already.
     """
     lowest, highest, count = int(present[0]), int(present[-1]), len(present)
     from_one = lowest == 1 and count == highest
@@ -117,14 +118,14 @@ def infer_classes(present: NDArray[np.int64]) -> tuple[Value, ...] | None:
 def number_by(
     parts: Sequence[Tensor], present: NDArray[np.int64]
 ) -> tuple[list[Tensor], Classes]:
-    """Return labels >= 0 numbered by those of a whole table, of which they are a part.
+    """Encode the non-negative labels of a subset with the full table's classes.
 
     Args:
-        parts: Labels for training, then those of tests.
-        present: The different labels of the table for training, ascending.
+        parts: The training labels and the test labels.
+        present: The distinct labels of the full training table, ascending.
 
     Returns:
-        Each part as classes, and these.
+        The encoded parts and the classes.
     """
     values = infer_classes(present)
     if values is None:
@@ -136,7 +137,7 @@ def number_by(
 
 
 def different(parts: Sequence[Tensor]) -> NDArray[np.int64]:
-    """Return the different whole numbers in labels, ascending."""
+    """Return the distinct integer labels, ascending."""
     held = [part.numpy() for part in parts if len(part)]
     if not held:
         return np.zeros(0, np.int64)
@@ -150,7 +151,7 @@ def different(parts: Sequence[Tensor]) -> NDArray[np.int64]:
 
 
 def natural(text: str) -> tuple[Any, ...]:
-    """Return a key that sorts texts as people do: ``ward 2`` before ``ward 10``."""
+    """Return a natural sort key: ``ward 2`` comes before ``ward 10``."""
     parts = re.split(r"([0-9]+)", text)
     return tuple(
         (int(part[:4000]), "") if k % 2 else (0, part.casefold())
@@ -159,14 +160,14 @@ def natural(text: str) -> tuple[Any, ...]:
 
 
 def _stated(classes: Sequence[Any], num_classes: int | None) -> tuple[Value, ...]:
-    """Return the classes that somebody named."""
+    """Validate the classes that the user stated."""
     validate.of_type((list, tuple, range, np.ndarray), classes=classes)
     values = tuple(_plain(value) for value in classes)
     kinds = {type(value) for value in values}
     if len(kinds) > 1 or not kinds <= {int, str}:
         raise InvalidArgumentError(
-            "classes: must be all whole numbers or all texts, got "
-            f"{validate.show(values)}; write them as the labels are"
+            "classes: must be all integers or all strings, got "
+            f"{validate.show(values)}; write them as they appear in the labels"
         )
     if len(set(values)) < len(values) or len(values) < 2:
         raise InvalidArgumentError(
@@ -181,7 +182,7 @@ def _stated(classes: Sequence[Any], num_classes: int | None) -> tuple[Value, ...
 
 
 def _plain(value: Any) -> Any:
-    """Return a label as Python writes it: whole numbers as int, texts as str."""
+    """Convert a label to a Python value; integer-valued numbers become ``int``."""
     if isinstance(value, Tensor | np.generic):
         value = value.item()
     if isinstance(value, float) and value.is_integer():
@@ -190,26 +191,26 @@ def _plain(value: Any) -> Any:
 
 
 def _targets(parts: list[Tensor]) -> list[Tensor]:
-    """Return targets of a regression; whole numbers become floating-point ones."""
+    """Convert labels to floating-point regression targets."""
     floats = [part.dtype for part in parts if part.is_floating_point()]
     kind = floats[0] if floats else torch.float32
     return [part if part.is_floating_point() else part.to(kind) for part in parts]
 
 
 def _whole(parts: Sequence[Tensor], record: Callable[[int, int], str]) -> list[Tensor]:
-    """Return labels in floating point as the whole numbers that they are."""
+    """Convert labels to int64, rejecting floats that are not integers."""
     for at, part in enumerate(parts):
         if part.is_floating_point() and (wrong := part != part.round()).any():
             row = int(torch.nonzero(wrong)[0])
             raise DataError(
-                f"{record(at, row)}: label must be the whole number of a class, got "
+                f"{record(at, row)}: label must be an integer class, got "
                 f"{part[row].item()}; for a regression give num_classes=0"
             )
     return [part.to(torch.int64) for part in parts]
 
 
 def _doubt_regression(parts: Sequence[Tensor]) -> None:
-    """Say where targets of a regression look like classes."""
+    """Warn if regression targets look like class labels."""
     held = [part for part in parts if len(part)]
     if not all(bool((part == part.round()).all()) for part in held):
         return
@@ -218,8 +219,8 @@ def _doubt_regression(parts: Sequence[Tensor]) -> None:
         present = found.to(torch.int64).numpy()
         values = infer_classes(present)
         _LOG.warning(
-            "labels: %s are floating-point numbers and taken as targets of a "
-            "regression; for classes give num_classes=%d, or whole numbers",
+            "labels: %s are floating-point numbers and are treated as regression "
+            "targets; for classes give num_classes=%d, or integer labels",
             validate.show(tuple(present.tolist())),
             count_up(present) if values is None else len(values),
         )
@@ -232,7 +233,7 @@ def _numbers(
     record: Callable[[int, int], str],
     trained: int,
 ) -> tuple[list[Tensor], Classes]:
-    """Return whole numbers as classes."""
+    """Encode integer labels as classes."""
     if stated is not None and isinstance(stated[0], int):
         if stated == tuple(range(len(stated))):
             return parts, Classes(count=len(stated))
@@ -244,10 +245,10 @@ def _numbers(
     present = different(parts)
     values = infer_classes(present) if len(present) else None
     if values is not None and _has_mark(values):
-        values = None  # the caller names the first row that has it
+        values = None  # the caller reports the first such sample
     count = count_up(present) if values is None else len(values)
     if num_classes is not None and (num_classes != count or values is None):
-        return parts, Classes(count=num_classes)  # the same
+        return parts, Classes(count=num_classes)  # likewise
     _check_found(count)
     if values is None:
         _say_gaps(present, count)
@@ -267,7 +268,7 @@ def _texts(
     record: Callable[[int, int], str],
     trained: int,
 ) -> tuple[list[Tensor], Classes]:
-    """Return texts as classes, sorted as people sort them."""
+    """Encode string labels as classes, in natural sort order."""
     present = sorted(
         {str(value) for part in parts for value in set(np.asarray(part))}, key=natural
     )
@@ -302,7 +303,7 @@ def _mapped(
     values: tuple[Value, ...],
     record: Callable[[int, int], str],
 ) -> list[Tensor]:
-    """Return each label's place among the classes."""
+    """Map each label to the index of its class."""
     codes = {value: code for code, value in enumerate(values)}
     mapped = []
     for at, part in enumerate(parts):
@@ -324,20 +325,20 @@ def _mapped(
 
 
 def check_plausible(what: str, rows: int, count: int) -> None:
-    """Refuse whole numbers that are rather the targets of a regression.
+    """Reject integer labels that look more like regression targets.
 
     Args:
-        what: Where they are, for messages.
-        rows: Number of rows.
-        count: Number of classes that they would name.
+        what: Name of the labels in the error message.
+        rows: Number of samples.
+        count: Number of classes that the labels would imply.
 
     Raises:
-        DataError: If there are many classes with few rows each.
+        DataError: If there are many classes with few samples each.
     """
     if count > _FEW and rows < 10 * count:
         raise DataError(
-            f"{what}: must be clear, got whole numbers of {count} classes in {rows} "
-            f"rows; for a regression give num_classes=0, for classes "
+            f"{what}: must be unambiguous, got integers of {count} classes in {rows} "
+            "samples; for a regression give num_classes=0, for classes "
             f"num_classes={count} or classes=[...]"
         )
 
@@ -349,7 +350,7 @@ def _fit(parts: Sequence[Tensor], count: int) -> bool:
 
 
 def count_up(present: NDArray[np.int64]) -> int:
-    """Return the number of classes that labels from 0 name, at least 2."""
+    """Return the largest label plus one, and at least 2."""
     return max(2, 1 + int(present[-1])) if len(present) else 2
 
 
@@ -362,20 +363,20 @@ def _check_found(count: int) -> None:
 
 
 def _has_mark(values: tuple[Value, ...]) -> bool:
-    """Tell whether one negative number, beside others, may mean "no label"."""
+    """Return whether a single negative label may mean "unlabelled"."""
     below = [value for value in values if int(value) < 0]
     return len(below) == 1 and values != (-1, 0, 1) and (len(values) > 2 or 0 in values)
 
 
 def _say_mapped(values: tuple[Value, ...]) -> None:
-    """Say which label became which class; aloud where numbers become others."""
+    """Log the label-to-class mapping; as a warning if it renumbers integers."""
     told = ", ".join(
         f"{validate.show(value)} is class {k}" for k, value in enumerate(values[:10])
     )
     if len(values) > 10:
         told += f", ... ({len(values)} classes)"
     if values == (-1, 0, 1):
-        told += "; if -1 marks rows without a label, leave them out"
+        told += "; if -1 marks unlabelled samples, leave them out"
     elif isinstance(values[0], int) and values[0] >= 0:
         told += f"; to keep the numbers give num_classes={int(values[-1]) + 1}, "
         told += "for a regression 0"
@@ -384,15 +385,15 @@ def _say_mapped(values: tuple[Value, ...]) -> None:
 
 
 def say_alike(what: str, names: Sequence[Value]) -> None:
-    """Say which names differ only in spaces, capitals, width or marks around them."""
+    """Warn about names that differ only in spacing, case, width or punctuation."""
     seen: dict[str, Value] = {}
     for name in names:
         plain = "".join(unicodedata.normalize("NFKC", str(name)).split()).casefold()
         other = seen.setdefault(plain.strip("'\"").rstrip(".,;:") or plain, name)
         if other != name:
             _LOG.warning(
-                "%s: %s and %s are taken for different ones; write them alike if they "
-                "are the same",
+                "%s: %s and %s are treated as different; spell them identically if "
+                "they are the same",
                 what,
                 validate.show(other),
                 validate.show(name),
@@ -403,8 +404,8 @@ def _say_gaps(present: NDArray[np.int64], count: int) -> None:
     missing = np.setdiff1d(np.arange(count), present)
     if len(present) > 1 and len(missing):
         _LOG.warning(
-            "labels: no row is of class %s; %d classes are kept, as it may be missing "
-            "by chance: give num_classes=%d, or classes=%s to leave it out",
+            "labels: no sample has class %s; %d classes are kept, as it may be "
+            "missing by chance: give num_classes=%d, or classes=%s to leave it out",
             ", ".join(map(str, missing[:10].tolist())),
             count,
             count,
@@ -418,13 +419,13 @@ def _say_untrained(
     count: int,
     trained: int,
 ) -> None:
-    """Say which classes test rows have and no peer."""
+    """Warn about classes that occur in the test set but at no peer."""
     known, tested = different(parts[:trained]), different(parts[trained:])
     missing = np.setdiff1d(tested, known).tolist()
     if missing and count:
         names = [values[k] if values else k for k in missing]
         _LOG.warning(
-            "labels: test rows are of class %s, which no peer has; no model can learn "
-            "it",
+            "labels: the test set has class %s, which no peer has; no model can "
+            "learn it",
             ", ".join(validate.show(name) for name in names[:10]),
         )

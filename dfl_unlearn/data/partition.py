@@ -1,7 +1,7 @@
-"""Ways to split the rows of a data set among peers.
+"""IID and non-IID partitions of a dataset among peers.
 
-A partition is a function ``(labels, n, rng, *, ...)`` that returns, per peer, the
-ascending numbers of its rows; no row goes to two peers.
+A partition is a function ``(labels, n, rng, *, ...)`` that returns the ascending sample
+indices of each peer. No sample is assigned to two peers.
 """
 
 import heapq
@@ -31,21 +31,21 @@ _GIVEN = ("labels", "n", "rng")
 def split(
     name: str, labels: Tensor, n: int, rng: RngTree, options: Mapping[str, Any]
 ) -> Parts:
-    """Split rows by a registered partition and check what it returns.
+    """Apply a registered partition and validate its result.
 
     Args:
         name: A registered name.
-        labels: Label of every row, shape ``(R,)``.
+        labels: Label of every sample, shape ``(R,)``.
         n: Number of peers.
-        rng: The split's draws (purpose ``data-split``).
-        options: The partition's own fields.
+        rng: Source of randomness (purpose ``data-split``).
+        options: Keyword arguments of the partition.
 
     Returns:
-        Per peer its row numbers, ascending.
+        The ascending sample indices of each peer.
 
     Raises:
-        DataError: If a peer gets no row, or a row is unknown or given twice.
-        InvalidArgumentError: If an option is not the partition's own.
+        DataError: If a peer gets no sample, or an index is invalid or repeated.
+        InvalidArgumentError: If the partition does not take an option.
     """
     check_cap(PEERS, n, name)
     for key in _GIVEN:
@@ -78,15 +78,15 @@ def split(
 
 @partitions.register("iid")
 def iid(labels: Tensor, n: int, rng: RngTree) -> Parts:
-    """Rows in random order, cut into parts whose sizes differ by at most one.
+    """IID partition: shuffle, then split into parts of equal size (up to one).
 
     Args:
-        labels: Label of every row, shape ``(R,)``.
+        labels: Label of every sample, shape ``(R,)``.
         n: Number of peers.
-        rng: The split's draws.
+        rng: Source of randomness.
 
     Returns:
-        Per peer its row numbers; every row is used.
+        The sample indices of each peer; every sample is used.
     """
     order = rng.numpy("data-split").permutation(len(labels))
     return _sorted(np.array_split(order, n))
@@ -101,23 +101,24 @@ def dirichlet(
     alpha: float = 0.5,
     min_per_peer: int = 1,
 ) -> Parts:
-    """Each class shared out by proportions from a symmetric Dirichlet distribution.
+    """Non-IID partition: split each class by symmetric Dirichlet proportions.
 
-    Small ``alpha`` gives each class to few peers, large ``alpha`` to all alike. Peers
-    below ``min_per_peer`` then take random rows from the peer that has most.
+    A small ``alpha`` concentrates each class on a few peers, and a large one approaches
+    IID. Peers with fewer than ``min_per_peer`` samples then take random samples from
+    the largest peer.
 
     Args:
-        labels: Class of every row, shape ``(R,)``.
+        labels: Class of every sample, shape ``(R,)``.
         n: Number of peers.
-        rng: The split's draws.
+        rng: Source of randomness.
         alpha: Concentration, > 0.
-        min_per_peer: Rows that every peer has at least, >= 0.
+        min_per_peer: Minimum number of samples per peer, >= 0.
 
     Returns:
-        Per peer its row numbers; every row is used.
+        The sample indices of each peer; every sample is used.
 
     Raises:
-        DataError: If the labels are not classes, or there are too few rows.
+        DataError: If the labels are not classes, or there are too few samples.
 
     References:
         Hsu, Qi and Brown (2019), Measuring the effects of non-identical data
@@ -145,7 +146,7 @@ def dirichlet(
         owners = np.searchsorted(cuts, np.arange(len(rows)), side="right")
         for owner, row in zip(owners.tolist(), rows.tolist(), strict=True):
             parts[owner].append(row)
-    # Whoever has most has more than is asked for, so those who take never give.
+    # The largest peer is always above the minimum, so no receiver becomes a donor.
     givers = [(-len(part), peer) for peer, part in enumerate(parts)]
     heapq.heapify(givers)
     for part in parts:
@@ -158,19 +159,19 @@ def dirichlet(
 
 @partitions.register("shards")
 def shards(labels: Tensor, n: int, rng: RngTree, *, per_peer: int = 2) -> Parts:
-    """Rows sorted by label, cut into equal shards, some random ones for each peer.
+    """Non-IID partition: sort by label, cut into equal shards, assign at random.
 
     Args:
-        labels: Label of every row, shape ``(R,)``.
+        labels: Label of every sample, shape ``(R,)``.
         n: Number of peers.
-        rng: The split's draws.
+        rng: Source of randomness.
         per_peer: Shards that each peer gets, >= 1.
 
     Returns:
-        Per peer its row numbers; every row is used.
+        The sample indices of each peer; every sample is used.
 
     Raises:
-        DataError: If there are fewer rows than shards.
+        DataError: If there are fewer samples than shards.
 
     References:
         McMahan et al. (2017), Communication-efficient learning of deep networks from
@@ -190,16 +191,16 @@ def shards(labels: Tensor, n: int, rng: RngTree, *, per_peer: int = 2) -> Parts:
 
 @partitions.register("by-size")
 def by_size(labels: Tensor, n: int, rng: RngTree, *, sizes: Sequence[int]) -> Parts:
-    """Random rows in the numbers asked for; rows beyond their sum stay unused.
+    """Random partition with given sizes; any remaining samples are unused.
 
     Args:
-        labels: Label of every row, shape ``(R,)``.
+        labels: Label of every sample, shape ``(R,)``.
         n: Number of peers.
-        rng: The split's draws.
-        sizes: Rows per peer, each >= 1, N of them.
+        rng: Source of randomness.
+        sizes: Number of samples for each of the N peers, each >= 1.
 
     Returns:
-        Per peer its row numbers.
+        The sample indices of each peer.
 
     Raises:
         DataError: If the number of sizes is not N, or their sum is too large.
@@ -219,8 +220,8 @@ def by_size(labels: Tensor, n: int, rng: RngTree, *, sizes: Sequence[int]) -> Pa
     total = int(sum(sizes))
     if total > len(labels):
         raise DataError(
-            f"by-size: sizes must sum to at most {len(labels)} (the records there "
-            f"are), got {total}; take fewer"
+            f"by-size: sizes must sum to at most {len(labels)} (the size of the "
+            f"dataset), got {total}; use smaller sizes"
         )
     order = rng.numpy("data-split").permutation(len(labels))[:total]
     return _sorted(np.split(order, np.cumsum(sizes)[:-1]))
@@ -230,19 +231,19 @@ def by_size(labels: Tensor, n: int, rng: RngTree, *, sizes: Sequence[int]) -> Pa
 def lists(
     labels: Tensor, n: int, rng: RngTree, *, lists: Sequence[Sequence[int]]
 ) -> Parts:
-    """Exactly the rows that are listed for each peer; others stay unused.
+    """Explicit partition: list each peer's samples; any others are unused.
 
     Args:
-        labels: Label of every row, shape ``(R,)``.
+        labels: Label of every sample, shape ``(R,)``.
         n: Number of peers.
         rng: Not used.
-        lists: Per peer its row numbers in any order.
+        lists: The sample indices of each peer, in any order.
 
     Returns:
-        Per peer its row numbers, ascending.
+        The ascending sample indices of each peer.
 
     Raises:
-        DataError: If an entry is not a row number.
+        DataError: If an entry is not a valid sample index.
     """
     validate.of_type((list, tuple), lists=lists)
     for peer, rows in enumerate(lists):
@@ -260,7 +261,7 @@ def lists(
             if not 0 <= int(row) < len(labels):
                 raise DataError(
                     f"lists[{peer}]: rows must be in 0..{len(labels) - 1}, got "
-                    f"{validate.show(int(row))}; the data set has {len(labels)}"
+                    f"{validate.show(int(row))}; the dataset has {len(labels)}"
                 )
     return _sorted(lists)
 
@@ -272,7 +273,7 @@ def _is_integer(value: object) -> bool:
 def _proportions(
     generator: np.random.Generator, alpha: float, n: int
 ) -> NDArray[np.float64]:
-    """Return Dirichlet proportions; where all underflow, one peer takes all."""
+    """Draw Dirichlet proportions; if all underflow, one random peer gets everything."""
     share = generator.dirichlet(np.full(n, alpha))
     if not np.isfinite(share).all():
         share = np.zeros(n)
@@ -285,7 +286,7 @@ def _sorted(parts: Sequence[Sequence[int] | NDArray[np.integer]]) -> Parts:
 
 
 def _check_rows(name: str, parts: Sequence[NDArray[np.int64]], rows: int) -> None:
-    """Refuse a split that uses a row twice or one that does not exist."""
+    """Reject a partition with repeated, invalid or unsorted indices."""
     used = np.concatenate(parts)
     if used.dtype != np.int64 or used.min() < 0 or used.max() >= rows:
         raise DataError(

@@ -1,8 +1,8 @@
-"""One flat store of rows for all peers, with an offset per peer and no padding.
+"""The data of all peers in one flat store, with an offset per peer and no padding.
 
-Rows are sorted by peer and then by their place in the source, and they keep their
-number for ever: forgetting marks rows as dropped and moves nothing, so that another
-peer's forgetting changes neither batches nor indices.
+Samples are sorted by peer and then by their position in the source, and their indices
+never change. Forgetting only marks samples as dropped, so a request by one peer changes
+neither the batches nor the indices of another.
 """
 
 import math
@@ -44,49 +44,51 @@ __all__ = ["PeerData", "TensorBatch"]
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class PeerData:
-    """What every peer holds, in one store of R rows.
+    """The local datasets of all peers, in one store of R samples.
 
     Attributes:
-        store: All rows, peer after peer.
-        offsets: Peer i has the rows ``offsets[i] .. offsets[i + 1] - 1``; int64,
+        store: All training samples, ordered by peer.
+        offsets: Peer i holds the samples ``offsets[i] .. offsets[i + 1] - 1``; int64,
             shape ``(N + 1,)``.
-        origin: Number of each row in its source, int64, shape ``(R,)``.
-        test: Rows that no peer trains on.
+        origin: Index of each sample in its source, int64, shape ``(R,)``.
+        test: The test set, which no peer trains on.
         num_classes: Number of classes; 0 means regression.
-        name: Of the data set.
-        dropped: Which rows are forgotten, bool, shape ``(R,)``; None if none is.
-        vacated: Which forgotten rows still count in their peer's divisor (requests
-            with ``normalization="fixed"``), bool, shape ``(R,)``; None if none does.
-        feature_bound: Public bound on the size of every feature, stated without looking
-            at the rows and checked against them, or None. Bounds of gradients, and so
-            noise that covers a worst case, follow from it. Images of bytes become
-            numbers in [0, 1] and have the bound 1 by their type.
-        norm_bound: Public bound on the norm of every row, in the same way, or None.
-        recipe: How ``load`` made it, so that a stored run can be read again; None for
-            arrays of your own.
-        extractor: What frozen extractor the rows are features of, and what it saw
-            (``data.features``); None for rows as they are.
-        backdoor: What an attacker planted in the rows (``data.poison``), for metrics;
-            None if nothing is known.
-        condition: What claims on single rows take on trust since constants that the
-            rows were made with, such as means that they are scaled by, may have been
-            computed from them; None where such constants are fixed or from other rows.
-        labels_counted: Whether ``num_classes`` was counted in the labels.
-        classes: What each class is called in the source: its label there, or its name;
-            None where labels are the numbers of the classes.
-        own_tests: Test rows of each peer, for how well a model serves that peer's own
-            data; None where there are only common ones.
+        name: Name of the dataset.
+        dropped: Mask of forgotten samples, shape ``(R,)``; None if there are none.
+        vacated: Mask of forgotten samples that still count in their peer's divisor
+            (``normalization="fixed"``), shape ``(R,)``; None if there are none.
+        feature_bound: Public bound on the absolute value of every feature, or None. It
+            is chosen without looking at the data and checked against them. Gradient
+            bounds, and hence worst-case noise, are derived from it. uint8 images are
+            scaled to [0, 1] and always have the bound 1.
+        norm_bound: Likewise, a public bound on the norm of every sample, or None.
+        recipe: The arguments of ``load``, with which a stored run rebuilds the data;
+            None for user-supplied arrays.
+        extractor: The assumption about the frozen extractor that produced the features
+            (see ``data.features``); None for raw inputs.
+        backdoor: The planted backdoor (see ``data.poison``), used by metrics; None if
+            none is known.
+        condition: The assumption that sample-level guarantees need because
+            preprocessing constants, such as means, may have been computed from the
+            training samples. None if they are fixed or come from other samples.
+        labels_counted: Whether ``num_classes`` was inferred from the labels.
+        classes: The original label or name of each class; None if the labels are class
+            indices.
+        own_tests: Each peer's local test set, for measuring a model on that peer's
+            distribution; None if there is only the shared test set.
         peer_names: Name of each peer in the source, or None.
-        texts: Whether the rows are texts in UTF-8, which ``with_features`` encodes.
-        oldest: Day on which the oldest row for training was made, where it is known.
-        triggered: Features of test images with the backdoor's trigger, where the rows
-            are features and so cannot be given one; else None.
-        idle: Peers without rows whose share of the objective goes to nobody else, so
-            that the others train as before. For measuring influence; never stored.
-        feature_map: Digest of the public things that features were made with, where no
-            recipe says it; it keeps the noise of different maps apart.
+        texts: Whether the inputs are UTF-8 documents, which ``with_features`` encodes.
+        oldest: Creation date of the oldest training sample, if known.
+        triggered: Features of test images with the backdoor trigger, if the inputs are
+            features and so cannot be triggered; otherwise None.
+        idle: Peers without samples whose weight in the objective is not redistributed,
+            so that the others train as before. Used to measure influence; never stored.
+        feature_map: Hash of the public inputs of the feature map, if there is no
+            recipe. It ensures that different maps get different noise.
 
     Example:
+        >>> import torch
+        >>> from dfl_unlearn import PeerData
         >>> x, y = torch.zeros(3, 2), torch.tensor([0, 1, 1])
         >>> data = PeerData.from_tensors([(x, y), (x[:2], y[:2])], test=(x, y))
         >>> data.sizes
@@ -118,7 +120,7 @@ class PeerData:
     feature_map: str | None = None
 
     def __post_init__(self) -> None:
-        """Check the store as a whole and every record."""
+        """Validate the layout of the store and every sample."""
         check_data(self)
 
     def __repr__(self) -> str:
@@ -145,24 +147,24 @@ class PeerData:
         order: Sequence[str] | None = None,
         **options: Any,
     ) -> "PeerData":
-        """Split a data set among peers.
+        """Load a dataset and partition it among peers.
 
         Args:
-            dataset: A registered name, or a data set.
+            dataset: A registered name, or a ``Dataset``.
             peers: Number of peers N.
-            partition: A registered way to split; where the rows of a data set name
-                their peers, it is left out and each peer gets its own.
-            seed: Of the split.
-            dataset_options: Fields of a data set given by name, e.g. ``root``.
-            order: Where the rows name their peers: these names in the order of the
-                peers; None sorts them.
-            **options: Fields of the partition, e.g. ``alpha`` for ``dirichlet``.
+            partition: A registered partition. Omit it if the dataset already assigns
+                samples to peers.
+            seed: Seed of the partition.
+            dataset_options: Options of a dataset given by name, e.g. ``root``.
+            order: If the dataset names its peers, these names in peer order; None sorts
+                them.
+            **options: Options of the partition, e.g. ``alpha`` for ``dirichlet``.
 
         Returns:
-            The peers' data; every row of the source at most once.
+            The peers' data, with every source sample used at most once.
 
         Raises:
-            InvalidArgumentError: If options are given for a ready data set.
+            InvalidArgumentError: If ``dataset_options`` is given with a ``Dataset``.
         """
         validate.integer(peers=peers, at_least=1)
         validate.integer(seed=seed, at_least=0)
@@ -182,7 +184,7 @@ class PeerData:
             dataset = datasets.build(dataset, **(dataset_options or {}))
         elif dataset_options:
             raise InvalidArgumentError(
-                "dataset_options: must be empty for a data set that is already "
+                "dataset_options: must be empty for a dataset that is already "
                 f"loaded, got {validate.show(dict(dataset_options))}; give its name"
             )
         validate.of_type(Dataset, dataset=dataset)
@@ -199,7 +201,7 @@ class PeerData:
         options: Mapping[str, Any],
         recipe: Mapping[str, Any] | None,
     ) -> "PeerData":
-        """Return a data set's rows, shared out; see ``load``."""
+        """Partition a loaded dataset among peers; see ``load``."""
         parts = rows_by_peer(dataset, peers, partition, seed, options)
         origin = np.concatenate(parts)
         index = torch.from_numpy(origin)
@@ -237,34 +239,35 @@ class PeerData:
         norm_bound: float | None = None,
         condition: Assumption | None = None,
     ) -> "PeerData":
-        """Take rows of your own, one entry per peer, of any number of rows each.
+        """Build from user-supplied samples, with one entry of any size per peer.
 
         Args:
-            peers: Per peer ``(inputs (n_i, ...), labels (n_i,))``, torch tensors, NumPy
-                arrays, lists or pandas tables; or a PyTorch ``Dataset``, ``Subset`` or
-                ``DataLoader`` of such pairs; or a mapping from names to these. Whole
-                numbers and texts as labels are classes, floating-point labels make it a
-                regression.
-            test: The same for rows that no peer trains on. None joins ``tests``.
-            tests: Test rows of each peer's own, one entry per peer.
-            num_classes: Number of classes; None counts the labels. State it where a
-                request may take the last rows of a class: the size of the model would
-                tell of them. 0 makes whole numbers targets of a regression.
-            classes: The labels in the order of the classes, e.g. ``("cat", "dog")`` or
-                ``range(1, 4)``, or names for labels 0..C-1; None finds them, see
-                ``data.labels``.
-            name: Shown in reports.
+            peers: For each peer, ``(inputs (n_i, ...), labels (n_i,))`` as tensors,
+                NumPy arrays, lists or pandas tables, or a PyTorch ``Dataset``,
+                ``Subset`` or ``DataLoader`` of such pairs. May also be a mapping from
+                peer names to these. Integer and string labels are classes;
+                floating-point labels are regression targets.
+            test: The shared test set, in the same format. None concatenates ``tests``.
+            tests: One local test set per peer.
+            num_classes: Number of classes; None infers it from the labels. State it if
+                a request may remove the last samples of a class, because the model's
+                size would otherwise reveal them. 0 treats integer labels as regression
+                targets.
+            classes: The labels in class order, e.g. ``("cat", "dog")`` or ``range(1,
+                4)``, or names for the labels 0..C-1. None infers them (see
+                ``data.labels``).
+            name: Name shown in reports.
             dtype: ``torch.float32`` or ``torch.float64`` to convert floating-point
-                inputs and targets; None keeps what was given.
-            feature_bound: Public bound on the size of every feature, or None. State it
-                because of what the features are (pixels, shares), not because of what
-                you saw.
-            norm_bound: Public bound on the norm of every row, or None.
-            condition: What the rows were made with, if that was computed from them: see
-                ``scaled_by`` in ``data.sources``.
+                inputs and targets; None keeps their dtype.
+            feature_bound: Public bound on the absolute value of every feature, or None.
+                Derive it from what the features are (pixels, fractions), not from their
+                observed values.
+            norm_bound: Public bound on the norm of every sample, or None.
+            condition: The assumption needed if preprocessing used statistics of these
+                samples; see ``scaled_by`` in ``data.sources``.
 
         Returns:
-            The peers' data; ``origin`` counts the rows as they were given.
+            The peers' data; ``origin`` numbers the samples in the order given.
         """
         if dtype is not None:
             validate.one_of((torch.float32, torch.float64), dtype=dtype)
@@ -286,14 +289,15 @@ class PeerData:
         test: Rows | Sequence[Rows] | None = None,
         **options: Any,
     ) -> "PeerData":
-        """Take a PyTorch ``Dataset``, ``Subset`` or ``DataLoader`` per peer.
+        """Build from one PyTorch ``Dataset``, ``Subset`` or ``DataLoader`` per peer.
 
-        Every item is read once, in the data set's order, with its transforms; the same
-        as ``from_tensors``, which takes these, too.
+        Every item is read once, in dataset order and with its transforms. This is
+        equivalent to ``from_tensors``, which also accepts these types.
 
         Args:
-            peers: One per peer, of pairs ``(input, label)``; or by name.
-            test: Rows that no peer trains on, or a list of one data set per peer.
+            peers: One dataset of ``(input, label)`` pairs per peer, as a list or by
+                name.
+            test: The shared test set, or a list with one test set per peer.
             **options: As in ``from_tensors``.
 
         Returns:
@@ -322,26 +326,26 @@ class PeerData:
         partition_options: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> "PeerData":
-        """Take a table with a named column of labels.
+        """Build from a table with a named label column.
 
         Args:
-            table: A pandas table, or the path of a CSV or Parquet file.
-            label: Column of the labels: texts and whole numbers are classes, other
-                numbers make it a regression.
-            peer: Column that says whose a row is. Peers are numbered in the order of
-                their names, which are kept in ``peer_names``.
-            peers: Without such a column: number of peers that share the rows.
-            partition: How they do, a registered way to split.
-            seed: Of the split.
-            test: Another table, of rows that no peer trains on; None holds some out.
-                Rows that name a peer are its own test rows, too.
-            partition_options: Fields of the partition, e.g. ``{"alpha": 0.5}``.
-            **options: Fields of the data set ``table``, e.g. ``features``, ``one_hot``,
+            table: A pandas DataFrame, or the path of a CSV or Parquet file.
+            label: Label column. Strings and integers are classes; other numbers are
+                regression targets.
+            peer: Column with the owner of each row. Peers are numbered in the order of
+                their names, which are stored in ``peer_names``.
+            peers: Number of peers to partition among, if there is no such column.
+            partition: The registered partition to use in that case.
+            seed: Seed of the partition.
+            test: A second table, which no peer trains on; None holds out a test set.
+                Rows that name a peer also form that peer's local test set.
+            partition_options: Options of the partition, e.g. ``{"alpha": 0.5}``.
+            **options: Options of the dataset ``table``, e.g. ``features``, ``one_hot``,
                 ``text``, ``date``, ``missing``, ``num_classes``, ``test_share``
                 (``data.formats.table.table``).
 
         Returns:
-            The peers' data; that of files can be read again with a stored run.
+            The peers' data. A stored run can reload it if it came from files.
 
         Raises:
             InvalidArgumentError: Unless exactly one of ``peer`` and ``peers`` is given.
@@ -358,8 +362,8 @@ class PeerData:
         if (peer is None) == (peers is None):
             raise InvalidArgumentError(
                 "peer, peers: exactly one must be given, got "
-                f"{'neither' if peer is None else 'both'}; name the column that says "
-                "whose a row is, or the number of peers that share the rows"
+                f"{'neither' if peer is None else 'both'}; give the column with each "
+                "row's owner, or the number of peers to partition the rows among"
             )
         dataset, fields = table_source(table, label, peer=peer, test=test, **options)
         count = len(dataset.peer_names or ()) if peers is None else peers
@@ -384,30 +388,30 @@ class PeerData:
         public: Any = None,
         **options: Any,
     ) -> "PeerData":
-        """Return the data as features of a frozen extractor, for the model ``head``.
+        """Replace the inputs by frozen features, for use with the model ``head``.
 
-        A linear head on features is convex, so its forgetting can be certified. What
-        the extractor has seen stands in every certificate.
+        A linear head on features is convex, so unlearning in it can be certified. Every
+        certificate states the assumption about the extractor's training data.
 
         Args:
             extractor: ``random``, which needs no download; ``dinov2-small``,
                 ``all-MiniLM-L6-v2`` or any ``owner/model`` of the model hub;
                 ``timm/model``; ``torchvision/model``; a folder with such a model; or a
-                module or function from a batch of rows, or a list of texts, to
+                module or function that maps a batch of inputs, or a list of strings, to
                 features.
-            public: Inputs that are no peer's, to centre and whiten by; claims are
-                conditional on that. None takes the test rows, unless these may be the
-                peers' own.
+            public: Inputs that belong to no peer, used for centring and whitening;
+                guarantees are conditional on their being public. None uses the test
+                set, unless it may belong to the peers.
             **options: Fields of ``FeatureOptions``, e.g. ``pixels=98``,
                 ``device="cuda"``, ``saw="older_data"``, ``width=256``.
 
         Returns:
-            The same peers, labels and row numbers. A row is float64, has norm 1 and
-            ends in a constant that stands for a bias.
+            The same peers, labels and sample indices. Each feature vector is float64,
+            has norm 1 and ends in a constant that acts as a bias.
 
         Raises:
-            MissingDataError: If the extractor is neither here nor on the model hub.
-            DataError: If it does not take the rows, or mixes those of a batch.
+            MissingDataError: If the extractor is found neither locally nor on the hub.
+            DataError: If it rejects the inputs, or mixes the samples of a batch.
 
         Example:
             >>> PeerData.load("digits", peers=4).with_features("random", width=99).store
@@ -420,25 +424,26 @@ class PeerData:
         return on_features(self, asked, own=own, public=public)
 
     def dated(self, dates: Collection[Any]) -> "PeerData":
-        """Return the data with the days on which its rows were made.
+        """Return the data with the creation dates of its samples.
 
-        ``with_features(..., saw="older_data")`` checks them against the weights' age.
+        ``with_features(..., saw="older_data")`` compares them with the publication date
+        of the weights.
 
         Args:
-            dates: One for each row of the peers, in any order: dates, times, or texts
+            dates: One per training sample, in any order: dates, datetimes, or strings
                 such as ``2025-03-31``.
 
         Returns:
-            The same rows; a stored run of them asks for the data again.
+            The same samples without a recipe, so a stored run must be given the data.
 
         Raises:
-            InvalidArgumentError: If there is not one date for each row.
+            InvalidArgumentError: If there is not one date per sample.
         """
         several = isinstance(dates, Collection) and not isinstance(dates, str)
         if (count := len(dates) if several else 1) != len(self.store):
             raise InvalidArgumentError(
-                f"dates: must be {len(self.store)}, one for each row, got {count}; "
-                "leave out those of test rows"
+                f"dates: must be {len(self.store)}, one per training sample, got "
+                f"{count}; leave out those of the test set"
             )
         return replace(self, oldest=oldest_of(dates, "dates"), recipe=None)
 
@@ -454,17 +459,18 @@ class PeerData:
         peer: int | None = None,
         gone: NDArray[np.bool_] | None = None,
     ) -> tuple[float, bool]:
-        """Return a bound on the norm of every input as models see it.
+        """Return a bound on the norm of every input, as models receive it.
 
         Args:
             bias: Whether a 1 is appended to each input.
-            peer: Whose rows are looked at; None is everybody's.
-            gone: Rows that are not looked at, shape ``(R,)``; None looks at all.
+            peer: Consider only this peer's samples; None considers all peers.
+            gone: Mask of samples to ignore, shape ``(R,)``; None ignores none.
 
         Returns:
-            The bound, and whether it is public: from ``norm_bound``, ``feature_bound``
-            or the type of the images, a stated one with what rounding may add; else it
-            is the largest norm among the rows, which is information about them.
+            The bound, and whether it is public. A public bound follows from
+            ``norm_bound`` or ``feature_bound`` (plus a rounding tolerance), or from the
+            image dtype. Otherwise it is the largest sample norm, which reveals
+            information about the data.
         """
         public = public_square(self.store.inputs, self.feature_bound, self.norm_bound)
         if public is not None:
@@ -476,14 +482,14 @@ class PeerData:
         return math.sqrt(largest_square(inputs) + bias), False
 
     def classes_counted(self, gone: NDArray[np.bool_]) -> tuple[Assumption, ...]:
-        """Return what a claim takes of the number of classes.
+        """Return the assumptions that a guarantee makes about the number of classes.
 
         Args:
-            gone: Rows that are to be forgotten, shape ``(R,)``.
+            gone: Mask of the forget set, shape ``(R,)``.
 
         Returns:
-            Nothing where the number was given, or where other rows name as many
-            classes: then the model has as many outputs without the rows that go.
+            A violated assumption if the number was inferred and would differ without
+            the forget set, which would change the model's outputs. Otherwise ``()``.
         """
         if not self.labels_counted:
             return ()
@@ -497,13 +503,13 @@ class PeerData:
                 value="counted in the labels",
                 source="proven",
                 state="violated",
-                note="only rows that go have one of the classes, so that the size of "
-                "the model tells of them; give num_classes with the data",
+                note="one class occurs only in the forget set, so the size of the "
+                "model reveals it; give num_classes with the data",
             ),
         )
 
     def _classes_are(self, present: NDArray[np.int64]) -> bool:
-        """Tell whether labels of these classes alone give the same model."""
+        """Return whether these labels alone imply the same number of classes."""
         if self.classes is not None:
             return len(present) == self.num_classes
         if not len(present) or infer_classes(present) is not None:
@@ -511,13 +517,13 @@ class PeerData:
         return max(2, int(present[-1]) + 1) == self.num_classes
 
     def class_of(self, label: Value) -> int:
-        """Return the number of a class.
+        """Return the index of a class.
 
         Args:
-            label: What it is called in the source; its number where it has a name.
+            label: Its original label. If the classes have names, an index also works.
 
         Returns:
-            Its number in ``0 .. num_classes - 1``.
+            The index, in ``0 .. num_classes - 1``.
 
         Raises:
             InvalidArgumentError: If there is no such class.
@@ -528,57 +534,57 @@ class PeerData:
         if isinstance(label, bool) or label not in known:
             raise InvalidArgumentError(
                 f"class: must be one of {validate.show(tuple(known[:20]))}, got "
-                f"{validate.show(label)}; name a class as the labels do"
+                f"{validate.show(label)}; give the class as it appears in the labels"
             )
         return known.index(label)
 
     @cached_property
     def sizes(self) -> NDArray[np.int64]:
-        """Stored rows per peer, forgotten ones included, shape ``(N,)``."""
+        """Stored samples per peer, including forgotten ones, shape ``(N,)``."""
         return np.diff(self.offsets)
 
     @cached_property
     def keep(self) -> NDArray[np.bool_]:
-        """Which rows are not forgotten, shape ``(R,)``."""
+        """Mask of the retain set, shape ``(R,)``."""
         if self.dropped is None:
             return np.ones(len(self.store), dtype=np.bool_)
         return ~self.dropped
 
     @cached_property
     def counted(self) -> NDArray[np.bool_]:
-        """Which rows count in their peer's divisor, shape ``(R,)``."""
+        """Mask of the samples that count in their peer's divisor, shape ``(R,)``."""
         return self.keep if self.vacated is None else self.keep | self.vacated
 
     @cached_property
     def retained(self) -> NDArray[np.int64]:
-        """Rows per peer that are not forgotten, shape ``(N,)``."""
+        """Size of each peer's retain set, shape ``(N,)``."""
         return np.add.reduceat(self.keep, self.offsets[:-1], dtype=np.int64)
 
     @cached_property
     def owner(self) -> NDArray[np.int64]:
-        """Peer of each row, shape ``(R,)``."""
+        """Owner of each sample, shape ``(R,)``."""
         return np.repeat(np.arange(self.n, dtype=np.int64), self.sizes)
 
     def rows(self, peer: int) -> slice:
-        """Return where a peer's stored rows lie.
+        """Return the slice of the store that belongs to a peer.
 
         Args:
             peer: Index in ``0 .. N-1``.
 
         Returns:
-            The slice of the store, forgotten rows included.
+            The slice, including forgotten samples.
         """
         self.check_peer(peer)
         return slice(int(self.offsets[peer]), int(self.offsets[peer + 1]))
 
     def local(self, peer: int) -> TensorBatch:
-        """Return a peer's rows that are not forgotten.
+        """Return a peer's retain set.
 
         Args:
             peer: Index in ``0 .. N-1``.
 
         Returns:
-            Its rows in order; without rows if all are forgotten.
+            Its retained samples in order; empty if all are forgotten.
         """
         rows = self.rows(peer)
         inputs, labels = self.store.inputs[rows], self.store.labels[rows]
@@ -588,37 +594,37 @@ class PeerData:
         return TensorBatch(inputs, labels)
 
     def without(self, request: "ForgetRequest") -> "PeerData":
-        """Return the same store with a request's rows marked as forgotten.
+        """Return the same store with a request's samples marked as forgotten.
 
         Args:
-            request: What goes; it is resolved and checked first.
+            request: The forget request; it is resolved and validated first.
 
         Returns:
-            Equal offsets and row numbers, a larger ``dropped``.
+            Data with the same offsets and indices, and an updated ``dropped``.
         """
         request = request.resolve(self)
         mask = request.mask(self)
         vacated = self.vacated
         if request.normalization == "fixed":
             vacated = mask if vacated is None else mask | vacated
-        fewer = object.__new__(type(self))  # ``replace`` would check every row again
+        fewer = object.__new__(type(self))  # ``replace`` would validate every sample
         vars(fewer).update({f.name: getattr(self, f.name) for f in fields(self)})
         vars(fewer).update(dropped=mask | ~self.keep, vacated=vacated)
         return fewer
 
     def arranged(self, names: Sequence[str]) -> "PeerData":
-        """Return the same data with its peers in the order of a network's vertices.
+        """Reorder the peers to match the vertices of a topology.
 
         Args:
             names: Every peer's name, each once, e.g. the labels of a topology.
 
         Returns:
-            Peer i is the one that is called ``names[i]``.
+            The same data, in which peer i is the one named ``names[i]``.
         """
         return arranged(self, names)
 
     def pooled(self) -> "PeerData":
-        """Return all rows at one peer (N = 1), forgotten ones still marked."""
+        """Return all samples at a single peer, with forgotten ones still marked."""
         own = self.own_tests
         if own is not None:
             inputs = torch.cat([batch.inputs for batch in own])
@@ -631,7 +637,7 @@ class PeerData:
         )
 
     def fingerprint(self) -> str:
-        """Return the SHA-256 of all rows, what is forgotten of them, and extractor."""
+        """Return a SHA-256 of all samples, the forgotten masks and the extractor."""
         digest = sha256(b"dfl-unlearn/peer-data/1")
         arrays = [
             self.store.inputs.numpy(),
@@ -647,13 +653,13 @@ class PeerData:
         for array in arrays:
             digest.update(f"|{array.dtype.str}{array.shape}|".encode())
             digest.update(np.ascontiguousarray(array).data)
-        if self.extractor is not None:  # what a claim says of it belongs to the data
+        if self.extractor is not None:  # its assumption is part of the identity
             known = self.extractor
             digest.update(f"|{known.value}|{known.source}|{known.state}".encode())
         return digest.hexdigest()
 
     def check_peer(self, peer: int) -> None:
-        """Refuse a number that is not a peer's.
+        """Check that an index refers to a peer.
 
         Args:
             peer: Index to check.

@@ -1,10 +1,10 @@
-"""Rows that training should never have seen: wrong labels, and images with a trigger.
+"""Data poisoning: label noise and backdoor triggers.
 
-Both come before training and return the data together with the request that forgets
-them, so that it is known which rows do the harm. A poisoned set is no longer the plain
-one: its fingerprint differs because its rows do. Stored rows keep their places. A run
-folder plants a trigger again by the data's recipe; after wrong labels or a second
-trigger there is no recipe, and a stored run asks for the data.
+Both are applied before training. They return the poisoned data together with a request
+that forgets exactly the poisoned samples. Samples keep their indices, but the data's
+fingerprint changes. A run folder can plant a trigger again from the data's recipe.
+After mislabelling or a second trigger there is no recipe, and a stored run must be
+given the data.
 """
 
 import math
@@ -32,17 +32,19 @@ CORNERS: tuple[Corner, ...] = ("top-left", "top-right", "bottom-left", "bottom-r
 
 @dataclass(frozen=True, kw_only=True)
 class Trigger:
-    """A square patch of one brightness in a corner of every image.
+    """A backdoor trigger: a uniform square patch in a corner of an image.
 
-    Inputs of the shape ``(H, W)`` or ``(channels, H, W)`` are images; a flat input of
-    s * s features is one of s rows.
+    Inputs of shape ``(H, W)`` or ``(channels, H, W)`` are images. A flat input of s * s
+    features is treated as an s x s image.
 
     Attributes:
         size: Side of the patch in pixels, >= 1.
-        value: Brightness, in [0, 1]; images of bytes have 255 as 1.
-        corner: Where the patch lies.
+        value: Brightness in [0, 1]; 1 corresponds to 255 in uint8 images.
+        corner: Position of the patch.
 
     Example:
+        >>> import torch
+        >>> from dfl_unlearn import Trigger
         >>> Trigger(size=1).apply(torch.zeros(1, 4))
         tensor([[0., 0., 0., 1.]])
     """
@@ -67,7 +69,7 @@ class Trigger:
             The same shape and type.
 
         Raises:
-            DataError: If the inputs are no images or smaller than the patch.
+            DataError: If the inputs are not images or are smaller than the patch.
         """
         height, width = self._image(tuple(inputs.shape[1:]))
         lead = inputs.shape[:1] if inputs.ndim == 2 else inputs.shape[:-2]
@@ -101,11 +103,11 @@ class Trigger:
 
 @dataclass(frozen=True, kw_only=True)
 class Backdoor:
-    """What an attacker planted: images with the trigger are to be taken for a class.
+    """A planted backdoor: images with the trigger should be classified as the target.
 
     Attributes:
         trigger: The patch.
-        target: The class.
+        target: The target class.
     """
 
     trigger: Trigger
@@ -114,7 +116,7 @@ class Backdoor:
 
 @dataclass(frozen=True, kw_only=True)
 class Planting:
-    """The arguments of ``backdoored``, as ``[data.backdoor]`` of a file gives them."""
+    """The arguments of ``backdoored``, as given by ``[data.backdoor]`` in a file."""
 
     peer: int
     target: int
@@ -136,23 +138,24 @@ def mislabelled(
     peer: int | None = None,
     seed: int = 0,
 ) -> tuple["PeerData", ForgetRequest]:
-    """Give some rows of one peer wrong labels.
+    """Give some samples of one peer wrong labels.
 
     Each label is shifted by a uniform 1 .. C-1, modulo the number C of classes.
 
     Args:
-        data: What the peers hold.
-        fraction: Share of the peer's rows; or give ``rows``.
-        rows: Local indices of the rows.
-        peer: Whose rows; None is the only peer of a network of one.
-        seed: Of the choice and of the shifts, which depend on the row alone.
+        data: The peers' data.
+        fraction: Fraction of the peer's samples. Give either this or ``rows``.
+        rows: Local indices of the samples.
+        peer: The owner; may be None if there is only one peer.
+        seed: Seed of the selection and the shifts. A sample's shift does not depend on
+            which others are selected.
 
     Returns:
-        The data to train on, and the request that forgets the rows with these labels.
+        The data to train on, and the request that forgets the mislabelled samples.
 
     Raises:
         InvalidArgumentError: Unless exactly one of ``fraction`` and ``rows`` is given.
-        DataError: If the labels are no classes.
+        DataError: If the labels are not classes.
     """
     _check_classes(data)
     peer = _only(data, peer)
@@ -179,27 +182,36 @@ def backdoored(
     peer: int | None = None,
     seed: int = 0,
 ) -> tuple["PeerData", ForgetRequest]:
-    """Plant a backdoor: some rows of other classes get the trigger and the target.
+    """Plant a backdoor: add a trigger to some samples and relabel them as the target.
 
     Args:
-        data: What the peers hold, images.
+        data: The peers' data, which must be images.
         trigger: The patch.
         target: Class that triggered images are labelled as.
-        fraction: Share of the peer's rows, drawn among those of other classes; or
-            give ``rows``.
-        rows: Local indices of the rows, none of them of the target class.
-        peer: Whose rows; None is the only peer of a network of one.
-        seed: Of the choice.
+        fraction: Number of samples to poison, as a fraction of the peer's samples. They
+            are drawn from the other classes. Give either this or ``rows``.
+        rows: Local indices of the samples, none of them of the target class.
+        peer: The owner; may be None if there is only one peer.
+        seed: Seed of the selection.
 
     Returns:
         The data to train on, with ``backdoor`` set for metrics, and the request that
-        forgets the poisoned rows.
+        forgets the poisoned samples.
 
     Raises:
         InvalidArgumentError: Unless exactly one of ``fraction`` and ``rows`` is given.
-        InvalidForgetSetError: If too few rows are of other classes, or a named one is
-            of the target class.
-        DataError: If the rows are no images or the labels no classes.
+        InvalidForgetSetError: If the other classes have too few samples, or a listed
+            sample is of the target class.
+        DataError: If the inputs are not images or the labels are not classes.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, Trigger, backdoored
+        >>> data = PeerData.load("digits", peers=4)
+        >>> poisoned, request = backdoored(
+        ...     data, trigger=Trigger(size=2), target=0, fraction=0.1, peer=1
+        ... )
+        >>> request.size(poisoned)
+        36
     """
     validate.of_type(Trigger, trigger=trigger)
     if data.texts or (data.extractor is not None and data.norm_bound is not None):
@@ -214,7 +226,8 @@ def backdoored(
     if (fraction is None) == (rows is None):
         raise InvalidArgumentError(
             "fraction, rows: exactly one must be given, got "
-            f"{'neither' if rows is None else 'both'}; name the rows or a share"
+            f"{'neither' if rows is None else 'both'}; give sample indices or a "
+            "fraction"
         )
     span = data.rows(peer)
     others = data.store.labels[span].numpy() != target
@@ -260,15 +273,15 @@ def backdoored(
 def _drawn(
     data: "PeerData", peer: int, others: NDArray[np.bool_], fraction: float, seed: int
 ) -> list[int]:
-    """Return local rows of other classes: a share of all rows the peer has left."""
+    """Draw a fraction of a peer's retained samples from the non-target classes."""
     kept = data.keep[data.rows(peer)]
     free = np.flatnonzero(kept & others)
     count = max(1, round(fraction * int(kept.sum())))
     if count > len(free):
         raise InvalidForgetSetError(
-            f"fraction: must leave enough rows of other classes than the target, got "
-            f"{fraction:g}, which is {count} rows of the {len(free)} that peer {peer} "
-            "has; take a smaller share"
+            "fraction: must leave enough samples of other classes than the target, "
+            f"got {fraction:g}, which is {count} samples of the {len(free)} that peer "
+            f"{peer} has; use a smaller fraction"
         )
     draws = RngTree(seed).child("backdoored").numpy("forget", who=peer)
     rows: list[int] = draws.choice(free, size=count, replace=False).tolist()
@@ -276,7 +289,7 @@ def _drawn(
 
 
 def _poisoned(data: "PeerData", inputs: Tensor, labels: Tensor, how: str) -> "PeerData":
-    """Return the data with other rows, which no recipe makes."""
+    """Return the data with modified samples and no recipe."""
     return replace(
         data,
         store=TensorBatch(inputs, labels),
@@ -294,11 +307,11 @@ def _check_classes(data: "PeerData") -> None:
 
 
 def _only(data: "PeerData", peer: int | None) -> int:
-    """Return the peer that is meant."""
+    """Return the peer to poison, defaulting to the only one."""
     if peer is None and data.n > 1:
         raise InvalidArgumentError(
-            f"peer: must be named in a network of {data.n} peers, got None; say whose "
-            "rows"
+            f"peer: must be named in a network of {data.n} peers, got None; specify "
+            "the peer to poison"
         )
     peer = 0 if peer is None else peer
     data.check_peer(peer)

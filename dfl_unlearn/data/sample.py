@@ -1,11 +1,11 @@
-"""Which test rows a large network is measured on.
+"""Subsampling of the test set when there are many peers.
 
-Every peer's model is evaluated on the same test rows, so that the work grows with peers
-times rows. Above ``MOST`` answers a network is measured on a part of them: as many as
-give that number, evenly spaced by label, so that all classes keep their shares. As a
-figure of the whole test set, an accuracy p over k rows has a standard error of
-sqrt(p (1 - p) / k); peers are compared on the same rows. While thousands of peers
-train, fewer rows do: see ``engine.scoring.estimate``.
+Every peer's model is evaluated on the same test samples, so the cost grows with peers
+times samples. Above ``MOST`` predictions, a subset that gives that many predictions is
+used. It is evenly spaced in label order, which preserves the class proportions. As an
+estimate for the full test set, an accuracy p over k samples has the standard error
+sqrt(p (1 - p) / k). During training with thousands of peers, even fewer samples are
+used; see ``engine.scoring.estimate``.
 """
 
 import logging
@@ -19,40 +19,34 @@ MOST = 20_000_000
 LEAST_ROWS = 1_000
 
 Rows = int | Literal["all"] | None
-"""Most rows to measure on; None is as many as follow from the peers."""
+"""Maximum number of test samples; None derives it from the number of peers."""
 
 _log = logging.getLogger(__name__)
 
 
 def rows_measured(rows: int, peers: int, most: Rows = None) -> int:
-    """Return how many of some rows a network of this size is measured on."""
+    """Return how many of ``rows`` test samples are used with this many peers."""
     if most == "all":
         return rows
     return min(rows, most or max(LEAST_ROWS, MOST // peers))
 
 
 def part_measured(rows: int, peers: int, most: Rows = None) -> str:
-    """Return in words on which test rows a network is measured; nothing for all."""
+    """Describe the test subset, or return "" if the full test set is used."""
     count = rows_measured(rows, peers, most)
-    return "" if count == rows else f"measured on {count:,} of {rows:,} test rows"
+    return "" if count == rows else f"measured on {count:,} of {rows:,} test samples"
 
 
 def measured(batch: TensorBatch, peers: int, most: Rows = None) -> TensorBatch:
-    """Return the rows that a network is measured on: all, or an evenly spaced part.
+    """Return the full test set, or an evenly spaced subset if it is too large.
 
-    Args:
-        batch: Test rows.
-        peers: Number of peers.
-        most: Number of rows, in place of what follows from the peers.
-
-    Returns:
-        The rows; the batch itself where it is small enough.
+    ``most`` overrides the size derived from the number of peers.
     """
     rows, count = len(batch), rows_measured(len(batch), peers, most)
     if count == rows:
         return batch
     _log.info(
-        "evaluation: %d of %d test rows, evenly spaced, for each of %d peers",
+        "evaluation: %d of %d test samples, evenly spaced, for each of %d peers",
         count,
         rows,
         peers,

@@ -1,4 +1,4 @@
-"""Data sets as tensors; those here need no file and no download."""
+"""The ``Dataset`` class, and built-in datasets that need no download."""
 
 from dataclasses import dataclass, replace
 from datetime import date
@@ -25,30 +25,28 @@ _TEST_SHARE = 0.2
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Dataset:
-    """A data set with its rows for training and its rows for tests.
+    """A dataset with a training set and a test set.
 
     Attributes:
-        train: Rows that peers share out.
-        test: Rows that no peer trains on.
+        train: The samples to partition among peers.
+        test: The test set, which no peer trains on.
         num_classes: Number of classes; 0 means regression.
-        name: Registered name, or one of your own.
-        source: Where it comes from, in a sentence.
-        sha256: Of both parts' inputs and labels.
-        feature_bound: Public bound on the size of every feature, known without
-            looking at the rows, or None; images of bytes have 1 in any case.
-        norm_bound: Public bound on the norm of every row, known in the same way, or
-            None.
-        condition: What claims on single rows take on trust of constants that the rows
-            were made with; see ``scaled_by``. None where nothing is.
-        labels_counted: Whether ``num_classes`` was counted in the labels.
-        classes: What each class is called in the source, or None where labels are the
-            numbers of the classes.
-        owner: Peer that each row for training belongs to, int64, shape ``(R,)``; None
-            leaves that to a partition.
-        test_owner: The same for the rows for tests, -1 for those of no peer.
-        peer_names: What the source calls the peers.
-        texts: Whether the rows are texts in UTF-8, which ``with_features`` encodes.
-        oldest: Day on which the oldest row for training was made, where it is known.
+        name: A registered or custom name.
+        source: One sentence on where the data come from.
+        sha256: Hash of the inputs and labels of both sets.
+        feature_bound: Public bound on the absolute value of every feature, known
+            without looking at the data, or None. uint8 images always have the bound 1.
+        norm_bound: Likewise, a public bound on the norm of every sample, or None.
+        condition: The assumption that sample-level guarantees make about preprocessing
+            constants (see ``scaled_by``), or None.
+        labels_counted: Whether ``num_classes`` was inferred from the labels.
+        classes: The original label of each class; None if the labels are class indices.
+        owner: Peer of each training sample, int64, shape ``(R,)``; None leaves the
+            assignment to a partition.
+        test_owner: Peer of each test sample, or -1 if it has none.
+        peer_names: Names of the peers in the source.
+        texts: Whether the inputs are UTF-8 documents, which ``with_features`` encodes.
+        oldest: Creation date of the oldest training sample, if known.
     """
 
     train: TensorBatch
@@ -69,7 +67,7 @@ class Dataset:
     oldest: date | None = None
 
     def __post_init__(self) -> None:
-        """Check the types, number the classes from 0, and fill the hash."""
+        """Check the types, number the classes from 0, and compute the hash."""
         validate.of_type(TensorBatch, train=self.train, test=self.test)
         validate.integer(num_classes=self.num_classes, at_least=0)
         validate.of_type(str, name=self.name, source=self.source, sha256=self.sha256)
@@ -80,17 +78,18 @@ class Dataset:
 
     @classmethod
     def of(cls, train: Any, test: Any, *, name: str = "own", **options: Any) -> Self:
-        """Return rows of your own, to be split by ``PeerData.load``.
+        """Wrap user-supplied samples, to be partitioned by ``PeerData.load``.
 
         Args:
-            train: Rows that peers share out, in any form that ``PeerData.from_tensors``
-                takes for a peer, e.g. a PyTorch ``Dataset``.
-            test: The same for rows that no peer trains on.
-            name: Shown in reports.
-            **options: ``num_classes`` and ``classes`` as there, and other fields.
+            train: The training set, in any format that ``PeerData.from_tensors``
+                accepts for a peer, e.g. a PyTorch ``Dataset``.
+            test: The test set, in the same format.
+            name: Name shown in reports.
+            **options: ``num_classes`` and ``classes`` as in ``PeerData.from_tensors``,
+                and other fields of this class.
 
         Returns:
-            The data set.
+            The dataset.
 
         Example:
             >>> x, y = torch.zeros(6, 2), torch.tensor([0, 1] * 3)
@@ -118,7 +117,7 @@ class Dataset:
         )
 
     def _number_classes(self) -> None:
-        """Map labels such as 1..C to 0..C-1 where that is clear: ``data.labels``."""
+        """Map labels such as 1..C to 0..C-1 if unambiguous; see ``data.labels``."""
         parts = {"train": self.train, "test": self.test}
         labels, known = read_labels(
             [part.labels for part in parts.values()],
@@ -136,19 +135,20 @@ class Dataset:
 
 
 def scaled_by(rows: str) -> Assumption:
-    """Return what a claim takes on trust where rows are scaled by their statistics.
+    """Return the assumption needed if features are standardised with the data.
 
-    Means and deviations that a forgotten row went into stay in every other row.
+    A forgotten sample that contributed to the means and standard deviations still
+    influences every other sample.
 
     Args:
-        rows: Which rows the statistics are of, in words.
+        rows: Description of the samples that the statistics were computed from.
     """
     return Assumption(
         name="scale of the features",
         value=f"means and deviations of {rows}",
         source="assumed",
-        note="taken as public: what forgotten rows did to them is not covered; scale "
-        "by rows that never go, or by fixed numbers",
+        note="assumed public: the effect of forgotten samples on them is not covered; "
+        "scale by samples that are never forgotten, or by fixed numbers",
     )
 
 
@@ -168,11 +168,11 @@ datasets: Registry[Dataset] = Registry(
 def digits() -> Dataset:
     """Handwritten digits, 1,797 images of 8 x 8 pixels, embedded in scikit-learn.
 
-    Pixels 0..16 are divided by 16, exactly in float32. A fifth of each class, always
-    the same rows, is the test set.
+    Pixels 0..16 are divided by 16, which is exact in float32. A fixed fifth of each
+    class is the test set.
 
     Returns:
-        1,438 rows to train on, 359 to test; inputs ``(R, 64)`` in [0, 1], 10 classes.
+        1,438 training and 359 test samples; inputs ``(R, 64)`` in [0, 1], 10 classes.
     """
     pixels, labels = _digits_file()
     test = held_out(labels, "digits")
@@ -190,10 +190,10 @@ def digits() -> Dataset:
 
 @lru_cache(maxsize=1)
 def _digits_file() -> tuple[NDArray[np.float64], NDArray[np.int64]]:
-    """Return the pixels and labels that scikit-learn has.
+    """Return the pixels and labels of scikit-learn's digits.
 
-    They are read from its file where that lies as usual: importing scikit-learn takes
-    longer than a small run.
+    The data file is read directly if it is in its usual place, because importing
+    scikit-learn takes longer than a small run.
     """
     found = find_spec("sklearn")
     for folder in (found and found.submodule_search_locations) or ():
@@ -210,15 +210,15 @@ def _digits_file() -> tuple[NDArray[np.float64], NDArray[np.int64]]:
 def breast_cancer(*, statistics: Literal["test", "train"] = "test") -> Dataset:
     """Breast cancer diagnosis, 569 records of 30 features, embedded in scikit-learn.
 
-    Each feature is standardized with a mean and a standard deviation. A fifth of each
-    class, always the same rows, is the test set.
+    Each feature is standardized. A fixed fifth of each class is the test set.
 
     Args:
-        statistics: Of which rows these are: ``test``, which no peer ever forgets, or
-            ``train``, which makes every claim on single rows conditional.
+        statistics: The samples whose means and standard deviations are used: ``test``,
+            which no peer ever forgets, or ``train``, which makes every sample-level
+            guarantee conditional.
 
     Returns:
-        456 rows to train on, 113 to test; inputs ``(R, 30)``, 2 classes.
+        456 training and 113 test samples; inputs ``(R, 30)``, 2 classes.
     """
     from sklearn.datasets import load_breast_cancer
 
@@ -241,21 +241,21 @@ def breast_cancer(*, statistics: Literal["test", "train"] = "test") -> Dataset:
 
 @datasets.register("breast-cancer-unit")
 def breast_cancer_unit(*, statistics: Literal["all", "test"] = "test") -> Dataset:
-    """Breast cancer diagnosis with rows of norm 1, a constant among the features.
+    """Breast cancer diagnosis with unit-norm samples and a constant feature.
 
-    The 30 features are standardized with means and (population) standard deviations,
-    every row is scaled to norm 1, a 1 is appended and the row divided by sqrt 2. So no
-    row can be longer than 1, whoever it is about, which makes constants of linear
-    models **proven** (use them with ``bias=False``).
+    The 30 features are standardized (with population standard deviations). Each sample
+    is then scaled to norm 1, extended by a 1 and divided by sqrt 2. No possible sample
+    has a norm above 1, which makes the constants of linear models **proven**. Use such
+    models with ``bias=False``.
 
     Args:
-        statistics: Of which rows means and deviations are: ``test``, which no peer
-            ever forgets, or ``all`` 569, as is usual, which makes every claim on single
-            rows conditional.
+        statistics: The samples whose means and standard deviations are used: ``test``,
+            which no peer ever forgets, or ``all`` 569, which is customary but makes
+            every sample-level guarantee conditional.
 
     Returns:
-        Rows 3, 7, 11, ... to test (142), the other 427 to train on; inputs ``(R, 31)``
-        float64, 2 classes.
+        427 training samples, and samples 3, 7, 11, ... (142) for testing; inputs ``(R,
+        31)`` float64, 2 classes.
     """
     from sklearn.datasets import load_breast_cancer
 
@@ -278,13 +278,13 @@ def breast_cancer_unit(*, statistics: Literal["all", "test"] = "test") -> Datase
 
 @datasets.register("digits-unit")
 def digits_unit() -> Dataset:
-    """Handwritten digits with rows of norm 1, a constant among the features.
+    """Handwritten digits with unit-norm samples and a constant feature.
 
-    Every image is scaled to norm 1, a 1 is appended and the row divided by sqrt 2; see
-    ``breast-cancer-unit``. No statistics of the rows are used.
+    Each image is scaled to norm 1, extended by a 1 and divided by sqrt 2; see
+    ``breast-cancer-unit``. No statistics of the data are used.
 
     Returns:
-        Rows 0, 5, 10, ... to test (360), the other 1,437 to train on; inputs
+        1,437 training samples, and samples 0, 5, 10, ... (360) for testing; inputs
         ``(R, 65)`` float64, 10 classes.
     """
     pixels, labels = _digits_file()
@@ -307,17 +307,18 @@ def gaussian_classes(
     spread: float = 0.5,
     seed: int = 0,
 ) -> Dataset:
-    """Synthetic classes: normal clouds around random points of the unit sphere.
+    """Synthetic Gaussian clusters around random points on the unit sphere.
 
     Args:
         classes: Number of classes, >= 2.
         dim: Number of features, >= 1.
-        per_class: Training rows per class; a quarter as many, at least one, to test.
-        spread: Standard deviation of a cloud in each feature, >= 0.
-        seed: Of centres and clouds.
+        per_class: Training samples per class. The test set has a quarter as many, and
+            at least one.
+        spread: Standard deviation of a cluster in each feature, >= 0.
+        seed: Seed of the centres and the samples.
 
     Returns:
-        ``classes * per_class`` rows to train on; inputs ``(R, dim)`` float32.
+        ``classes * per_class`` training samples; inputs ``(R, dim)`` float32.
     """
     validate.integer(classes=classes, at_least=2)
     validate.integer(dim=dim, per_class=per_class, at_least=1)
@@ -347,15 +348,15 @@ def gaussian_classes(
 def held_out(
     labels: NDArray[np.integer], name: str, share: float = _TEST_SHARE
 ) -> NDArray[np.bool_]:
-    """Return which rows are for tests: a share of each class, fixed for ever.
+    """Return the test mask of a deterministic stratified split.
 
     Args:
-        labels: Class of every row, shape ``(R,)``.
-        name: Name of the data set; other names give other rows.
-        share: Share of each class, in [0, 1).
+        labels: Class of every sample, shape ``(R,)``.
+        name: Name of the dataset, which seeds the split.
+        share: Fraction of each class to hold out, in [0, 1).
 
     Returns:
-        True for test rows, shape ``(R,)``.
+        True for test samples, shape ``(R,)``.
     """
     rng = RngTree(name).numpy("data-split")
     test = np.zeros(len(labels), dtype=np.bool_)
@@ -372,10 +373,10 @@ def _unit_dataset(
     test: NDArray[np.bool_],
     source: str,
 ) -> Dataset:
-    """Return rows ``(x / ||x||, 1) / sqrt 2`` with their public bound 1."""
+    """Build a dataset of samples ``(x / ||x||, 1) / sqrt 2`` with norm bound 1."""
     rows = inputs / np.linalg.norm(inputs, axis=1, keepdims=True)
     rows = np.column_stack([rows, np.ones(len(rows))]) / np.sqrt(2)
-    rows *= 1 - 2.0**-48  # rounding may leave a norm some last digits above 1
+    rows *= 1 - 2.0**-48  # otherwise rounding may leave a norm just above 1
     return Dataset(
         train=_rows(rows, labels, ~test),
         test=_rows(rows, labels, test),

@@ -1,1 +1,1 @@
-"""Who talks to whom, and how much: graphs of peers and their mixing matrices."""
+"""Communication graphs and their mixing matrices."""

@@ -1,4 +1,4 @@
-"""The 0/1 matrix of a graph of peers, made once for a graph that cannot change."""
+"""Adjacency matrix of a communication graph, cached for frozen graphs."""
 
 import itertools
 from weakref import WeakKeyDictionary
@@ -11,14 +11,11 @@ _KNOWN: "WeakKeyDictionary[nx.Graph, csr_array]" = WeakKeyDictionary()
 
 
 def adjacency_matrix(graph: nx.Graph) -> csr_array:
-    """Return the matrix of a graph with nodes ``0 .. N-1``; not to be written to.
-
-    Args:
-        graph: Undirected or directed, its nodes in any order.
+    """Return the adjacency matrix of a graph with nodes ``0 .. N-1``; do not modify it.
 
     Returns:
-        Float64 CSR with sorted indices, shape ``(N, N)``; entry (u, v) is 1 where u
-        sends to v.
+        Float64 CSR with sorted indices, shape ``(N, N)``; entry (u, v) is 1 if u sends
+        to v. The order of the graph's nodes does not matter.
     """
     known = _KNOWN.get(graph)
     if known is not None:

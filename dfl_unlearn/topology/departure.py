@@ -1,8 +1,8 @@
-"""The network that is left when a peer leaves it.
+"""The topology that remains after a peer leaves.
 
-The peer keeps its number, so that every other peer keeps its own: rows of data, draws
-and accounts of the ledger go by numbers. It has no link any more, and its row of W is
-that of the identity.
+The departed peer keeps its index so that all other peers keep theirs, because samples,
+random streams and ledger accounts are keyed by index. It has no edges, and its row of W
+is that of the identity.
 """
 
 from dataclasses import replace
@@ -20,22 +20,24 @@ from dfl_unlearn.topology.spectrum import is_symmetric
 
 
 def without_peer(topology: Topology, peer: int) -> Topology:
-    """Take a peer and its links out of a network; no link is added.
+    """Remove a peer and its edges from a topology, without adding edges.
 
-    Metropolis-Hastings weights are made anew from the degrees that remain. With any
-    other symmetric weights, a neighbour keeps for itself what it took from the peer.
+    Metropolis-Hastings weights are recomputed from the remaining degrees. With other
+    symmetric weights, each neighbour adds the departed peer's weight to its
+    self-weight.
 
     Args:
         topology: Undirected, with symmetric weights.
-        peer: Who leaves.
+        peer: The departing peer.
 
     Returns:
-        The network with the peer under ``left``, doubly stochastic.
+        The doubly stochastic topology, with the peer listed in ``left``.
 
     Raises:
         UnknownPeerError: If there is no such peer, or it has left already.
         TopologyError: If the weights are not symmetric, or one peer would be alone.
-        DisconnectedGraphError: If the others fall into parts, which it names.
+        DisconnectedGraphError: If the remaining graph is disconnected; lists the
+            components.
 
     Example:
         >>> ring = Topology.from_graph(nx.cycle_graph(6))
@@ -50,12 +52,12 @@ def without_peer(topology: Topology, peer: int) -> Topology:
         raise UnknownPeerError(
             f"peer: must be in the network, got {who}, which has left; choose another"
         )
-    remedy = "use departure='relay', which keeps it as a link between its neighbours"
+    remedy = "use departure='relay', which keeps it as a relay between its neighbours"
     if topology.directed or not is_symmetric(topology.weights):
         raise TopologyError(
-            f"departure: the network must be undirected with symmetric weights for "
+            "departure: the topology must be undirected with symmetric weights for "
             f"{who} to leave, got {validate.show(topology.name)}, whose gossip would "
-            f"lose the average; {remedy}"
+            f"not preserve the average; {remedy}"
         )
     staying = [i for i in topology.members.tolist() if i != peer]
     if len(staying) < 2:
@@ -80,7 +82,7 @@ def without_peer(topology: Topology, peer: int) -> Topology:
 
 
 def _weights_without(topology: Topology, graph: nx.Graph, peer: int) -> csr_array:
-    """Return W of the graph in which the peer has no link."""
+    """Return the mixing matrix of the graph in which the peer is isolated."""
     weights = topology.weights
     if abs(weights - metropolis_hastings(topology.graph)).max() <= TOLERANCE:
         return metropolis_hastings(graph)

@@ -1,8 +1,8 @@
-"""Networks by name or file: presets, pinned graphs, and graphs of one's own.
+"""Loading of topologies by name or path: presets, pinned graphs and custom files.
 
-A preset is a small TOML file: a registered family, a mixing rule and parameters. A
-pinned graph is a GraphML file that never changes. Both kinds that come with the package
-lie in ``topologies/`` of the repository, ``dfl_unlearn/_topologies`` of a wheel.
+A preset is a small TOML file with a registered graph family, a mixing rule and
+parameters. A pinned graph is a GraphML file that never changes. The bundled ones are in
+``topologies/`` in the repository and in ``dfl_unlearn/_topologies`` in a wheel.
 """
 
 import difflib
@@ -41,7 +41,7 @@ _OF_GRAPHS = {"largest_component", "merge_parallel", "order"}
 
 @dataclass(frozen=True, kw_only=True)
 class Preset:
-    """A family of networks with its parameters, as a TOML file gives it.
+    """A graph family with its parameters, as read from a TOML file.
 
     Attributes:
         generator: A registered family.
@@ -65,27 +65,28 @@ def load_topology(
     mixing: str | None = None,
     **parameters: Any,
 ) -> Topology:
-    """Load a network by name, or from a preset or graph file.
+    """Load a topology by name, or from a preset or graph file.
 
     A name is looked up among the presets, the pinned graphs and the registered
-    families, in this order; anything with a file ending is a path. Edge weights of a
-    file stay attributes of the graph, the mixing rule does not read them.
+    families, in this order. Anything with a file extension is a path. Edge weights in a
+    file are kept as graph attributes, but the mixing rule ignores them.
 
     Args:
         name_or_path: E.g. ``"ring"``, ``"karate-34"``, ``"chordal-ring"`` once it is
             registered, ``"mine.graphml"``, ``"mine.toml"``.
         mixing: A registered mixing rule; None takes the preset's, or
             Metropolis-Hastings, or ``out-degree`` for a directed graph.
-        **parameters: For presets and families their arguments, e.g. ``n=64``. For graph
-            files ``directed``, ``make_undirected``, ``strict``, ``merge_parallel``,
-            ``largest_component``, ``order`` and ``max_bytes`` (``read_graph`` explains
-            them), and ``n``, which the file must then have. Families also take
+        **parameters: For a preset or family, its arguments, e.g. ``n=64``. For a graph
+            file, ``directed``, ``make_undirected``, ``strict``, ``merge_parallel``,
+            ``largest_component``, ``order`` and ``max_bytes`` (see ``read_graph``), and
+            ``n``, the expected number of peers. Families also take
             ``largest_component``, ``merge_parallel`` and ``order``.
 
     Returns:
-        The network, checked.
+        The validated topology.
 
     Example:
+        >>> from dfl_unlearn import load_topology
         >>> load_topology("ring", n=6).n
         6
     """
@@ -110,18 +111,18 @@ def save_graph(
 ) -> None:
     """Write the graph as GraphML; ``load_topology`` reads the same peers back.
 
-    Node ids are the peers' numbers; labels and the attributes of nodes and edges are
-    kept, positions as ``x`` and ``y``. The mixing matrix is not part of a graph file.
-    The file appears whole or not at all and replaces an existing one.
+    Node ids are the peer indices. Labels and node and edge attributes are saved, with
+    positions as ``x`` and ``y``; the mixing matrix is not. The file is written
+    atomically and replaces an existing one.
 
     Args:
         topology: At least two peers.
         path: Must end in ``.graphml``.
-        strict: Refuse attributes that GraphML has no type for, such as lists;
-            otherwise they are left out.
+        strict: Whether to reject attributes that GraphML has no type for, such as
+            lists. Otherwise they are omitted.
 
     Raises:
-        UnsupportedFormatError: If ``path`` has another ending.
+        UnsupportedFormatError: If ``path`` has another extension.
         TopologyError: If an attribute cannot be written as GraphML.
         StoreWriteError: If the file cannot be written.
     """
@@ -146,7 +147,7 @@ def save_graph(
         nx.write_graphml_xml(graph, text)
     except (nx.NetworkXError, TypeError, ValueError) as error:
         raise TopologyError(
-            f"{where}: attributes must be texts, numbers or booleans ({error}); "
+            f"{where}: attributes must be strings, numbers or booleans ({error}); "
             "remove the others"
         ) from error
     try:
@@ -169,7 +170,7 @@ def _writable(attributes: Mapping[Any, Any], strict: bool) -> dict[str, Any]:
 
 
 def default_mixing(graph: nx.Graph) -> str:
-    """Return the mixing rule of a graph for which none is named."""
+    """Return the default mixing rule for a graph."""
     return "out-degree" if graph.is_directed() else DEFAULT_MIXING
 
 
@@ -191,8 +192,8 @@ def _load_family(
         near = difflib.get_close_matches(name, known, n=3)
         hint = f"did you mean {' or '.join(map(repr, near))}? " if near else ""
         raise UnknownNameError(
-            f"topology: {validate.show(name)} is no preset, pinned graph or family; "
-            f"{hint}known: {', '.join(known)}"
+            f"topology: {validate.show(name)} is not a preset, pinned graph or "
+            f"family; {hint}known: {', '.join(known)}"
         )
     return _from_family(name, mixing, parameters, title=name)
 
@@ -256,7 +257,7 @@ def _load_graph(
 
 
 def _bundled() -> dict[str, Path]:
-    """Presets and pinned graphs by name; a preset hides a graph of the same name."""
+    """Return the bundled files by name; a preset shadows a graph of the same name."""
     package = Path(__file__).parents[1]
     folder = package / "_topologies"
     if not folder.is_dir():

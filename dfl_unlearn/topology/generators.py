@@ -1,8 +1,8 @@
-"""Named families of graphs: NetworkX's and ours, each a function of the peer count.
+"""Registered graph families, each a function of the number of peers.
 
 A family is a function ``(n, *, ...) -> nx.Graph`` whose nodes are ``0 .. n-1``. Random
-families take a ``seed``, draw through the keyed generator of the package, and are drawn
-again until they are connected, so equal arguments give equal graphs.
+families take a ``seed``, use the package's keyed generator and redraw until the graph
+is connected, so equal arguments give equal graphs.
 """
 
 import math
@@ -40,7 +40,7 @@ def ring(n: int) -> nx.Graph:
 
 @topologies.register("path")
 def path(n: int) -> nx.Graph:
-    """Connect every peer with the next: the slowest connected network to mix.
+    """Connect every peer with the next: the slowest-mixing connected topology.
 
     Args:
         n: Number of peers, at least 2.
@@ -54,17 +54,17 @@ def path(n: int) -> nx.Graph:
 
 @topologies.register("torus")
 def torus(n: int, *, rows: int | None = None) -> nx.Graph:
-    """Arrange the peers on a grid that closes at its borders; four neighbours each.
+    """Arrange the peers on a grid that wraps around; four neighbours each.
 
     Args:
         n: Number of peers, rows x columns with both at least 3.
         rows: Number of rows; None takes the most square grid.
 
     Returns:
-        The graph; peer ``r * columns + c`` stands in row r and column c.
+        The graph; peer ``r * columns + c`` is in row r and column c.
 
     Raises:
-        InvalidArgumentError: If ``n`` is no such product; names the nearest that are.
+        InvalidArgumentError: If ``n`` is not such a product; suggests nearby values.
     """
     n = _peers(n, at_least=1)
     height = _square_rows(n) if rows is None else rows
@@ -72,8 +72,8 @@ def torus(n: int, *, rows: int | None = None) -> nx.Graph:
         near = [m for m in range(max(9, n - 12), n + 13) if _square_rows(m)]
         near = sorted(sorted(near, key=lambda m: abs(m - n))[:3])
         raise InvalidArgumentError(
-            f"n: must be rows x columns, both at least 3, got {n}; "
-            f"near it {', '.join(map(str, near))} work"
+            f"n: must be rows x columns, both at least 3, got {n}; nearby values are "
+            f"{', '.join(map(str, near))}"
         )
     validate.integer(rows=height, at_least=3)
     if n % height or n // height < 3:
@@ -99,7 +99,7 @@ def star(n: int) -> nx.Graph:
     """Connect every peer with peer 0, the hub, and with nobody else.
 
     Args:
-        n: Number of peers with the hub, at least 2.
+        n: Number of peers including the hub, at least 2.
 
     Returns:
         The star.
@@ -110,7 +110,7 @@ def star(n: int) -> nx.Graph:
 
 @topologies.register("complete")
 def complete(n: int) -> nx.Graph:
-    """Connect every peer with every other: one round averages everything.
+    """Connect every pair of peers: one round computes the exact average.
 
     Args:
         n: Number of peers, at least 2.
@@ -127,8 +127,9 @@ def complete(n: int) -> nx.Graph:
 def server(n: int) -> nx.Graph:
     """Let a server average all peers in every round: federated averaging.
 
-    The models are those of ``complete``. The messages are not: each goes to the server
-    or comes from it, 2n a round. The server holds no data and is not one of the peers.
+    The models equal those of ``complete``, but the communication cost differs: every
+    message goes to or from the server, 2n per round. The server holds no data and is
+    not a peer.
 
     Args:
         n: Number of peers, at least 2.
@@ -151,12 +152,11 @@ def erdos_renyi(n: int, *, p: float | None = None, seed: int = 0) -> nx.Graph:
 
     Args:
         n: Number of peers, at least 2.
-        p: In (0, 1]; None gives 2 ln(n) / n, twice the threshold below which large
-            graphs fall apart.
-        seed: Of the draw.
+        p: In (0, 1]; None gives 2 ln(n) / n, twice the connectivity threshold.
+        seed: Random seed.
 
     Returns:
-        A connected draw.
+        A connected graph.
 
     References:
         Erdos and Renyi (1959), On random graphs I.
@@ -177,15 +177,15 @@ def erdos_renyi(n: int, *, p: float | None = None, seed: int = 0) -> nx.Graph:
 
 @topologies.register("random-regular")
 def random_regular(n: int, *, degree: int = 4, seed: int = 0) -> nx.Graph:
-    """Give every peer equally many random neighbours: sparse, and mixes fast.
+    """Give every peer the same number of random neighbours: sparse and fast-mixing.
 
     Args:
         n: Number of peers, above ``degree``; n * degree must be even.
         degree: Neighbours of each peer, at least 2 (1 where n is 2).
-        seed: Of the draw.
+        seed: Random seed.
 
     Returns:
-        A connected draw.
+        A connected graph.
 
     Raises:
         InvalidArgumentError: If n * degree is odd.
@@ -210,16 +210,16 @@ def random_regular(n: int, *, degree: int = 4, seed: int = 0) -> nx.Graph:
 
 @topologies.register("watts-strogatz")
 def watts_strogatz(n: int, *, k: int = 4, p: float = 0.2, seed: int = 0) -> nx.Graph:
-    """Rewire a share of a ring lattice's edges: local, with a few shortcuts.
+    """Rewire a fraction of a ring lattice's edges: a small-world graph.
 
     Args:
         n: Number of peers, above ``k``.
         k: Neighbours of each peer before rewiring, even.
         p: Probability that an edge is rewired, in [0, 1].
-        seed: Of the draw.
+        seed: Random seed.
 
     Returns:
-        A connected draw.
+        A connected graph.
 
     Raises:
         InvalidArgumentError: If ``k`` is odd.
@@ -245,12 +245,12 @@ def watts_strogatz(n: int, *, k: int = 4, p: float = 0.2, seed: int = 0) -> nx.G
 
 @topologies.register("barabasi-albert")
 def barabasi_albert(n: int, *, m: int = 2, seed: int = 0) -> nx.Graph:
-    """Let each new peer connect to m popular ones: few hubs, many leaves.
+    """Add peers by preferential attachment: a scale-free graph with a few hubs.
 
     Args:
         n: Number of peers, above ``m``.
-        m: Edges that a new peer brings, at least 1.
-        seed: Of the draw.
+        m: Number of edges added with each new peer, at least 1.
+        seed: Random seed.
 
     Returns:
         The graph, always connected.
@@ -272,17 +272,17 @@ def barabasi_albert(n: int, *, m: int = 2, seed: int = 0) -> nx.Graph:
 def stochastic_block(
     n: int, *, blocks: int = 2, p_in: float = 0.6, p_out: float = 0.1, seed: int = 0
 ) -> nx.Graph:
-    """Connect peers often within their community and seldom across.
+    """Connect peers densely within communities and sparsely between them.
 
     Args:
         n: Number of peers, at least two per block.
         blocks: Number of communities of (nearly) equal size, at least 1.
         p_in: Probability of an edge within a community, in (0, 1].
-        p_out: Probability of an edge across, in [0, 1].
-        seed: Of the draw.
+        p_out: Probability of an edge between communities, in [0, 1].
+        seed: Random seed.
 
     Returns:
-        A connected draw; the node attribute ``block`` is a peer's community.
+        A connected graph; the node attribute ``block`` is a peer's community.
 
     References:
         Holland, Laskey and Leinhardt (1983), Stochastic blockmodels: first steps.
@@ -294,7 +294,7 @@ def stochastic_block(
     inside = n / blocks
     check_size(n, n * ((inside - 1) * p_in + (n - inside) * p_out) / 2)
     sizes = [n // blocks + (b < n % blocks) for b in range(blocks)]
-    # NetworkX divides by log(1 - p): 0 for a chance that 1 does not notice.
+    # NetworkX divides by log(1 - p), which is 0 if 1 - p rounds to 1.
     inner, outer = (p if 1.0 - p < 1.0 else 0.0 for p in (p_in, p_out))
     chance = [
         [inner if a == b else outer for b in range(blocks)] for a in range(blocks)
@@ -312,7 +312,7 @@ def stochastic_block(
 
 @topologies.register("hypercube")
 def hypercube(n: int) -> nx.Graph:
-    """Connect peers whose numbers differ in one binary digit; log2(n) neighbours each.
+    """Connect peers whose indices differ in one bit; log2(n) neighbours each.
 
     Args:
         n: Number of peers, a power of 2, at least 2.
@@ -321,13 +321,13 @@ def hypercube(n: int) -> nx.Graph:
         The hypercube.
 
     Raises:
-        InvalidArgumentError: If ``n`` is not a power of 2; names the nearest two.
+        InvalidArgumentError: If ``n`` is not a power of 2; suggests the nearest two.
     """
     n = _peers(n, at_least=2)
     if n & (n - 1):
         low = 1 << (n.bit_length() - 1)
         raise InvalidArgumentError(
-            f"n: must be a power of 2, got {n}; near it {low} and {2 * low} work"
+            f"n: must be a power of 2, got {n}; nearby values are {low} and {2 * low}"
         )
     digits = [1 << k for k in range(n.bit_length() - 1)]
     return _graph(n, ((i, i ^ digit) for i in range(n) for digit in digits))
@@ -335,13 +335,13 @@ def hypercube(n: int) -> nx.Graph:
 
 @topologies.register("exponential")
 def exponential(n: int) -> nx.DiGraph:
-    """Send to the peers 1, 2, 4, 8, ... places on; directed, mix it with ``uniform``.
+    """Send to the peers 1, 2, 4, 8, ... positions ahead; directed, use ``uniform``.
 
     Args:
         n: Number of peers, at least 2.
 
     Returns:
-        The static exponential graph: ceil(log2(n)) arcs leave and reach each peer.
+        The static exponential graph, with in- and out-degree ceil(log2(n)).
 
     References:
         Ying et al. (2021), Exponential graph is provably efficient for decentralized
@@ -358,16 +358,16 @@ def exponential(n: int) -> nx.DiGraph:
 
 @topologies.register("random-digraph")
 def random_digraph(n: int, *, extra: float = 2.0, seed: int = 0) -> nx.DiGraph:
-    """Send around a ring in one direction, and along random arcs; for push-sum.
+    """Add random arcs to a directed ring; for push-sum.
 
     Args:
         n: Number of peers, at least 2.
-        extra: Arcs per peer beside the ring's, as far as there is room; 0 gives the
+        extra: Additional arcs per peer, capped at the complete graph; 0 gives the
             directed ring.
-        seed: Of the draw.
+        seed: Random seed.
 
     Returns:
-        A strongly connected digraph; peers send to and hear unequally many.
+        A strongly connected digraph with unequal in- and out-degrees.
     """
     n = _peers(n, at_least=2)
     validate.number(extra=extra, at_least=0)
@@ -382,7 +382,7 @@ def random_digraph(n: int, *, extra: float = 2.0, seed: int = 0) -> nx.DiGraph:
 
 @topologies.register("single")
 def single(n: int = 1) -> nx.Graph:
-    """Take one peer alone: centralized training is gossip on this network.
+    """Use a single peer, which makes gossip training centralized training.
 
     Args:
         n: Number of peers, 1.
@@ -408,7 +408,7 @@ def _graph(n: int, edges: Iterable[tuple[int, int]]) -> nx.Graph:
 
 
 def _square_rows(n: int) -> int | None:
-    """Largest divisor of n up to its root, if it is at least 3."""
+    """Return the largest divisor of n up to sqrt(n), or None if it is below 3."""
     fit = [r for r in range(3, math.isqrt(n) + 1) if n % r == 0]
     return fit[-1] if fit else None
 
@@ -416,7 +416,7 @@ def _square_rows(n: int) -> int | None:
 def _connected(
     draw: Callable[[np.random.Generator], nx.Graph], seed: int, advice: str
 ) -> nx.Graph:
-    """Draw with counted keys until the graph is connected."""
+    """Redraw with an incremented key until the graph is connected."""
     validate.integer(seed=seed, at_least=0)
     for count in range(MAX_DRAWS):
         found = draw(RngTree(seed).numpy("topology", draw=count))
@@ -424,5 +424,5 @@ def _connected(
         if nx.is_connected(graph):
             return graph
     raise DisconnectedGraphError(
-        f"{advice}; all of {MAX_DRAWS} draws from seed {seed} fell apart"
+        f"{advice}; all {MAX_DRAWS} draws from seed {seed} were disconnected"
     )

@@ -1,4 +1,4 @@
-"""Networks from whatever people hold: a graph, a matrix, a name or a file."""
+"""Conversion of a graph, matrix, name or path to a ``Topology``."""
 
 import os
 from typing import Any
@@ -16,8 +16,8 @@ from dfl_unlearn.topology.reading.matrix import links_of_matrix
 from dfl_unlearn.topology.simple import simple
 
 _REMEDIES = {
-    "DataFrame": "a table of pairs goes through networkx.from_pandas_edgelist, an "
-    "adjacency matrix through frame.to_numpy()",
+    "DataFrame": "convert an edge list with networkx.from_pandas_edgelist, or an "
+    "adjacency matrix with frame.to_numpy()",
     "Tensor": "use tensor.numpy()",
     "list": "use networkx.Graph(pairs), or numpy.array(rows) for a matrix",
     "tuple": "use networkx.Graph(pairs), or numpy.array(rows) for a matrix",
@@ -25,25 +25,25 @@ _REMEDIES = {
 
 
 def as_topology(given: Any, *, n: int | None = None) -> Topology:
-    """Return the network that is meant, with Metropolis-Hastings weights.
+    """Convert the input to a topology with Metropolis-Hastings weights.
 
-    A directed graph gets the weights of ``out-degree``, for the trainer ``push-sum``.
+    A directed graph gets ``out-degree`` weights, for the trainer ``push-sum``.
 
     Args:
-        given: A Topology, which is returned as it is; a NetworkX graph; an adjacency
-            matrix, dense or sparse, square and symmetric, whose entries other than
-            zero are links; the name of a preset, pinned graph or family; or the path
-            of a file that ``load_topology`` reads. Entries other than 1 are kept as
-            edge weights, which the mixing rule does not read.
-        n: Number of peers for a name.
+        given: A Topology, which is returned unchanged; a NetworkX graph; a dense or
+            sparse symmetric adjacency matrix, whose nonzero entries are edges; the name
+            of a preset, pinned graph or family; or the path of a file that
+            ``load_topology`` reads. Matrix entries other than 1 are kept as edge
+            weights, which the mixing rule ignores.
+        n: Number of peers, if a name is given.
 
     Returns:
-        The network.
+        The topology.
 
     Raises:
         InvalidTypeError: If it is none of these.
         InvalidArgumentError: If a matrix is not square and symmetric.
-        TopologyError: If the graph cannot serve as a network.
+        TopologyError: If the graph is not a valid topology.
 
     Example:
         >>> import numpy as np

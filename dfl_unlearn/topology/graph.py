@@ -1,10 +1,9 @@
-"""A frozen network of peers: the graph, its mixing matrix W and what follows from them.
+"""The ``Topology`` class: a frozen communication graph and its mixing matrix W.
 
-Peers are exactly ``0 .. N-1`` and row i of every array is peer i. A graph with other
-node names is relabelled once, and the names are kept as labels. Nodes that are all
-whole numbers are numbered by value, so that the result does not depend on the order in
-which they were added; any other names keep the graph's own order of nodes, which is
-that of NetworkX's arrays and loops.
+Peers are exactly ``0 .. N-1``, and row i of every array belongs to peer i. A graph with
+other node names is relabelled once, and the names are kept as labels. If all nodes are
+integers, they are numbered by value, independently of insertion order. Other names keep
+the graph's node order, which NetworkX's arrays and iterators also use.
 """
 
 import hashlib
@@ -42,13 +41,14 @@ from dfl_unlearn.topology.spectrum import (
 
 
 class TopologySchedule(Protocol):
-    """The network of every gossip round; a Topology is the schedule of itself.
+    """The topology of every gossip round; a ``Topology`` is a constant schedule.
 
     Attributes:
         n: Number of peers, the same in every round.
-        connected_within: Rounds whose union of edges is connected, whatever the start;
-            infinite where no number is sure.
-        stochastic: ``doubly``, ``row`` or ``column``, true of every round's weights.
+        connected_within: Number of consecutive rounds whose union of edges is always
+            connected; infinite if there is no such guarantee.
+        stochastic: Whether every round's weights are ``doubly``, ``row`` or ``column``
+            stochastic.
     """
 
     @property
@@ -61,32 +61,33 @@ class TopologySchedule(Protocol):
     def stochastic(self) -> Stochastic: ...  # noqa: D102
 
     def at(self, t: int) -> "Topology":
-        """Return the network of gossip round t."""
+        """Return the topology of gossip round t."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Topology:
-    """A connected network of peers with the weights they mix by.
+    """A connected communication graph of peers, with its mixing matrix.
 
-    Checked at construction: see ``dfl_unlearn.topology.mixing.checked``.
+    Validated on construction; see ``dfl_unlearn.topology.mixing.checked``.
 
     Attributes:
         graph: Nodes exactly ``0 .. N-1`` in this order, no self-loops, frozen. In a
             directed graph the arc u -> v means that u sends to v.
         weights: Mixing matrix W, CSR float64 with sorted indices, shape ``(N, N)``;
-            ``weights[i, j]`` is what peer i takes from peer j.
-        name: What reports and figures call the network.
-        labels: One text per peer; the peers' numbers unless given.
-        stochastic: Which sums of W are one: ``doubly``, ``row`` or ``column``.
-        connected: Whether the graph must be connected; False for single rounds of a
-            schedule only.
+            ``weights[i, j]`` is the weight that peer i gives to peer j.
+        name: Name shown in reports and figures.
+        labels: One string per peer; defaults to the peer indices.
+        stochastic: Whether W is ``doubly``, ``row`` or ``column`` stochastic.
+        connected: Whether the graph must be connected; False only for single rounds of
+            a schedule.
         left: Peers that have left, ascending; see ``topology.departure``. They have no
-            link, and connectedness, spectrum and diameter are those of the others.
-        server: Whether all messages go through a server, which holds no data and is no
-            peer. Every peer then takes the mean of all, so the graph is complete.
+            edges, and are ignored for connectivity, spectrum and diameter.
+        server: Whether all messages go through a server, which holds no data and is not
+            a peer. Every peer then gets the global mean, so the graph is complete.
 
     Example:
         >>> import networkx as nx
+        >>> from dfl_unlearn import Topology
         >>> topology = Topology.from_graph(nx.cycle_graph(6), name="six")
         >>> round(topology.spectral_gap, 6), topology.diameter
         (0.333333, 3)
@@ -118,8 +119,8 @@ class Topology:
             )
         if (loops := nx.number_of_selfloops(self.graph)) > 0:
             raise TopologyError(
-                f"graph: must have no self-loops, got {loops}; a peer's weight on "
-                "itself is the diagonal of W"
+                f"graph: must have no self-loops, got {loops}; a peer's self-weight "
+                "is on the diagonal of W"
             )
         check_size(n, self.graph.number_of_edges())
         labels = tuple(self.labels) or tuple(map(str, range(n)))
@@ -138,7 +139,7 @@ class Topology:
         object.__setattr__(self, "labels", labels)
         if self.left:
             _check_left(self.left, graph)
-            self.of_members()  # which checks that they are connected
+            self.of_members()  # checks that the remaining peers are connected
         elif self.server:
             _check_server(weights)
 
@@ -156,25 +157,25 @@ class Topology:
         largest_component: bool = False,
         **mixing_options: Any,
     ) -> "Topology":
-        """Make a network from a NetworkX graph and a mixing rule.
+        """Build a topology from a NetworkX graph and a mixing rule.
 
         Args:
-            graph: At least two nodes of any names; self-loops are dropped with a
+            graph: At least two nodes, with any names. Self-loops are dropped with a
                 warning.
             mixing: A registered mixing rule, see ``mixing_rules.names()``.
-            name: What reports and figures call the network.
-            labels: One text per peer in the new order; the nodes' names unless given.
-            order: ``file``: whole numbers by value, any other names in the graph's own
-                order. ``name``: sorted by type and value, as version 0.1.0 did.
+            name: Name shown in reports and figures.
+            labels: One string per peer, in peer order; defaults to the node names.
+            order: ``file`` sorts integers by value and keeps other names in graph
+                order. ``name`` sorts by type and value, as version 0.1.0 did.
             make_undirected: Drop the directions of a directed graph.
-            merge_parallel: Join the edges between two peers and add their weights;
-                without it parallel edges are refused.
-            largest_component: Leave out all peers outside the largest component;
-                without it the graph must be connected.
-            **mixing_options: The rule's own arguments, e.g. ``matrix`` of ``user``.
+            merge_parallel: Merge parallel edges and add their weights; otherwise they
+                are rejected.
+            largest_component: Drop all peers outside the largest component; otherwise
+                the graph must be connected.
+            **mixing_options: Arguments of the rule, e.g. ``matrix`` for ``user``.
 
         Returns:
-            The network, doubly stochastic unless the rule is ``out-degree``.
+            The topology, doubly stochastic unless the rule is ``out-degree``.
         """
         plain, names = to_graph(
             graph,
@@ -197,20 +198,21 @@ class Topology:
         labels: tuple[str, ...],
         **mixing_options: Any,
     ) -> "Topology":
-        """Make a network of a simple graph with nodes ``0 .. N-1``, which it freezes.
+        """Build a topology from a simple graph with nodes ``0 .. N-1``.
 
         Args:
-            plain: The graph; nothing else may change it.
+            plain: The graph. It is frozen in place and must not be modified later.
             mixing: A registered mixing rule.
-            name: What reports and figures call the network.
-            labels: One text per peer.
-            **mixing_options: The rule's own arguments.
+            name: Name shown in reports and figures.
+            labels: One string per peer.
+            **mixing_options: Arguments of the rule.
 
         Returns:
-            The network, doubly stochastic unless the rule is ``out-degree``.
+            The topology, doubly stochastic unless the rule is ``out-degree``.
 
         Raises:
-            TopologyError: If the graph has fewer than two nodes or cannot serve.
+            TopologyError: If the graph has fewer than two nodes or is otherwise
+                invalid.
         """
         if plain.number_of_nodes() == 1:
             raise TopologyError(
@@ -229,7 +231,7 @@ class Topology:
 
     @classmethod
     def single(cls) -> "Topology":
-        """Return the one-peer network, W = [1], on which training is centralized."""
+        """Return the one-peer topology, W = [1], for centralized training."""
         return cls(
             graph=nx.empty_graph(1), weights=csr_array(np.ones((1, 1))), name="single"
         )
@@ -245,17 +247,17 @@ class Topology:
         return np.delete(np.arange(self.n, dtype=np.int64), list(self.left))
 
     def member(self, peer: int | str) -> int:
-        """Return the number of a peer, given by number or name, that has not left."""
+        """Return a peer's index, by index or name; it must not have left."""
         number = peer_number(peer, self.labels)
         if number in self.left:
             raise UnknownPeerError(
                 f"peer: must be in the network, got {called(self.labels, number)}, "
-                "which has left; ask the run from before it left"
+                "which has left; use the run from before it left"
             )
         return number
 
     def of_members(self) -> "Topology":
-        """Return the network of the peers that have not left, numbered from 0 again."""
+        """Return the topology of the remaining peers, renumbered from 0."""
         if not self.left:
             return self
         graph, members = self.graph.copy(), self.members
@@ -277,11 +279,11 @@ class Topology:
 
     @property
     def connected_within(self) -> int:
-        """Rounds whose union is connected: 1, every round uses the whole graph."""
+        """Number of rounds whose union is connected: always 1."""
         return 1
 
     def at(self, t: int) -> "Topology":
-        """Return the network of gossip round ``t``: always this one."""
+        """Return the topology of gossip round ``t``, which is always this one."""
         return self
 
     @cached_property
@@ -293,22 +295,22 @@ class Topology:
 
     @cached_property
     def positions(self) -> NDArray[np.float64] | None:
-        """Where figures put the peers, shape ``(N, 2)``; None leaves it to them.
+        """Peer positions in figures, shape ``(N, 2)``; None for automatic layout.
 
-        Read from the attributes that every node has: ``pos``, ``x`` and ``y``, or
+        They are read from attributes that every node has: ``pos``, ``x`` and ``y``, or
         ``longitude`` and ``latitude``.
         """
         return graph_positions(self.graph)
 
     def with_positions(self, positions: Positions) -> "Topology":
-        """Return the same network with its peers at these places in figures.
+        """Return the same topology with the given peer positions for figures.
 
         Args:
-            positions: Node's name or peer's number -> (x, y), as NetworkX's layouts
-                give it, or an array of shape ``(N, 2)``; in any unit.
+            positions: A mapping from node name or peer index to (x, y), as returned by
+                NetworkX's layouts, or an array of shape ``(N, 2)``; in any unit.
 
         Returns:
-            A network with the same fingerprint.
+            A topology with the same fingerprint.
         """
         graph = self.graph.copy()
         for peer, point in enumerate(checked_positions(positions, self.labels)):
@@ -317,7 +319,7 @@ class Topology:
 
     @cached_property
     def slem(self) -> float:
-        """Second largest absolute eigenvalue of W: the rate at which gossip forgets."""
+        """Second largest eigenvalue modulus of W: the convergence rate of gossip."""
         return slem(self.of_members().weights)
 
     @property
@@ -326,14 +328,14 @@ class Topology:
         return 1.0 - self.slem
 
     def hops(self, source: int) -> NDArray[np.int64]:
-        """Count the rounds that a message needs from one peer to every other.
+        """Return the hop distance from one peer to every peer.
 
         Args:
             source: A peer.
 
         Returns:
-            Hop distances along edges, shape ``(N,)``; 0 for the source itself, -1
-            where one of the two has left.
+            Distances, shape ``(N,)``; 0 for the source itself, and -1 if either peer
+            has left.
 
         Raises:
             UnknownPeerError: If there is no such peer.
@@ -354,18 +356,19 @@ class Topology:
         )
 
     def mixing_rounds(self, tolerance: float = 1e-3) -> int:
-        r"""Count the rounds until gossip has averaged up to a tolerance.
+        r"""Return the number of rounds that gossip needs to average to a tolerance.
 
         Args:
             tolerance: Largest allowed :math:`\|W^t - J\|_2`, above 0, where J
                 averages all peers.
 
         Returns:
-            The smallest such t; from the SLEM where W commutes with its transpose
-            (then the norm is exactly SLEM^t), else from powers of W.
+            The smallest such t. It is computed from the SLEM if W is normal (the norm
+            is then exactly SLEM^t), and otherwise from powers of W.
 
         Raises:
-            TopologyError: If W is not doubly stochastic: its powers do not go to J.
+            TopologyError: If W is not doubly stochastic, so its powers do not tend to
+                J.
             ResourceError: If W is neither normal nor small enough for dense powers.
         """
         validate.number(tolerance=tolerance, above=0.0)
@@ -389,9 +392,9 @@ class Topology:
         return rounds_of_matrix(self.weights.toarray() - 1.0 / self.n, tolerance)
 
     def fingerprint(self) -> str:
-        """Return the SHA-256 of who talks to whom and with which weights.
+        """Return the SHA-256 of the edges and the mixing matrix.
 
-        Name, labels and attributes are left out; equal bits of W give equal texts.
+        Name, labels and attributes are ignored; W must match bitwise.
         """
         head = f"topology/1|{self.n}|{self.directed}|{self.stochastic}|"
         head += "server|" if self.server else ""
@@ -406,14 +409,14 @@ class Topology:
         return digest.hexdigest()
 
     def __repr__(self) -> str:
-        """Return name and size; nothing that takes time to compute."""
+        """Return the name and size, without any expensive computation."""
         return (
             f"Topology(name={self.name!r}, n={self.n}, edges={len(self.edges)}, "
             f"stochastic={self.stochastic!r})"
         )
 
     def _repr_html_(self) -> str:
-        """Return a small table for notebooks; spectra only where they are quick."""
+        """Return a small table for notebooks, with spectra only for small graphs."""
         rows: dict[str, object] = {
             "peers": self.n,
             "arcs" if self.directed else "edges": len(self.edges),
@@ -424,7 +427,7 @@ class Topology:
             if self.stochastic == "doubly":
                 rows["rounds to average to 0.1 %"] = self.mixing_rounds(1e-3)
         body = "".join(f"<tr><th>{k}</th><td>{v}</td></tr>" for k, v in rows.items())
-        title = html.escape(validate.clean(self.name) or "unnamed network")
+        title = html.escape(validate.clean(self.name) or "unnamed topology")
         return f"<table><caption>{title}</caption>{body}</table>"
 
     def _distances(self, sources: NDArray[np.int64]) -> NDArray[np.int64]:
@@ -450,7 +453,7 @@ def _check_server(weights: csr_array) -> None:
 def _check_left(left: tuple[int, ...], graph: nx.Graph) -> None:
     if left != tuple(i for i in nx.isolates(graph) if i in left):
         raise TopologyError(
-            "left: must be a tuple of peers without links, ascending, got "
+            "left: must be a tuple of peers without edges, ascending, got "
             f"{validate.show(left)}; use topology.departure.without_peer"
         )
 
@@ -458,7 +461,7 @@ def _check_left(left: tuple[int, ...], graph: nx.Graph) -> None:
 def _check_labels(labels: tuple[str, ...], n: int) -> None:
     if len(labels) != n:
         raise TopologyError(
-            f"labels: must be one text per peer, {n} of them, got {len(labels)}"
+            f"labels: must be one string per peer, {n} of them, got {len(labels)}"
         )
     if all(type(label) is str for label in labels):
         letters = "".join(labels)

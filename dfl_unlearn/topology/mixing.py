@@ -1,11 +1,11 @@
-r"""Mixing rules: how much each peer takes from its neighbours.
+r"""Mixing rules, which assign the gossip weights of a communication graph.
 
-A rule turns a graph with nodes ``0 .. N-1`` into a mixing matrix W, shape ``(N, N)``,
-float64: ``W[i, j]`` is what peer i takes from peer j, so it may be positive only where
-j sends to i (an edge, in a directed graph the arc j -> i) and on the diagonal. Every
-rule here gives a doubly stochastic W: rows and columns sum to one, so gossip keeps the
-average of all peers' parameters and converges to it at the rate of the second largest
-absolute eigenvalue (SLEM). The exception is ``out-degree``, for directed networks.
+A rule turns a graph with nodes ``0 .. N-1`` into a float64 mixing matrix W of shape
+``(N, N)``. ``W[i, j]`` is the weight that peer i gives to peer j. It may be positive
+only on the diagonal and where j sends to i (an edge, or the arc j -> i). All rules
+except ``out-degree``, which is for directed graphs, give a doubly stochastic W. Gossip
+then preserves the average of the peers' parameters and converges to it at the rate of
+the second largest eigenvalue modulus (SLEM).
 
 A rule is a function ``(graph, *, ...)`` that returns a SciPy CSR array (or a dense
 array); ``Topology`` checks what it returns.
@@ -70,7 +70,7 @@ mixing_rules: Registry[Matrix] = Registry(
 
 @mixing_rules.register("metropolis-hastings")
 def metropolis_hastings(graph: nx.Graph) -> csr_array:
-    r"""Weigh an edge by the larger degree of its ends; works on every graph.
+    r"""Weight each edge by the larger degree of its ends; works on every graph.
 
     Edge (i, j) gets weight :math:`1 / (1 + \max(d_i, d_j))`; the rest of each row stays
     on the diagonal, which is always positive. The result is symmetric and doubly
@@ -104,13 +104,13 @@ def max_degree(graph: nx.Graph) -> csr_array:
 
 @mixing_rules.register("lazy")
 def lazy(graph: nx.Graph, *, kappa: float = 0.5) -> csr_array:
-    """Keep a share of one's own value: (1 - kappa) W + kappa I of Metropolis-Hastings.
+    """Add self-weight to Metropolis-Hastings: (1 - kappa) W + kappa I.
 
-    From ``kappa=0.5`` on no eigenvalue is negative, so gossip never oscillates.
+    For ``kappa >= 0.5`` no eigenvalue is negative, so gossip never oscillates.
 
     Args:
         graph: Undirected, with nodes ``0 .. N-1``.
-        kappa: Share of the identity, in [0, 1).
+        kappa: Weight of the identity, in [0, 1).
 
     Returns:
         W, symmetric and doubly stochastic, shape ``(N, N)``.
@@ -127,16 +127,16 @@ def laplacian(graph: nx.Graph, *, step: float | None = None) -> csr_array:
 
     Args:
         graph: Undirected, with nodes ``0 .. N-1``.
-        step: In (0, 1 / largest degree], which keeps W non-negative, and below
-            2 / largest Laplacian eigenvalue, without which gossip does not converge.
-            None gives 1 / (1 + largest degree), the weights of ``max-degree``.
+        step: In (0, 1 / largest degree], which keeps W non-negative, and below 2 /
+            largest Laplacian eigenvalue, which convergence requires. None gives 1 / (1
+            + largest degree), the weights of ``max-degree``.
 
     Returns:
         W, symmetric and doubly stochastic, shape ``(N, N)``.
 
     Raises:
         InvalidMixingMatrixError: If ``step`` makes an entry negative. A step at the
-            second limit is found when the Topology is built.
+            second limit is detected when the Topology is built.
     """
     links = _undirected(graph, "laplacian")
     degree = _largest(links)
@@ -153,12 +153,12 @@ def laplacian(graph: nx.Graph, *, step: float | None = None) -> csr_array:
 
 @mixing_rules.register("best-constant")
 def best_constant(graph: nx.Graph) -> csr_array:
-    r"""Give every edge the one weight that mixes fastest and keeps W non-negative.
+    r"""Use the constant edge weight that mixes fastest and keeps W non-negative.
 
-    With the Laplacian's second smallest and largest eigenvalue, the fastest weight is
-    :math:`2 / (\lambda_2 + \lambda_N)`; where that passes 1 / (largest degree) and
-    would make a diagonal entry negative, the largest allowed weight is the best one,
-    since the SLEM is convex in the weight.
+    In terms of the Laplacian's second smallest and largest eigenvalues, the fastest
+    weight is :math:`2 / (\lambda_2 + \lambda_N)`. If that exceeds 1 / (largest degree),
+    it would make a diagonal entry negative. The largest allowed weight is then optimal,
+    because the SLEM is convex in the weight.
 
     Args:
         graph: Undirected, with nodes ``0 .. N-1``.
@@ -168,7 +168,7 @@ def best_constant(graph: nx.Graph) -> csr_array:
     """
     links = _undirected(graph, "best-constant")
     degree = _largest(links)
-    # I - L / (2 degree) is stochastic, so its ends give the Laplacian's.
+    # I - L / (2 degree) is stochastic, and its extreme eigenvalues give those of L.
     second, smallest = ends(_constant_edge(links, 0.5 / degree))
     fastest = 2.0 / (2.0 * degree * ((1.0 - second) + (1.0 - smallest)))
     return _constant_edge(links, min(fastest, 1.0 / degree))
@@ -176,11 +176,11 @@ def best_constant(graph: nx.Graph) -> csr_array:
 
 @mixing_rules.register("uniform")
 def uniform(graph: nx.Graph) -> csr_array:
-    """Take equally from oneself and every neighbour; for regular graphs only.
+    """Weight a peer and all its neighbours equally; for regular graphs only.
 
-    Each of a peer's weights is 1 / (1 + number of peers it hears). This is doubly
-    stochastic where every peer hears, and is heard by, equally many: complete graphs,
-    rings, tori, hypercubes, and the directed exponential graph.
+    Each of a peer's weights is 1 / (1 + its in-degree). This is doubly stochastic if
+    all in- and out-degrees are equal, as in complete graphs, rings, tori, hypercubes
+    and the directed exponential graph.
 
     Args:
         graph: Undirected or directed, with nodes ``0 .. N-1``.
@@ -196,8 +196,8 @@ def uniform(graph: nx.Graph) -> csr_array:
     weights = _with_diagonal(heard, 1.0 / (1.0 + degrees[heard.row]))
     if not is_doubly_stochastic(weights):
         remedy = (
-            "add arcs until every peer sends to and hears equally many, or use "
-            "out-degree with the trainer push-sum"
+            "add arcs until all in- and out-degrees are equal, or use out-degree "
+            "with the trainer push-sum"
             if graph.is_directed()
             else "use metropolis-hastings"
         )
@@ -211,10 +211,10 @@ def uniform(graph: nx.Graph) -> csr_array:
 
 @mixing_rules.register("out-degree")
 def out_degree(graph: nx.Graph) -> csr_array:
-    """Give equal shares to oneself and to all one sends to; for the trainer push-sum.
+    """Split equally among a peer and its out-neighbours; for the trainer push-sum.
 
-    A peer need not know who sends to it. Columns sum to one on every graph, rows in
-    general do not.
+    A peer need not know its in-neighbours. Columns sum to one on every graph, but rows
+    in general do not.
 
     Args:
         graph: Undirected or directed, with nodes ``0 .. N-1``.
@@ -228,7 +228,7 @@ def out_degree(graph: nx.Graph) -> csr_array:
 
 @mixing_rules.register("user")
 def user(graph: nx.Graph, *, matrix: Matrix) -> csr_array:
-    """Use a matrix of one's own; it is checked like every other.
+    """Use a user-supplied matrix, which is validated like any other.
 
     Args:
         graph: Undirected or directed, with nodes ``0 .. N-1``.
@@ -244,14 +244,14 @@ def user(graph: nx.Graph, *, matrix: Matrix) -> csr_array:
 
 
 def is_doubly_stochastic(weights: Matrix, *, tolerance: float = TOLERANCE) -> bool:
-    """Tell whether entries are non-negative and rows and columns sum to one.
+    """Return whether entries are non-negative and rows and columns sum to one.
 
     Args:
         weights: Dense or sparse, shape ``(N, N)``.
         tolerance: Largest allowed deviation of an entry or a sum.
 
     Returns:
-        True if W keeps the average and stays within the peers' range.
+        True if W preserves the average and stays within the range of the peers' values.
     """
     matrix = csr_array(weights)
     sums = np.concatenate([matrix.sum(axis=0), matrix.sum(axis=1)])
@@ -263,7 +263,7 @@ def is_doubly_stochastic(weights: Matrix, *, tolerance: float = TOLERANCE) -> bo
 
 
 def stochastic_kind(weights: Matrix) -> Stochastic:
-    """Tell which sums of W are one; if none is, ``checked`` refuses the answer."""
+    """Classify W by its sums; an invalid W gets "doubly" and fails ``checked``."""
     columns, rows = (np.abs(weights.sum(axis=k) - 1).max() <= TOLERANCE for k in (0, 1))
     if rows == columns:
         return "doubly"
@@ -273,19 +273,19 @@ def stochastic_kind(weights: Matrix) -> Stochastic:
 def checked(
     weights: Matrix, graph: nx.Graph, *, stochastic: Stochastic, connected: bool = True
 ) -> csr_array:
-    """Return W as sorted CSR after checking that it can average over the graph.
+    """Validate a mixing matrix for a graph and return it as sorted CSR.
 
-    Conditions, to a tolerance of 1e-10: non-negative; positive only on edges and the
-    diagonal; rows sum to one (``doubly``, ``row``), columns too (``doubly``,
-    ``column``). Convergence (SLEM < 1) is decided exactly and without eigenvalues: the
-    positive entries must connect all peers and have period one.
+    To a tolerance of 1e-10, W must be non-negative and positive only on edges and the
+    diagonal. Its rows must sum to one for ``doubly`` and ``row``, and its columns for
+    ``doubly`` and ``column``. Convergence (SLEM < 1) is decided exactly, without
+    eigenvalues: the positive entries must connect all peers and be aperiodic.
 
     Args:
         weights: Dense or sparse, shape ``(N, N)``.
         graph: With nodes ``0 .. N-1``.
-        stochastic: Which sums must be one.
-        connected: Whether the entries must connect all peers; without it convergence
-            is not asked for.
+        stochastic: Whether W must be doubly, row or column stochastic.
+        connected: Whether the entries must connect all peers. If False, convergence is
+            not checked.
 
     Returns:
         A copy with sorted indices and no stored zeros.
@@ -308,7 +308,7 @@ def checked(
 
 
 def adjacency(graph: nx.Graph) -> csr_array:
-    """Return the 0/1 matrix of a graph with nodes ``0 .. N-1``.
+    """Return the adjacency matrix of a graph with nodes ``0 .. N-1``.
 
     Args:
         graph: Undirected or directed.
@@ -346,7 +346,7 @@ def _constant_edge(links: coo_array, weight: float) -> csr_array:
 
 
 def _with_diagonal(links: coo_array, weights: NDArray[np.float64]) -> csr_array:
-    """Put weights on links and what is missing to one on the diagonal."""
+    """Put weights on the edges and fill the diagonal so that rows sum to one."""
     n = links.shape[0]
     off = csr_array(coo_array((weights, (links.row, links.col)), shape=(n, n)))
     rest = np.maximum(1.0 - off.sum(axis=1), 0.0)  # 1 - d (1/d) may round below zero
@@ -366,12 +366,12 @@ def _as_csr(weights: Matrix) -> csr_array:
             f"{weights.ndim} dimensions of type {weights.dtype}"
         )
     matrix = csr_array(weights, dtype=np.float64, copy=True)
-    try:  # SciPy's own loops believe the places and write outside otherwise
+    try:  # SciPy trusts the indices and could otherwise write out of bounds
         matrix.check_format(full_check=True)
     except ValueError as error:
         raise InvalidMixingMatrixError(
-            f"weights: must be a sparse matrix in order, got one whose {error}; build "
-            "it with scipy.sparse.coo_array"
+            f"weights: must be a valid sparse matrix, got one whose {error}; build it "
+            "with scipy.sparse.coo_array"
         ) from error
     matrix.sum_duplicates()
     matrix.sort_indices()
@@ -379,7 +379,7 @@ def _as_csr(weights: Matrix) -> csr_array:
 
 
 def _check_entries(matrix: csr_array, graph: nx.Graph) -> None:
-    """Refuse negative, non-finite and off-graph entries; zero those in tolerance."""
+    """Reject negative, non-finite and non-edge entries; zero those in tolerance."""
     entries = coo_array(matrix)
     rows, columns = entries.coords
     values = matrix.data
@@ -405,7 +405,7 @@ def _check_entries(matrix: csr_array, graph: nx.Graph) -> None:
 
 
 def _among(keys: NDArray[np.int64], known: NDArray[np.int64]) -> NDArray[np.bool_]:
-    """Tell which keys are in a sorted array."""
+    """Return which keys occur in a sorted array."""
     if not known.size:
         return np.zeros(len(keys), dtype=bool)
     found = known[np.minimum(np.searchsorted(known, keys), len(known) - 1)] == keys
@@ -426,7 +426,7 @@ def _check_sums(matrix: csr_array, stochastic: Stochastic) -> None:
 
 
 def _check_mixes(matrix: csr_array) -> None:
-    """Refuse a stochastic matrix with SLEM 1: reducible, or periodic."""
+    """Reject a stochastic matrix with SLEM 1, i.e. a reducible or periodic one."""
     count, parts = csgraph.connected_components(matrix, connection="strong")
     if count > 1:
         stray = int(np.flatnonzero(parts != parts[0])[0])
@@ -442,5 +442,5 @@ def _check_mixes(matrix: csr_array) -> None:
     if period != 1:
         raise InvalidMixingMatrixError(
             f"weights: must have SLEM < 1, got 1 (values return only every {period} "
-            "rounds); give a peer a positive weight on itself"
+            "rounds); give a peer a positive self-weight"
         )

@@ -1,9 +1,9 @@
-"""In which order the vertices of a graph become peers.
+"""The order in which a graph's vertices become peers.
 
-A file that lists its vertices gives the order, and so does a NetworkX graph. Whole
-numbers are peers' numbers already: they go by value in a graph, and in a file where
-they are exactly ``0 .. N-1``. A file of links only has the natural order of its names,
-in which ``n2`` comes before ``n10``. ``order="name"`` is the order of version 0.1.0.
+A NetworkX graph, or a file that lists its vertices, determines the order. Integer names
+are the exception: they are sorted by value in a graph, and in a file if they are
+exactly ``0 .. N-1``. An edge list uses natural sort order, in which ``n2`` precedes
+``n10``. ``order="name"`` selects the order of version 0.1.0.
 """
 
 import numbers
@@ -22,28 +22,14 @@ _DIGITS = re.compile(r"([0-9]+)")
 
 
 def by_list(names: Sequence[Hashable]) -> list[int]:
-    """Return the places of a file's vertices: its order, or ids that are 0 .. N-1.
-
-    Args:
-        names: The vertices in the file's order.
-
-    Returns:
-        For each peer the place of its vertex in ``names``.
-    """
+    """Return each peer's position in ``names``: file order, unless ids are 0 .. N-1."""
     place = {str(name): k for k, name in enumerate(names)}
     numbered = [place.get(str(peer), -1) for peer in range(len(names))]
     return list(range(len(names))) if -1 in numbered else numbered
 
 
 def by_graph(names: Sequence[Hashable]) -> list[int]:
-    """Return the places of a graph's nodes: by value if all are whole numbers.
-
-    Args:
-        names: The nodes in the graph's order.
-
-    Returns:
-        For each peer the place of its node in ``names``.
-    """
+    """Return each peer's position in ``names``: graph order, or by value if integer."""
     values: Any = names
     if not all(isinstance(v, numbers.Integral) for v in values) or any(
         isinstance(v, bool) for v in values
@@ -53,15 +39,12 @@ def by_graph(names: Sequence[Hashable]) -> list[int]:
 
 
 def by_name(names: Sequence[Hashable], source: str, *, texts: bool) -> list[int]:
-    """Return the places of vertices sorted by type and value, as version 0.1.0 did.
+    """Return each peer's position in ``names``, sorted by type and value as in 0.1.0.
 
-    Args:
-        names: The vertices.
-        source: What messages call the graph.
-        texts: Whether texts that are whole numbers count as numbers.
+    With ``texts``, strings that spell an integer are sorted as integers.
 
     Returns:
-        For each peer the place of its vertex in ``names``.
+        The positions, in peer order.
 
     Raises:
         TopologyError: If names of one type cannot be sorted.
@@ -78,15 +61,15 @@ def by_name(names: Sequence[Hashable], source: str, *, texts: bool) -> list[int]
         )
     except TypeError as error:
         raise TopologyError(
-            f"{source}: node names must be sortable within their type ({error}); "
-            "use numbers or texts, or order='file'"
+            f"{source}: node names must be sortable within their type ({error}); use "
+            "numbers or strings, or order='file'"
         ) from error
 
 
 def natural(name: str) -> tuple[Any, ...]:
-    """Return a key that sorts texts with the numbers in them by value."""
+    """Return a natural sort key, which compares embedded numbers by value."""
     parts = _DIGITS.split(name)
-    # The number of digits stands in for the value: no text is too long for it.
+    # Compare by digit count, then digits: int() would fail on very long strings.
     counts = [part.lstrip("0") for part in parts[1::2]]
     key: list[Any] = [parts[0]]
     for digits, text in zip(counts, parts[2::2], strict=True):
@@ -95,5 +78,5 @@ def natural(name: str) -> tuple[Any, ...]:
 
 
 def one_line(name: str) -> str:
-    """Return a name without line ends and tabs: yEd writes labels over two lines."""
+    """Replace line breaks and tabs by spaces; yEd writes multi-line labels."""
     return _LINE_END.sub(" ", name).strip() if _LINE_END.search(name) else name

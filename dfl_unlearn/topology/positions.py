@@ -1,4 +1,4 @@
-"""Where the peers of one's own graph stand. Only figures read it: no result does."""
+"""Peer positions for figures; they affect no result."""
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
@@ -14,7 +14,7 @@ from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.topology.order import one_line
 
 Positions = Mapping[Any, ArrayLike] | ArrayLike
-"""Node or peer -> (x, y), as NetworkX's layouts give it, or an array ``(N, 2)``."""
+"""Node or peer -> (x, y), as from NetworkX's layouts, or an array ``(N, 2)``."""
 
 _PAIRS = (
     ("x", "y"),
@@ -26,12 +26,12 @@ _PAIRS = (
 
 
 def node_position(attributes: Mapping[Any, Any]) -> tuple[float, float] | None:
-    """Return the position that a node's attributes name; None without a finite one."""
+    """Return the finite position in a node's attributes, or None."""
     return next(filter(None, map(_point, _candidates(attributes))), None)
 
 
 def graph_positions(graph: nx.Graph) -> NDArray[np.float64] | None:
-    """Return the nodes' positions, ``(N, 2)``; None if one lacks or all are equal."""
+    """Return node positions ``(N, 2)``, or None if one is missing or all are equal."""
     points = []
     for attributes in graph.nodes.values():
         if (point := node_position(attributes)) is None:
@@ -43,17 +43,13 @@ def graph_positions(graph: nx.Graph) -> NDArray[np.float64] | None:
 def checked_positions(
     positions: Positions, labels: Sequence[str]
 ) -> list[tuple[float, float]]:
-    """Return a position per peer.
-
-    Args:
-        positions: By the nodes' names, else by the peers' numbers.
-        labels: Of the network, one per peer.
+    """Validate positions, keyed by node name or peer index, and sort them by peer.
 
     Returns:
-        (x, y) in the order of the peers.
+        One (x, y) per peer.
 
     Raises:
-        InvalidArgumentError: If a peer has no finite position, or all have the same.
+        InvalidArgumentError: If a peer has no finite position, or all are equal.
     """
     if isinstance(positions, Mapping):
         given = _in_order(positions, labels)
@@ -80,14 +76,14 @@ def checked_positions(
         points.append(point)
     if len(set(points)) == 1 < len(points):
         raise InvalidArgumentError(
-            f"positions: must differ, got {points[0]} for every peer; leave them out "
-            "to have the peers placed"
+            f"positions: must differ, got {points[0]} for every peer; omit them for "
+            "an automatic layout"
         )
     return points
 
 
 def _in_order(positions: Mapping[Any, Any], labels: Sequence[str]) -> list[Any]:
-    """Return the values by name or by number, whichever leaves fewer peers out."""
+    """Look up positions by name or by index, whichever covers more peers."""
     named = {one_line(str(node)): value for node, value in positions.items()}
     return min(
         [named.get(name) for name in labels],

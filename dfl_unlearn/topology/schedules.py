@@ -1,4 +1,4 @@
-"""Networks by round: which edges and weights gossip round t uses."""
+"""Topology schedules: the edges and weights that each gossip round uses."""
 
 from dataclasses import dataclass
 from functools import cached_property
@@ -29,18 +29,18 @@ schedules: Registry[TopologySchedule] = Registry(
 @schedules.register("constant")
 @dataclass(frozen=True, kw_only=True)
 class Constant:
-    """Use the same network in every round.
+    """Use the same topology in every round.
 
     Attributes:
         in_files: Whether a configuration file can name it.
-        topology: The network.
+        topology: The topology.
     """
 
     in_files: ClassVar[bool] = False
     topology: Topology
 
     def __post_init__(self) -> None:
-        """Check the type of the network."""
+        """Check the type of the topology."""
         validate.of_type(Topology, topology=self.topology)
 
     @property
@@ -50,43 +50,43 @@ class Constant:
 
     @property
     def connected_within(self) -> int:
-        """Rounds whose union is connected: 1."""
+        """Number of rounds whose union is connected: always 1."""
         return 1
 
     @property
     def stochastic(self) -> Stochastic:
-        """Which sums of the weights are one."""
+        """Whether the weights are doubly, row or column stochastic."""
         return self.topology.stochastic
 
     def at(self, t: int) -> Topology:
-        """Return the network of gossip round ``t``: always the same."""
+        """Return the topology of gossip round ``t``, which is always the same."""
         return self.topology
 
 
 @schedules.register("sequence")
 @dataclass(frozen=True, kw_only=True)
 class TopologySequence:
-    """Use some networks in turn, again and again.
+    """Cycle through a sequence of topologies.
 
     Attributes:
         in_files: Whether a configuration file can name it.
-        topologies: Of equally many peers. One alone may be disconnected; all together
-            are not.
+        topologies: Topologies with the same number of peers. Each may be disconnected,
+            but their union must be connected.
     """
 
     in_files: ClassVar[bool] = False
     topologies: tuple[Topology, ...]
 
     def __post_init__(self) -> None:
-        """Check that the networks belong together and reach everybody."""
+        """Check that the topologies are compatible and their union is connected."""
         validate.of_type(tuple, topologies=self.topologies)
         for topology in self.topologies:
             validate.of_type(Topology, topology=topology)
         sizes = {topology.n for topology in self.topologies}
         if len(sizes) != 1:
             raise TopologyError(
-                "topologies: must be at least one network, all of equally many peers, "
-                f"got sizes {sorted(sizes)}; build them with the same n"
+                "topologies: must be at least one topology, all with the same number "
+                f"of peers, got sizes {sorted(sizes)}; build them with the same n"
             )
         if {"row", "column"} <= {topology.stochastic for topology in self.topologies}:
             raise TopologyError(
@@ -95,8 +95,8 @@ class TopologySequence:
             )
         if not self._connected(0, len(self.topologies)):
             raise DisconnectedGraphError(
-                "topologies: must be connected together, got peers that never hear of "
-                "each other; add a network with the missing edges"
+                "topologies: must be connected together, got peers that never reach "
+                "each other; add a topology with the missing edges"
             )
 
     @property
@@ -106,7 +106,7 @@ class TopologySequence:
 
     @cached_property
     def connected_within(self) -> int:
-        """Rounds whose union is connected, whatever the first one."""
+        """Number of consecutive rounds whose union is always connected."""
         period = len(self.topologies)
         return next(
             rounds
@@ -116,16 +116,16 @@ class TopologySequence:
 
     @property
     def stochastic(self) -> Stochastic:
-        """Which sums of the weights are one in every round."""
+        """Whether every round's weights are doubly, row or column stochastic."""
         kinds = {topology.stochastic for topology in self.topologies}
         return next(iter(kinds - {"doubly"}), "doubly")
 
     def at(self, t: int) -> Topology:
-        """Return the network of gossip round ``t``."""
+        """Return the topology of gossip round ``t``."""
         return self.topologies[t % len(self.topologies)]
 
     def _connected(self, start: int, rounds: int) -> bool:
-        """Say whether everybody reaches everybody by the edges of some rounds."""
+        """Return whether the union of some rounds is strongly connected."""
         union = sum(self.at(t).weights for t in range(start, start + rounds))
         return bool(connected_components(union, connection="strong")[0] == 1)
 
@@ -133,23 +133,28 @@ class TopologySequence:
 @schedules.register("one-peer-exponential")
 @dataclass(frozen=True, kw_only=True)
 class OnePeerExponential(ChangingNetwork):
-    """Average with one peer a round, 1, 2, 4, 8, ... places on.
+    """Average with one peer per round, at the offsets 1, 2, 4, 8, ... in turn.
 
-    With a power of two peers, log2(n) rounds give everybody the exact average;
-    ``base-graph`` does that for any number.
+    If n is a power of two, log2(n) rounds give every peer the exact average.
+    ``base-graph`` achieves this for any n.
 
     References:
         Ying et al. (2021), Exponential graph is provably efficient for decentralized
         deep training, section 4.
+
+    Example:
+        >>> from dfl_unlearn import OnePeerExponential
+        >>> OnePeerExponential(n=4).at(1).edges.tolist()
+        [[0, 2], [1, 3], [2, 0], [3, 1]]
     """
 
     @property
     def connected_within(self) -> int:
-        """Rounds whose union is connected, whatever the first one."""
+        """Number of consecutive rounds whose union is always connected."""
         return self._turns.connected_within
 
     def network(self, t: int) -> Topology:
-        """Return the network of gossip round ``t``: an arc to and from every peer."""
+        """Return the topology of round ``t``, with one arc to and from each peer."""
         return self._turns.at(t)
 
     @cached_property
@@ -174,19 +179,14 @@ class OnePeerExponential(ChangingNetwork):
 def fitted(
     schedule: TopologySchedule | None, topology: Topology, seed: int
 ) -> TopologySchedule:
-    """Return the networks of a run's rounds.
+    """Return a run's schedule, with unset peers, seed and edges filled in.
 
-    Args:
-        schedule: As it was given; peers, seed and links may be left open.
-        topology: The run's network, which is used in every round without a schedule.
-        seed: The run's seed.
-
-    Returns:
-        A schedule that leaves nothing open; the same object if it did not before.
+    Without a schedule, ``topology`` is used in every round. A schedule with no unset
+    fields is returned as is.
 
     Raises:
-        InvalidTypeError: If it is no schedule.
-        InvalidArgumentError: If it has another number of peers.
+        InvalidTypeError: If ``schedule`` is not a schedule.
+        InvalidArgumentError: If its number of peers differs from the topology's.
     """
     if schedule is None:
         return topology

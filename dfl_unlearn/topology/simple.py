@@ -1,4 +1,4 @@
-"""From the links of any graph to a simple one with nodes ``0 .. N-1``."""
+"""Conversion of arbitrary graphs to simple graphs with nodes ``0 .. N-1``."""
 
 from typing import cast
 
@@ -27,20 +27,14 @@ def to_graph(
     largest_component: bool = False,
     source: str = "graph",
 ) -> tuple[nx.Graph, tuple[str, ...]]:
-    """Rename the nodes of a graph to ``0 .. N-1`` and drop its self-loops.
+    """Relabel a graph's nodes to ``0 .. N-1`` and drop its self-loops.
 
-    Args:
-        graph: Nodes of any names.
-        order: ``file`` or ``name``, see ``_order``.
-        strict: Refuse self-loops instead of dropping them with a warning.
-        make_undirected: Drop the directions of a directed graph.
-        merge_parallel: Join parallel edges and add their weights.
-        largest_component: Leave out all peers outside the largest component.
-        source: What messages call the graph.
+    The options are those of ``Topology.from_graph``. ``strict`` rejects self-loops
+    instead of warning, and ``source`` names the graph in messages.
 
     Returns:
-        The renamed copy, nodes and edges in ascending order with their attributes, and
-        the old names as texts.
+        A copy with sorted nodes and edges and their attributes, and the old names as
+        strings.
     """
     validate.of_type(nx.Graph, graph=graph)
     check_size(graph.number_of_nodes(), graph.number_of_edges(), source=source)
@@ -73,24 +67,17 @@ def simple(
     largest_component: bool,
     source: str,
 ) -> tuple[nx.Graph, tuple[str, ...]]:
-    """Return the simple graph of links and its peers' names.
+    """Build a simple graph from edge arrays whose size is already checked.
 
-    Args:
-        links: The links, checked for their number.
-        places: For each peer the place of its vertex.
-        strict: Refuse self-loops instead of dropping them with a warning.
-        directed: Keep directions.
-        make_undirected: Drop the directions of arcs without a reverse.
-        merge_parallel: Join parallel links and add their weights.
-        largest_component: Leave out all peers outside the largest component.
-        source: What messages call the graph.
+    ``places`` gives each peer's vertex index, and ``directed`` keeps directions. The
+    other options are those of ``to_graph``.
 
     Returns:
-        The graph with nodes and edges in ascending order, and a name for each node.
+        The graph with sorted nodes and edges, and the name of each node.
 
     Raises:
-        TopologyError: If the graph is empty, has parallel edges, a weight that is not
-            positive and finite, arcs without their reverse, or (strict) self-loops.
+        TopologyError: If the graph is empty, or has parallel edges, an invalid weight,
+            an arc without its reverse or, with ``strict``, self-loops.
     """
     validate.of_type(
         bool,
@@ -123,19 +110,13 @@ def simple(
 
 
 def checked_order(order: object) -> Order:
-    """Return an order of peers after checking that it is one."""
+    """Validate the ``order`` option and return it."""
     validate.one_of(ORDERS, order=order)
     return cast(Order, order)
 
 
 def check_size(peers: int, edges: float, *, source: str = "graph") -> None:
-    """Refuse networks beyond 100,000 peers or 5,000,000 edges.
-
-    Args:
-        peers: Number of nodes.
-        edges: Number of edges, exact or expected.
-        source: What the message calls the graph.
-    """
+    """Reject graphs with over 100,000 peers or 5,000,000 (expected) edges."""
     check_cap(PEERS, peers, source)
     check_cap(EDGES, edges, source)
 
@@ -143,15 +124,10 @@ def check_size(peers: int, edges: float, *, source: str = "graph") -> None:
 def check_connected(
     graph: nx.Graph, labels: tuple[str, ...], *, source: str = "graph"
 ) -> None:
-    """Refuse a graph in which some peer cannot reach another.
-
-    Args:
-        graph: With nodes ``0 .. N-1``.
-        labels: What the message calls the peers.
-        source: What the message calls the graph.
+    """Reject a graph in which some peer cannot reach another.
 
     Raises:
-        DisconnectedGraphError: Lists the components, sizes first, at most five.
+        DisconnectedGraphError: Lists the sizes and peers of up to five components.
     """
     count, _ = csgraph.connected_components(
         adjacency_matrix(graph), directed=graph.is_directed(), connection="strong"
@@ -176,7 +152,7 @@ def check_connected(
 
 
 def components_words(components: list[set[int]], labels: tuple[str, ...]) -> str:
-    """Return how many components there are, and sizes and peers of the first five."""
+    """Describe the number of components, and the sizes and peers of the first five."""
     parts = sorted(sorted(part) for part in components)
     more = ", ..." if len(parts) > 5 else ""
     sizes = ", ".join(str(len(part)) for part in parts[:5])
@@ -185,7 +161,7 @@ def components_words(components: list[set[int]], labels: tuple[str, ...]) -> str
 
 
 def _members(part: list[int], labels: tuple[str, ...]) -> str:
-    """Peers of a component as ``{0..11}`` or ``{13, 14}``; names if they have some."""
+    """Format a component as ``{0..11}`` or ``{13, 14}``, or with the peers' names."""
     words: list[str] = []
     run: list[int] = []
     for peer, following in zip(part, [*part[1:], -1], strict=True):

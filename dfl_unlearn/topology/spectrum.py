@@ -1,4 +1,4 @@
-"""Eigenvalues of mixing matrices: how fast gossip forgets where a value came from."""
+"""Eigenvalues of mixing matrices, which determine how fast gossip converges."""
 
 import contextlib
 import math
@@ -12,18 +12,19 @@ from scipy.sparse.linalg import ArpackNoConvergence, LinearOperator, eigs, eigsh
 from dfl_unlearn.errors import NumericalError, SolverNotConvergedError
 from dfl_unlearn.rng import RngTree
 
-DENSE_LIMIT = 2000  # eigenvalues are dense up to this many peers, Lanczos above
+DENSE_LIMIT = 2000  # dense eigensolver up to this many peers, Lanczos above
 
 _STOPPED = (
     "spectral_gap: the eigenvalue iteration for {} peers stopped before it converged; "
-    f"use a network with a larger gap or at most {DENSE_LIMIT} peers"
+    f"use a topology with a larger gap or at most {DENSE_LIMIT} peers"
 )
 
 
 def slem(weights: csr_array | NDArray[np.float64]) -> float:
-    """Return the second largest absolute eigenvalue of a stochastic matrix.
+    """Return the second largest eigenvalue modulus (SLEM) of a stochastic matrix.
 
-    Dense up to 2000 peers; Lanczos or Arnoldi with a fixed start above.
+    Uses a dense solver up to 2000 peers, and above that Lanczos or Arnoldi iteration
+    with a fixed start vector.
 
     Args:
         weights: Dense or sparse, shape ``(N, N)``.
@@ -51,29 +52,24 @@ def slem(weights: csr_array | NDArray[np.float64]) -> float:
 
 
 def spectral_gap(weights: csr_array | NDArray[np.float64]) -> float:
-    """Return one minus the SLEM: how much faster than not at all gossip averages."""
+    """Return one minus the SLEM; a larger gap means faster averaging."""
     return 1.0 - slem(weights)
 
 
 def is_symmetric(weights: csr_array) -> bool:
-    """Tell whether W equals its transpose up to rounding."""
+    """Return whether W equals its transpose up to rounding."""
     return bool(abs(weights - weights.T).max() <= 1e-12)
 
 
 def is_normal(weights: csr_array) -> bool:
-    """Tell whether W commutes with its transpose up to rounding, as circulants do."""
+    """Return whether W commutes with its transpose up to rounding (e.g. circulant)."""
     return bool(abs(weights @ weights.T - weights.T @ weights).max() <= 1e-12)
 
 
 def rounds_of_rate(rate: float, tolerance: float) -> int:
-    """Return the smallest t with rate^t <= tolerance.
+    """Return the smallest t >= 1 with rate^t <= tolerance.
 
-    Args:
-        rate: In [0, 1].
-        tolerance: In (0, 1).
-
-    Returns:
-        The number of rounds, at least 1.
+    ``rate`` is in [0, 1] and ``tolerance`` in (0, 1).
 
     Raises:
         NumericalError: If the rate is 1 in double precision.
@@ -92,14 +88,10 @@ def rounds_of_rate(rate: float, tolerance: float) -> int:
 
 
 def rounds_of_matrix(deviation: NDArray[np.float64], tolerance: float) -> int:
-    """Return the smallest t with ||D^t||_2 <= tolerance, by binary lifting.
+    """Return the smallest t >= 1 with ||D^t||_2 <= tolerance, by binary lifting.
 
-    Args:
-        deviation: D = W - J of a doubly stochastic W, whose powers never grow, dense.
-        tolerance: In (0, 1).
-
-    Returns:
-        The number of rounds, at least 1.
+    ``deviation`` is the dense D = W - J of a doubly stochastic W, so the norms of its
+    powers never grow. ``tolerance`` is in (0, 1).
     """
     squares = [deviation]
     while np.linalg.norm(squares[-1], 2) > tolerance:
@@ -113,13 +105,9 @@ def rounds_of_matrix(deviation: NDArray[np.float64], tolerance: float) -> int:
 
 
 def ends(matrix: csr_array) -> tuple[float, float]:
-    """Return the second largest and the smallest eigenvalue of a symmetric W.
+    """Return the second largest and the smallest eigenvalue of W, in this order.
 
-    Args:
-        matrix: Symmetric and stochastic, CSR, shape ``(N, N)``, N at least 2.
-
-    Returns:
-        Both eigenvalues in this order.
+    W is symmetric and stochastic, with at least two rows.
     """
     n = matrix.shape[0]
     if n <= DENSE_LIMIT:
@@ -127,8 +115,8 @@ def ends(matrix: csr_array) -> tuple[float, float]:
         return float(values[-2]), float(values[0])
     deflated = LinearOperator(
         matrix.shape, matvec=lambda x: matrix @ x - x.mean(), dtype=np.float64
-    )  # W - J: its largest eigenvalue is the second of W
-    lower = 2.0 * matrix.diagonal().min() - 1.0  # Gershgorin: no eigenvalue is below
+    )  # W - J, whose largest eigenvalue is the second largest of W
+    lower = 2.0 * matrix.diagonal().min() - 1.0  # Gershgorin lower bound
     second = _extreme(deflated, matrix, which="LA", shift=1.0 + 1e-9, skip=1)
     smallest = _extreme(matrix, matrix, which="SA", shift=lower - 1e-9, skip=0)
     return second, smallest
@@ -142,10 +130,10 @@ def _extreme(
     shift: float,
     skip: int,
 ) -> float:
-    """Largest or smallest eigenvalue: Lanczos, and where that is slow, inverted."""
-    # Lanczos needs a gap at the end of the spectrum. Rings, paths and tori have none,
-    # but their factors stay sparse, so there the eigenvalue nearest to a shift just
-    # beyond the spectrum (after `skip` known ones) is found through the inverse.
+    """Return an extreme eigenvalue by Lanczos, falling back to shift-invert."""
+    # Lanczos needs a gap at the end of the spectrum, which rings, paths and tori lack.
+    # Their factorisations stay sparse, so shift-invert finds the eigenvalue nearest to
+    # a shift just outside the spectrum, after `skip` known ones.
     n = matrix.shape[0]
     options = {"v0": _start(n), "return_eigenvectors": False}
     with contextlib.suppress(ArpackNoConvergence):

@@ -1,4 +1,4 @@
-r"""Random walks on a network: where a token is, how long it stays away, what it sends.
+r"""Random walks with restarts: stationary law, return times and communication cost.
 
 A token is held by one peer at a time. At every hop it restarts at its source u with
 probability :math:`\pi_r`, else it moves by the transition matrix P: from peer i to peer
@@ -56,27 +56,27 @@ def walk_matrix(
     lazy: float = 0.0,
     avoid: int | None = None,
 ) -> csr_array:
-    r"""Return the transition matrix of a walk on an undirected network.
+    r"""Return the transition matrix of a random walk on an undirected topology.
 
-    ``uniform`` moves to every neighbour with equal probability; its stationary law is
+    ``uniform`` moves to each neighbour with equal probability; its stationary law is
     proportional to the degree. ``mh`` (Metropolis-Hastings) moves along an edge with
     probability :math:`1/\max(d_i, d_j)` and stays otherwise; its stationary law is
     uniform on every connected graph.
 
     Args:
-        topology: Undirected, with at least two peers. Its weights play no role.
+        topology: Undirected, with at least two peers. Its weights are ignored.
         walk: ``uniform`` or ``mh``.
-        lazy: Probability :math:`\kappa` of staying before P is asked:
-            :math:`(1-\kappa)P + \kappa I`; in [0, 1).
-        avoid: A peer u that the walk never moves to and never stays at: each row is
-            conditioned on that. Leaving u, after a restart there, is allowed.
+        lazy: Laziness :math:`\kappa` in [0, 1), which gives :math:`(1-\kappa)P + \kappa
+            I`.
+        avoid: A peer u that the walk never moves to or stays at; each row is
+            conditioned on this. The walk can still leave u after a restart.
 
     Returns:
         P, CSR float64 with sorted indices, shape ``(N, N)``, rows summing to 1.
 
     Raises:
-        TopologyError: If the network is directed or has one peer, or if a peer's only
-            neighbour is the one to avoid.
+        TopologyError: If the topology is directed or has one peer, or if a peer's only
+            neighbour is ``avoid``.
         UnknownPeerError: If there is no peer ``avoid``.
 
     References:
@@ -95,7 +95,7 @@ def walk_matrix(
         moves = 1.0 / np.maximum(degrees[rows], degrees[columns])
     moving = csr_array(coo_array((moves, (rows, columns)), shape=links.shape))
     rest = 1.0 - moving.sum(axis=1)
-    rest[rest < 1e-14 * degrees] = 0.0  # what rounding left of d (1/d)
+    rest[rest < 1e-14 * degrees] = 0.0  # rounding error of d (1/d)
     transition = csr_array((1.0 - lazy) * (moving + diags_array(rest)))
     if lazy > 0:
         transition = csr_array(transition + lazy * eye_array(topology.n))
@@ -109,7 +109,7 @@ def walk_matrix(
 
 
 def restart_law(transition: Matrix, source: int, restart: float) -> NDArray[np.float64]:
-    r"""Return where the token is in the long run, when it restarts at its source.
+    r"""Return the stationary law of a walk that restarts at its source.
 
     .. math:: \pi = \pi_r\, e_u^\top (I - (1 - \pi_r) P)^{-1},
 
@@ -117,7 +117,7 @@ def restart_law(transition: Matrix, source: int, restart: float) -> NDArray[np.f
 
     Args:
         transition: P, shape ``(N, N)``, rows summing to 1.
-        source: The peer u of the restarts.
+        source: The restart peer u.
         restart: :math:`\pi_r` in (0, 1].
 
     Returns:
@@ -147,7 +147,7 @@ def restart_law(transition: Matrix, source: int, restart: float) -> NDArray[np.f
 
 
 def hitting_times(transition: Matrix, target: int) -> NDArray[np.float64]:
-    r"""Return how many hops a walk needs on average to reach a peer.
+    r"""Return the expected number of hops to reach a target from each peer.
 
     The least solution of :math:`h_v = 1 + \sum_w P_{vw} h_w` with
     :math:`h_{target} = 0`.
@@ -157,8 +157,8 @@ def hitting_times(transition: Matrix, target: int) -> NDArray[np.float64]:
         target: A peer.
 
     Returns:
-        Mean numbers of hops, shape ``(N,)``; 0 at the target, infinite where the walk
-        may never arrive.
+        Expected hitting times, shape ``(N,)``; 0 at the target, and infinite where the
+        walk may never arrive.
 
     Raises:
         InvalidArgumentError: If P is not stochastic.
@@ -176,16 +176,16 @@ def hitting_times(transition: Matrix, target: int) -> NDArray[np.float64]:
 
 
 def visit_weights(law: ArrayLike, most: float = 10.0) -> NDArray[np.float64]:
-    r"""Return the step weights that make an uneven walk follow the mean objective.
+    r"""Return importance weights that make a walk's steps unbiased for the mean loss.
 
     A step at v of size :math:`\eta w_v` with :math:`w_v = 1/(N\pi_v)` moves the token
-    by :math:`-\eta \sum_v \pi_v w_v \nabla f_v = -\eta \nabla F` on average
-    (``docs/derivations.md`` D17). Clipping gives up part of that at peers that are
-    rarely visited.
+    by :math:`-\eta \sum_v \pi_v w_v \nabla f_v = -\eta \nabla F` in expectation
+    (``docs/derivations.md`` D17). Clipping the weights biases this against rarely
+    visited peers.
 
     Args:
         law: :math:`\pi`, shape ``(N,)``, non-negative and summing to 1.
-        most: Largest weight, above 0.
+        most: Upper bound on the weights, above 0.
 
     Returns:
         Weights, shape ``(N,)``, in (0, most].
@@ -206,15 +206,16 @@ def expected_messages(
 
     Args:
         topology: Undirected, with N peers.
-        law: Where the token is before a hop, shape ``(N,)``, e.g. ``restart_law``.
-        source: The peer u of the restarts.
+        law: Distribution of the token before a hop, shape ``(N,)``, e.g.
+            ``restart_law``.
+        source: The restart peer u.
         restart: :math:`\pi_r` in (0, 1].
 
     Returns:
         Messages per hop; exact for walks that never stay.
 
     Raises:
-        TopologyError: If the network is directed or has one peer.
+        TopologyError: If the topology is directed or has one peer.
         InvalidArgumentError: If the law does not have one entry per peer.
     """
     _check_walkable(topology)
@@ -228,18 +229,18 @@ def expected_messages(
 
 
 def next_hops(topology: Topology, target: int) -> NDArray[np.int64]:
-    """Return where every peer forwards what is on its way to a target.
+    """Return each peer's next hop on a shortest path to a target.
 
     Args:
         topology: Undirected.
         target: A peer.
 
     Returns:
-        Shape ``(N,)``: of the neighbours one hop nearer to the target, the one with the
-        lowest index; the target itself at the target.
+        Shape ``(N,)``: the lowest-index neighbour that is one hop nearer to the target.
+        The target's entry is the target itself.
 
     Raises:
-        TopologyError: If the network is directed or has one peer.
+        TopologyError: If the topology is directed or has one peer.
         UnknownPeerError: If there is no such peer.
     """
     _check_walkable(topology)
@@ -253,18 +254,18 @@ def next_hops(topology: Topology, target: int) -> NDArray[np.int64]:
 
 
 def shortest_path(topology: Topology, source: int, target: int) -> list[int]:
-    """Return the peers along a shortest path, always the same one.
+    """Return the peers along a shortest path, chosen deterministically.
 
     Args:
         topology: Undirected.
-        source: Where the path begins.
-        target: Where it ends.
+        source: The first peer.
+        target: The last peer.
 
     Returns:
-        Both ends and all peers between them, by ``next_hops``.
+        The path including both ends, following ``next_hops``.
 
     Raises:
-        TopologyError: If the network is directed or has one peer.
+        TopologyError: If the topology is directed or has one peer.
         UnknownPeerError: If there is no such peer.
     """
     _check_walkable(topology)
@@ -277,7 +278,7 @@ def shortest_path(topology: Topology, source: int, target: int) -> list[int]:
 
 
 def segment_law(restart: float, length: int) -> NDArray[np.float64]:
-    r"""Return how many steps a segment takes elsewhere, when only restarts lead back.
+    r"""Return the law of the steps away from u per segment, if only restarts return.
 
     .. math:: P(h) = \pi_r (1 - \pi_r)^h, \quad h = 0, 1, \dots
 
@@ -324,15 +325,15 @@ def draw_holders(
     hops: int,
     generator: np.random.Generator,
 ) -> NDArray[np.int64]:
-    """Draw who holds the token at every hop; the first holder is the source.
+    """Sample the token's holder at every hop; the first holder is the source.
 
     Args:
         transition: P, shape ``(N, N)``, rows summing to 1.
-        source: The peer of the restarts.
+        source: The restart peer.
         restart: Probability of a restart at each hop after the first, in (0, 1].
         hops: T, at least 1.
-        generator: Two uniforms are taken for each hop after the first, whether the
-            second is used or not.
+        generator: Supplies two uniforms per hop after the first, even if the second is
+            unused.
 
     Returns:
         Holders, shape ``(T,)``.
@@ -362,10 +363,10 @@ def draw_holders(
 
 
 def refuse_dead_ends(topology: Topology, avoid: int) -> None:
-    """Refuse a walk that avoids a peer which is somebody's only neighbour.
+    """Check that the avoided peer is not any peer's only neighbour.
 
     Args:
-        topology: The network.
+        topology: The topology.
         avoid: The peer that the walk never moves to.
 
     Raises:
@@ -383,7 +384,7 @@ def refuse_dead_ends(topology: Topology, avoid: int) -> None:
 
 
 def _conditioned(topology: Topology, transition: csr_array, avoid: int) -> csr_array:
-    """Drop every move to a peer, and staying there; the caller scales the rows."""
+    """Remove all transitions into a peer; the caller renormalises the rows."""
     refuse_dead_ends(topology, avoid)
     entries = coo_array(transition)
     rows, columns = entries.coords
@@ -396,7 +397,7 @@ def _conditioned(topology: Topology, transition: csr_array, avoid: int) -> csr_a
 
 
 def _may_miss(chain: csr_array, target: int) -> NDArray[np.bool_]:
-    """Tell from where the walk may get to a place that does not lead to the target."""
+    """Return the peers from which the walk may never reach the target."""
     n = chain.shape[0]
     back = csr_array(chain.T)
     lost = ~np.isfinite(csgraph.dijkstra(back, unweighted=True, indices=target))
@@ -467,7 +468,7 @@ def _check_walkable(topology: Topology) -> None:
     if topology.directed:
         raise TopologyError(
             "topology: must be undirected for a token walk, got a directed one "
-            f"({validate.show(topology.name)}); give every arc its way back"
+            f"({validate.show(topology.name)}); add the reverse of every arc"
         )
     if topology.n < 2:
         raise TopologyError(

@@ -40,7 +40,7 @@ def test_an_unknown_name_is_answered_with_near_ones(name, message):
 
 
 def test_a_name_that_two_peers_have_is_refused_with_their_numbers():
-    with pytest.raises(UnknownPeerError, match="'ann', which is that of peers 0, 2;"):
+    with pytest.raises(UnknownPeerError, match="'ann', which is shared by peers 0, 2;"):
         find_peer("ann", ("ann", "bob", "ann"))
 
 

@@ -73,7 +73,7 @@ def test_a_round_that_takes_too_long_is_abandoned(tmp_path, monkeypatch):
 
 
 def test_outside_of_training_a_signal_ends_at_once():
-    with stopped_by_signals(), pytest.raises(StoppedError, match="nothing that was"):
+    with stopped_by_signals(), pytest.raises(StoppedError, match="no completed work"):
         signal.raise_signal(signal.SIGINT)
     with stopped_by_signals(), pytest.raises(StoppedError):  # no folder to keep it in
         simulate("path", DATA, "logistic", CONFIG, callbacks=[Signal(signal.SIGINT)])

@@ -78,7 +78,7 @@ def test_each_request_is_checked_by_itself(data):
     with pytest.raises(UnknownPeerError, match="got 9"):
         coalesce([ForgetRequest.whole_peer(0), ForgetRequest.whole_peer(9)], data)
     twice = [ForgetRequest.samples(p, indices=[0], request_id="a") for p in (0, 2)]
-    with pytest.raises(InvalidForgetSetError, match=r"each one's own, got .*'a'"):
+    with pytest.raises(InvalidForgetSetError, match=r"must be unique, got .*'a'"):
         coalesce(twice, data)
     everything = [ForgetRequest.whole_peer(p) for p in range(3)]
     with pytest.raises(InvalidForgetSetError, match="got all 9 rows"):
@@ -102,6 +102,6 @@ def test_nothing_has_no_owner_and_cannot_be_sent_as_a_request(data):
     assert not nothing.mask(data).any()
     with pytest.raises(InvalidForgetSetError, match="got nothing"):
         nothing.resolve(data)
-    with pytest.raises(InvalidArgumentError, match="asks for nothing"):
+    with pytest.raises(InvalidArgumentError, match="an empty request"):
         _ = nothing.requester
     assert not ForgetRequest.samples(0, fraction=0.5).is_nothing

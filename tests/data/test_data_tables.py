@@ -162,7 +162,7 @@ def test_numbers_as_labels(caplog):
         ),
         ({"features": ["ill"]}, "features: must be columns other than the label"),
         ({"test": patients()[["age", "ill"]]}, "test: must have the column 'weight'"),
-        ({"partition": "shards"}, "partition: must be left out where rows name"),
+        ({"partition": "shards"}, "partition: must be omitted if the samples are"),
     ],
 )
 def test_columns_that_do_not_fit_are_refused(options, message):

@@ -101,7 +101,7 @@ def test_the_head_on_random_features_is_certified():
     assert certificate.covers == ("head",)
     text = str(certificate)
     assert "covers parameters: head" in text
-    assert "it saw no data" in text
+    assert "only, without training data" in text
 
 
 def test_an_extractor_from_elsewhere_is_taken_on_trust():
@@ -188,7 +188,7 @@ def test_a_head_needs_features_and_a_linear_model():
 
 def test_an_extractor_that_mixes_rows_is_refused():
     module = nn.Sequential(nn.Linear(6, 4))
-    with pytest.raises(DataError, match="from that row alone"):
+    with pytest.raises(DataError, match="from that sample alone"):
         frozen_features(
             DATA, lambda x: module(x - x.mean(0)), name="m", saw="other_data"
         )

@@ -85,7 +85,7 @@ def test_rows_that_are_gone_are_not_forgotten_again(data):
         ForgetRequest.whole_peer(0),
         ForgetRequest.samples(0, fraction=0.5),
     ):
-        with pytest.raises(InvalidForgetSetError, match="peer 0 with no rows left"):
+        with pytest.raises(InvalidForgetSetError, match="peer 0 with no samples left"):
             request.resolve(gone)
 
 

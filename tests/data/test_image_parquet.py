@@ -283,7 +283,7 @@ def test_a_huge_first_image_allocates_nothing(tmp_path, size):
 
 def test_many_large_images_are_counted_before_the_store_is_made(tmp_path):
     pair(tmp_path, [huge_png(4_000, 4_000)] * 120, [0, 1] * 60)
-    with pytest.raises(InputTooLargeError, match="bytes of pixels in all, got 57600"):
+    with pytest.raises(InputTooLargeError, match="bytes of pixels in total, got 57600"):
         build(tmp_path)
 
 
@@ -368,7 +368,7 @@ def test_columns_of_one_name_are_refused(tmp_path):
     [
         ("_MAX_ROWS", 2, r"0\.\.2 rows"),
         ("_MAX_GROUP", 50, "bytes in a row group"),
-        ("_MAX_STORE", 50, "bytes in all"),
+        ("_MAX_STORE", 50, "bytes in total"),
         ("_MAX_ENCODED", 50, "row 0: an encoded image"),
     ],
 )

@@ -87,7 +87,7 @@ def test_a_mapping_of_numbers_is_said_aloud_and_one_of_texts_is_noted(caplog):
 
 def test_a_class_without_rows_is_named_and_kept(caplog):
     assert made([0, 1, 3]).num_classes == 4
-    assert "no row is of class 2" in caplog.text
+    assert "no sample has class 2" in caplog.text
     assert "classes=(0, 1, 3)" in caplog.text
     caplog.clear()
     made([0, 1, 2])
@@ -125,7 +125,7 @@ def test_whole_floats_are_classes_only_where_that_is_said(caplog):
     assert data.store.labels.tolist() == [0, 2, 1]
     assert not caplog.records
     assert made(labels).num_classes == 0
-    assert "taken as targets of a regression" in caplog.text
+    assert "treated as regression targets" in caplog.text
     with pytest.raises(DataError, match=r"peer 0, record 1: label .* whole .* 0\.5"):
         made(np.array([0.0, 0.5]), num_classes=2)
 
@@ -140,7 +140,7 @@ def test_a_class_that_only_test_rows_have_is_counted_and_named(caplog):
     data = made(["cat", "dog"], test=["emu", "dog"])
     assert data.classes == ("cat", "dog", "emu")
     assert data.test.labels.tolist() == [2, 1]
-    assert "test rows are of class 'emu', which no peer has" in caplog.text
+    assert "the test set has class 'emu', which no peer has" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -194,7 +194,7 @@ def test_the_last_rows_of_a_mapped_class_tell_of_the_model():
 
 def test_names_that_differ_in_capitals_are_said_to_be_two(caplog):
     assert made(["Yes", "no", "yes"]).num_classes == 3
-    assert "'Yes' and 'yes' are taken for different ones" in caplog.text
+    assert "'Yes' and 'yes' are treated as different" in caplog.text
 
 
 def test_texts_sort_as_people_sort_them():
@@ -206,4 +206,4 @@ def test_texts_sort_as_people_sort_them():
 def test_a_label_that_was_typed_in_another_way_is_doubted(typed, caplog):
     rows = torch.zeros(3, 1), ["ill", "well", typed]
     PeerData.from_tensors([rows], test=rows)
-    assert "are taken for different ones" in caplog.text
+    assert "are treated as different" in caplog.text

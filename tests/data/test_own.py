@@ -204,7 +204,7 @@ def test_random_transforms_are_applied_once_and_that_is_said(caplog):
     source = random.Random(0)
     noisy = Set(lambda k: (X[k] + source.random(), int(Y[k])))
     data = PeerData.from_datasets([noisy], test=ROWS)
-    assert "peer 0: items differ from one reading to the next" in caplog.text
+    assert "peer 0: items differ between reads" in caplog.text
     assert torch.equal(data.local(0).inputs, data.store.inputs)
     caplog.clear()
     PeerData.from_datasets([Set(lambda k: (X[k], int(Y[k])))], test=ROWS)
@@ -239,7 +239,7 @@ class Endless(IterableDataset):
         (Subset(ROWS, []), "at least one record"),
         (
             DataLoader(ROWS, sampler=WeightedRandomSampler([1.0] * 12, 12)),
-            "WeightedRandomSampler; give the data set",
+            "WeightedRandomSampler; give the dataset",
         ),
     ],
 )
@@ -304,7 +304,7 @@ def test_own_test_rows_that_do_not_fit_are_refused():
         PeerData.from_tensors(peers, tests=[(X, Y), (X[:0], Y[:0])])
     with pytest.raises(DataError, match=r"tests\[1\]: inputs must have the shape"):
         PeerData.from_tensors(peers, (X, Y), tests=[(X, Y), (X[:, :1], Y)])
-    with pytest.raises(DataError, match="test: must be rows that no peer trains on"):
+    with pytest.raises(DataError, match="test: must be samples that no peer trains"):
         PeerData.from_tensors(peers)
 
 

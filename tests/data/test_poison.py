@@ -128,7 +128,7 @@ def test_what_cannot_be_poisoned_is_refused(digits):
     first = int(digits.store.labels[0])
     with pytest.raises(InvalidForgetSetError, match=f"target {first}, got row 0"):
         backdoored(digits, trigger=trigger, target=first, rows=[0], peer=0)
-    with pytest.raises(InvalidForgetSetError, match="take a smaller share"):
+    with pytest.raises(InvalidForgetSetError, match="use a smaller fraction"):
         backdoored(digits, trigger=trigger, target=0, fraction=0.99, peer=0)
     with pytest.raises(InvalidArgumentError, match="exactly one must be given"):
         backdoored(digits, trigger=trigger, target=0, peer=0)

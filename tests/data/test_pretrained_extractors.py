@@ -146,9 +146,9 @@ def test_only_rows_younger_than_known_weights_are_certified(bert, monkeypatch):
     assert status_of([claim("2024-01-01")]) == "certified"
     assert claim("2024-01-01") == claim("2025-02-02")  # it does not tell the dates
     assert status_of([claim("2024-01-01", saw=None)]) == "certified_conditional"
-    with pytest.raises(DataError, match="rows made after 2023"):
+    with pytest.raises(DataError, match="samples created after 2023"):
         claim("2023-12-31")
-    with pytest.raises(DataError, match="the day on which each row was made"):
+    with pytest.raises(DataError, match="the creation date of each sample"):
         messages().with_features(bert, saw="older_data")
 
 

@@ -31,7 +31,7 @@ def test_a_part_is_said_and_keeps_the_shares_of_the_classes(caplog):
     with caplog.at_level(logging.INFO, "dfl_unlearn"):
         found = measured(test, 10_000)
     assert torch.bincount(found.labels).tolist() == [200] * 10
-    assert "2000 of 5000 test rows" in caplog.text
+    assert "2000 of 5000 test samples" in caplog.text
 
 
 def test_classes_that_take_turns_keep_their_shares():

@@ -310,7 +310,7 @@ def test_a_failed_download_is_explained(nowhere, monkeypatch):
         raise OSError("no route")
 
     monkeypatch.setattr(utils, "download_and_extract_archive", fail)
-    with pytest.raises(InputFileError, match=r"archive must arrive whole.*no route"):
+    with pytest.raises(InputFileError, match=r"archive must download comp.*no route"):
         datasets.build("cifar10", root=nowhere, download=True)
 
 

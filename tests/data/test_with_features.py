@@ -111,19 +111,19 @@ def test_the_status_follows_from_what_was_seen(extractor, options, status):
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_a_peers_row_is_refused_as_a_public_one_in_any_type(dtype):
     row = TensorBatch(DIGITS.store.inputs[-1:].to(dtype), DIGITS.store.labels[-1:])
-    with pytest.raises(DataError, match="public: must hold no row of a peer"):
+    with pytest.raises(DataError, match="public: must hold no sample of a peer"):
         DIGITS.with_features("random", public=row.inputs.numpy())
-    with pytest.raises(DataError, match="test: must hold no row of a peer"):
+    with pytest.raises(DataError, match="test: must hold no sample of a peer"):
         replace(DIGITS, test=row).with_features("random")
     owned = replace(DIGITS, own_tests=(DIGITS.test,) * 4)
-    with pytest.raises(DataError, match="public: must hold no row of a peer"):
+    with pytest.raises(DataError, match="public: must hold no sample of a peer"):
         owned.with_features("random", public=DIGITS.test.inputs[:2].to(dtype))
 
 
 def test_a_second_extractor_does_not_hide_what_the_first_saw():
     first = frozen_features(DIGITS, Counting(), name="mine", saw="these_data")
     assert status_of([random_features(first, 8).condition]) == "heuristic"
-    with pytest.raises(DataError, match="call with_features once"):
+    with pytest.raises(DataError, match="call with_features only once"):
         first.with_features("random")
 
 
@@ -187,11 +187,11 @@ def test_a_damaged_cache_changes_no_feature(caplog):
         ("random", {"width": 8, "whiten": 9}, "whiten: must be at most 8"),
         ("random", {"device": "abacus"}, "device: .*got 'abacus'"),
         ("random", {"public": torch.ones(3, 2)}, r"rows of shape \(64,\)"),
-        (lambda x: x - x.mean(0), {}, "from that row alone"),
-        (lambda x: x / 0, {}, "not finite"),
+        (lambda x: x - x.mean(0), {}, "from that sample alone"),
+        (lambda x: x / 0, {}, "non-finite values"),
         (lambda x: x[:, 0], {}, r"shape \(B, K\)"),
-        (nn.Linear(3, 3), {}, r"must take rows of shape \(64,\)"),
-        (Counting(), {"saw": "older_data"}, "whose date is on record"),
+        (nn.Linear(3, 3), {}, r"must take inputs of shape \(64,\)"),
+        (Counting(), {"saw": "older_data"}, "with a known publication date"),
     ],
 )
 def test_what_cannot_work_is_refused(extractor, options, message):

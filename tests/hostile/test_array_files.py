@@ -242,7 +242,7 @@ def test_parts_that_share_their_bytes_are_refused(tmp_path):
     struct.pack_into("<HHL", tail, 8, 20, 20, len(many))
     # The local header's name must agree, so all but one would fail there anyway.
     (tmp_path / "a.npz").write_bytes(data[:start] + many + bytes(tail))
-    with pytest.raises(InputFileError, match="lie over each other"):
+    with pytest.raises(InputFileError, match="overlapping members"):
         read_arrays(tmp_path / "a.npz")
 
 
@@ -350,7 +350,7 @@ def test_names_are_exactly_those_asked_for(tmp_path):
         ("none.npz", "no such file"),
         ("file/x.npz", "no such file"),
         ("folder.npz", "is a directory"),
-        ("pipe.npz", "is no regular file"),
+        ("pipe.npz", "is not a regular file"),
         ("x.h5", r"must end in \.npz, \.npy, \.safetensors, got '\.h5'"),
         ("nul\0.npz", "cannot be read"),
     ],

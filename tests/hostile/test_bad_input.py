@@ -146,7 +146,7 @@ CONFIG = {
     "an object": (
         "rounds = 2",
         'schedule = { use = "constant" }',
-        r"training\.schedule\.use: constant is made of objects",
+        r"training\.schedule\.use: constant takes Python objects",
     ),
     "a table for a number": ("rounds = 2", "rounds = {}", r"got a table"),
     "a graph's nonsense": (

@@ -79,7 +79,7 @@ READ = {
         (
             "1 2 3 4",
             "1-2 1-3 1-4 2-3 3-4",
-            "line 1: left out '4 5', which counts 4 vertices and 5 links",
+            "line 1: left out '4 5', which counts 4 vertices and 5 edges",
         ),
     ),
     "a ring with its counts": (
@@ -87,7 +87,7 @@ READ = {
         (
             "0 1 2",
             "0-1 0-2 1-2",
-            "line 1: left out '3 3', which counts 3 vertices and 3 links",
+            "line 1: left out '3 3', which counts 3 vertices and 3 edges",
         ),
     ),
     "vertices alone": (
@@ -110,8 +110,8 @@ READ = {
         "3 2\n0 1\n1 0\n1 2\n2 1\n",
         (
             *PATH[:2],
-            "line 1: left out '3 2', which counts 3 vertices and 2 links; "
-            "read as undirected: each link is given in both directions",
+            "line 1: left out '3 2', which counts 3 vertices and 2 edges; "
+            "read as undirected: each edge is given in both directions",
         ),
     ),
     "printed pairs": ("(0, 1)\n(1, 2)\n", PATH),
@@ -131,11 +131,11 @@ READ = {
     # directions
     "both directions": (
         "0 1\n1 0\n1 2\n2 1\n",
-        (*PATH[:2], "read as undirected: each link is given in both directions"),
+        (*PATH[:2], "read as undirected: each edge is given in both directions"),
     ),
     "both directions with weights": (
         "a b 2.5\nb c 1\nb a 2.5\nc b 1\n",
-        (*WEIGHED[:2], "read as undirected: each link is given in both directions"),
+        (*WEIGHED[:2], "read as undirected: each edge is given in both directions"),
     ),
     # order
     "zeros in front": ("08 09\n09 10\n", ("08 09 10", "08-09 09-10", "")),
@@ -151,7 +151,7 @@ READ = {
         (
             "Bern Z\u00fcrich",
             "Bern-Z\u00fcrich",
-            "read as undirected: each link is given in both directions",
+            "read as undirected: each edge is given in both directions",
         ),
     ),
     "names that look alike": (
@@ -159,7 +159,7 @@ READ = {
         (
             "B a b c",
             "B-a B-c b-c",
-            "'b' and 'B' are two peers; write them alike if they are one",
+            "'b' and 'B' are two peers; make the names identical if they are one",
         ),
     ),
     # other formats in a text file
@@ -186,12 +186,12 @@ REFUSED = {
     "an error value in a table": ("a,b\nb,#REF!\n", "line 2: .* got '#REF!'"),
     "an error value in front": ("0 1\n#NAME? 2\n", "line 2: .* got '#NAME.'"),
     "a narrow column": ("0 1 ########\n1 2 2.5\n", "line 1: .* got '########'"),
-    "mixed separators": ("0, 1\n1 2\n2 0\n", "line 1: .*by blanks, or all by the same"),
+    "mixed separators": ("0, 1\n1 2\n2 0\n", "line 1: .*by spaces, or all by the same"),
     "other mixed separators": ("0,1\n1,2\n2 0\n", "line 3: .*separated by ','"),
     "a missing end": ("a,b\nb,\nb,c\n", "line 2: must be 'u v'"),
     "a missing end with a weight": ("a\tb\t1\nb\t\t2\n", "line 2: .*two ends"),
-    "a missing number": ("0,1\n1,nan\n", "both ends of each link, got 'nan'"),
-    "names of columns alone": ("source,target\n", "line 1: must have links below"),
+    "a missing number": ("0,1\n1,nan\n", "both ends of each edge, got 'nan'"),
+    "names of columns alone": ("source,target\n", "line 1: must have edges below"),
     "more columns than names": (
         '"source" "target"\n"1" "a" "b"\n"2" "b" "c"\n',
         "line 2: must be 2 columns as line 1 names them",
@@ -209,14 +209,14 @@ REFUSED = {
     "rounded numbers": ("1.23457e+06 1\n1 2\n", "1.23457e.06, which was rounded"),
     "a name with a mark of comments": (
         "F C#\nC# D\n",
-        "line 1: .* blanks around the #",
+        "line 1: .* spaces around the #",
     ),
     "code": ("a b {'weight': __import__('os')}\n", "line 1: .* attributes as in"),
     "deep code": ("a b {" + "[" * 9999 + "}\n", "line 1: .* attributes as in"),
     "lines between names": ("0 - 1\n1 - 2\n", "line 1: .* got the name '-'; leave out"),
     "an error value of another language": ("0 1 #N/V\n1 2 1\n", "got '#N/V'"),
-    "kinds of lines": ("v 0\nv 1\ne 0 1\n", "line 1: .* leave out lines without"),
-    "dimacs": ("e 1 2\ne 2 3\ne 3 1\n", "line 1: .* the word before the others"),
+    "kinds of lines": ("v 0\nv 1\ne 0 1\n", "line 1: .* remove the lines that are"),
+    "dimacs": ("e 1 2\ne 2 3\ne 3 1\n", "line 1: .* first word of the others"),
     "arrows": ("a->b\nb->c\n", "line 1: must be 'u v'"),
     "arrows and blanks": ("0 -> 1\n1 -> 2\n", "line 1: .* got the name '->'"),
     "neighbours behind a colon": (
@@ -227,7 +227,7 @@ REFUSED = {
     "counts in words": ("nodes 3\nedges 2\n1 2\n2 3\n", "got 'nodes' among numbers"),
     "a comment that may be a name": (
         "a,b\nb,c\nc,a #1\n",
-        "line 3: .* names with one into quotes",
+        "line 3: .* quote names that contain one",
     ),
     "an open quotation": ('"a,b\n' + "b,c\n" * 20, "line 1: .* quotation mark"),
     "bipartite": ("% bip unweighted\n1 1\n1 2\n", "one set of vertices"),
@@ -240,8 +240,8 @@ REFUSED = {
         "5 5\n2 5\n1 3\n2 4\n3 5\n4 1\n",
         "line 1: .*it can be both: save a METIS file as .graph",
     ),
-    "neighbours or weights": ("0 1 2\n1 0 2\n2 0 1\n", "save lists of neighbours as"),
-    "neighbours": ("0 1 2\n1 2\n2\n", "line 3: .* lists of neighbours as .adjlist"),
+    "neighbours or weights": ("0 1 2\n1 0 2\n2 0 1\n", "save adjacency lists as"),
+    "neighbours": ("0 1 2\n1 2\n2\n", "line 3: .* adjacency lists as .adjlist"),
     "a tab and a blank": ("a\tb 1\nb\tc 2\n", "line 1: .*separate all columns by tabs"),
     "weights of two kinds": ("a;b;2,5\nb;c;1.5\n", "line 2: .* decimal comma"),
     "both directions that differ": ("a b 1\nb a 2\n", "got 1.0 and 2.0; make them"),
@@ -343,5 +343,5 @@ def test_numbers_of_savetxt_and_of_frames_are_the_same_peers(tmp_path):
 def test_a_first_link_that_may_count_vertices_without_links_is_named(text, tmp_path):
     path = tmp_path / "links.txt"
     path.write_text(text)
-    with pytest.warns(UserWarning, match=f"line 1: read '{text[:3]}' as a link; if"):
+    with pytest.warns(UserWarning, match=f"line 1: read '{text[:3]}' as an edge; if"):
         assert len(load_topology(path).edges) == text.count("\n")

@@ -82,10 +82,22 @@ def test_a_probability_that_never_connects_says_which_would():
         (lambda: families.ring(2), InvalidArgumentError, ">= 3, got 2"),
         (lambda: families.complete("8"), InvalidTypeError, "integer >= 2, got '8'"),
         (lambda: families.path(True), InvalidTypeError, "got True"),
-        (lambda: families.torus(10), InvalidArgumentError, "got 10; near it 9, 12, 15"),
-        (lambda: families.torus(7), InvalidArgumentError, "near it 9, 12, 15"),
+        (
+            lambda: families.torus(10),
+            InvalidArgumentError,
+            "got 10; nearby values are 9, 12, 15",
+        ),
+        (
+            lambda: families.torus(7),
+            InvalidArgumentError,
+            "nearby values are 9, 12, 15",
+        ),
         (lambda: families.torus(24, rows=5), InvalidArgumentError, "one of 3, 4, 6, 8"),
-        (lambda: families.hypercube(12), InvalidArgumentError, "near it 8 and 16"),
+        (
+            lambda: families.hypercube(12),
+            InvalidArgumentError,
+            "nearby values are 8 and 16",
+        ),
         (lambda: families.random_regular(9, degree=3), InvalidArgumentError, "even"),
         (lambda: families.random_regular(4), InvalidArgumentError, ">= 5, got 4"),
         (

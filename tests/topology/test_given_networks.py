@@ -114,7 +114,7 @@ def test_lists_among_the_attributes_of_a_graph_can_be_left_out_of_its_file(tmp_p
     graph = nx.random_geometric_graph(12, 0.9, seed=0)
     graph.nodes[0]["ports"] = [80, 443]
     topology = Topology.from_graph(graph)
-    with pytest.raises(TopologyError, match="must be texts, numbers or booleans"):
+    with pytest.raises(TopologyError, match="must be strings, numbers or booleans"):
         save_graph(topology, tmp_path / "g.graphml")
     save_graph(topology, tmp_path / "g.graphml", strict=False)
     again = load_topology(tmp_path / "g.graphml")

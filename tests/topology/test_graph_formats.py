@@ -214,9 +214,9 @@ def test_xml_is_read_by_its_declaration(encoding, name, tmp_path):
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        (XML.format("x-none", "a").encode(), "encoding of a text, got 'x-none'"),
-        (XML.format("rot13", "a").encode(), "encoding of a text, got 'rot13'"),
-        (XML.format("utf-7", "a").encode(), "encoding of a text, got 'utf-7'"),
+        (XML.format("x-none", "a").encode(), "a text encoding, got 'x-none'"),
+        (XML.format("rot13", "a").encode(), "a text encoding, got 'rot13'"),
+        (XML.format("utf-7", "a").encode(), "a text encoding, got 'utf-7'"),
         (
             XML.format("latin-1", "é").encode(),
             "declares .* latin-1, but its text is UTF",

@@ -149,5 +149,5 @@ def test_places_outside_the_matrix_are_not_written_to(part, place, value):
     graph = nx.cycle_graph(4)
     weights = mixing.metropolis_hastings(graph).copy()
     getattr(weights, part)[place] = value
-    with pytest.raises(InvalidMixingMatrixError, match="sparse matrix in order"):
+    with pytest.raises(InvalidMixingMatrixError, match="a valid sparse matrix"):
         Topology(graph=graph, weights=weights)

@@ -74,12 +74,12 @@ def test_how_many_rounds_reach_everybody():
 
 def test_networks_that_do_not_belong_together_are_refused():
     ring, other = load_topology("ring", n=6), load_topology("ring", n=5)
-    with pytest.raises(TopologyError, match=r"equally many peers, got sizes \[5, 6\]"):
+    with pytest.raises(TopologyError, match=r"number of peers, got sizes \[5, 6\]"):
         TopologySequence(topologies=(ring, other))
-    with pytest.raises(TopologyError, match="at least one network"):
+    with pytest.raises(TopologyError, match="at least one topology"):
         TopologySequence(topologies=())
     jump_by_two = OnePeerExponential(n=6).at(1)
-    with pytest.raises(DisconnectedGraphError, match="never hear of each other"):
+    with pytest.raises(DisconnectedGraphError, match="never reach each other"):
         TopologySequence(topologies=(jump_by_two,))
 
 

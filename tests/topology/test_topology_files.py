@@ -251,7 +251,7 @@ def test_what_cannot_be_saved_says_why(tmp_path):
     with pytest.raises(StoreWriteError, match="No such file"):
         save_graph(load_topology("ring"), tmp_path / "absent" / "g.graphml")
     graph = nx.Graph([(0, 1, {"route": ("a", "b")})])
-    with pytest.raises(TopologyError, match="texts, numbers or booleans"):
+    with pytest.raises(TopologyError, match="strings, numbers or booleans"):
         save_graph(Topology.from_graph(graph), tmp_path / "g.graphml")
 
 
@@ -459,7 +459,7 @@ def test_xml_that_can_expand_or_reach_outside_is_refused(write, body, message):
         ("g.yaml", UnsupportedFormatError, "use TOML or JSON"),
         ("g.yml", UnsupportedFormatError, "use TOML or JSON"),
         ("g.paj", UnsupportedFormatError, "got '.paj'; save the graph as GraphML"),
-        ("out.sociopatterns", UnsupportedFormatError, "rename a list of links to .edg"),
+        ("out.sociopatterns", UnsupportedFormatError, "rename an edge list to .edg"),
     ],
 )
 def test_formats_that_are_not_read_are_refused_by_name(write, name, error, message):

@@ -1,1 +1,1 @@
-"""Rows put together, checked and dealt to peers."""
+"""Assembly, validation and partitioning of the peers' samples."""

@@ -1,4 +1,4 @@
-"""Peers that have names in the order of a network's vertices."""
+"""Reordering of named peers to match the vertices of a topology."""
 
 import unicodedata
 from collections.abc import Sequence
@@ -17,14 +17,15 @@ if TYPE_CHECKING:
 
 
 def arranged(data: "PeerData", names: Sequence[str]) -> "PeerData":
-    """Return the data with its peers in another order; see ``PeerData.arranged``."""
+    """Return the data with its peers reordered; see ``PeerData.arranged``."""
     known = [_key(name) for name in data.peer_names or ()]
     wanted = [_key(name) for name in names]
     if sorted(known) != sorted(wanted):
         other = sorted(set(known) ^ set(wanted)) or wanted
         raise DataError(
             "names: must be the peers' names, each once, got a difference in "
-            f"{validate.show(other[:10])}; write them alike in data and network"
+            f"{validate.show(other[:10])}; use the same names in the data and the "
+            "topology"
         )
     place = {name: peer for peer, name in enumerate(known)}
     order = [place[name] for name in wanted]
@@ -33,7 +34,7 @@ def arranged(data: "PeerData", names: Sequence[str]) -> "PeerData":
     rows = np.concatenate([np.arange(*data.offsets[peer : peer + 2]) for peer in order])
     index = torch.from_numpy(rows)
     own, recipe = data.own_tests, data.recipe
-    if data.backdoor is not None:  # it was planted at a peer of the former order
+    if data.backdoor is not None:  # the recipe refers to the old peer order
         recipe = None
     return replace(
         data,
@@ -49,7 +50,7 @@ def arranged(data: "PeerData", names: Sequence[str]) -> "PeerData":
 
 
 def shared_names(data: "PeerData", names: Sequence[str]) -> int:
-    """Return how many of the peers' names are among some others."""
+    """Return how many of the peers' names occur in ``names``."""
     if data.peer_names is None:
         return 0
     return len(set(map(_key, data.peer_names)) & set(map(_key, names)))

@@ -1,4 +1,4 @@
-"""Public bounds on the size of rows: checked against them, and what follows."""
+"""Public bounds on feature magnitudes and sample norms."""
 
 import math
 
@@ -16,11 +16,11 @@ def check_bounds(
     feature_bound: float | None,
     norm_bound: float | None,
 ) -> None:
-    """Refuse rows that pass a public bound by more than rounding.
+    """Reject samples that exceed a public bound by more than rounding error.
 
-    - batches: Rows by what messages call them; the first ones say how they are rounded.
-    - feature_bound: Bound on the size of every feature, or None.
-    - norm_bound: Bound on the norm of every row, or None.
+    batches: Batches by their name in messages. The first one sets the tolerance.
+    feature_bound: Bound on the absolute value of every feature, or None.
+    norm_bound: Bound on the norm of every sample, or None.
     """
     if feature_bound is not None:
         validate.number(feature_bound=feature_bound, above=0)
@@ -33,27 +33,26 @@ def check_bounds(
             if largest > feature_bound * room:
                 raise DataError(
                     f"feature_bound: must be at least every feature of the {name}, "
-                    f"got {feature_bound:g} and a feature of size {largest:g}; state a "
-                    "larger bound or clip the features"
+                    f"got {feature_bound:g} and a feature of magnitude {largest:g}; "
+                    "state a larger bound or clip the features"
                 )
         if norm_bound is not None:
             longest = math.sqrt(largest_square(batch.inputs))
             if longest > norm_bound * room:
                 raise DataError(
-                    "norm_bound: must be at least the norm of every row of the "
-                    f"{name}, got {norm_bound!r} and a row of norm {longest!r}; state "
-                    "a larger bound or scale the rows"
+                    "norm_bound: must be at least the norm of every sample of the "
+                    f"{name}, got {norm_bound!r} and a sample of norm {longest!r}; "
+                    "state a larger bound or scale the samples"
                 )
 
 
 def public_square(
     inputs: Tensor, feature_bound: float | None, norm_bound: float | None
 ) -> float | None:
-    """Return a public bound on the squared norm of every row, or None.
+    """Return a public bound on the squared norm of every sample, or None.
 
-    - inputs: The rows; images of bytes have a bound by their type.
-    - feature_bound: Stated bound on the size of every feature, or None.
-    - norm_bound: Stated bound on the norm of every row, or None.
+    The bound follows from ``feature_bound``, from ``norm_bound`` or, for uint8 images,
+    from the dtype.
     """
     width = math.prod(inputs.shape[1:])
     room = (1 + rounding(inputs)) ** 2
@@ -68,14 +67,14 @@ def public_square(
 
 
 def rounding(inputs: Tensor) -> float:
-    """Return by which share a row may pass a bound: as its numbers are rounded."""
+    """Return the relative amount by which rounding may make a sample exceed a bound."""
     if not inputs.is_floating_point():
         return 0.0
     return (math.prod(inputs.shape[1:]) + 8) * torch.finfo(inputs.dtype).eps
 
 
 def largest_square(inputs: Tensor) -> float:
-    """Return the largest squared norm of a row as models see it; 0 for no rows."""
+    """Return the largest squared sample norm after conversion to floats; 0 if empty."""
     largest = 0.0
     for part in inputs.split(4096) if len(inputs) else ():
         x = as_features(part, torch.float64).reshape(len(part), -1)

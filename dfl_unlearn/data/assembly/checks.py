@@ -1,4 +1,4 @@
-"""What the data of peers must fulfil, checked whenever it is made."""
+"""Validation that runs whenever a ``PeerData`` is constructed."""
 
 from typing import TYPE_CHECKING
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def check_data(data: "PeerData") -> None:
-    """Check the store as a whole and every record."""
+    """Validate the layout of the store and every sample."""
     validate.of_type(TensorBatch, store=data.store, test=data.test)
     validate.of_type(str, name=data.name)
     validate.integer(num_classes=data.num_classes, at_least=0)
@@ -30,8 +30,8 @@ def check_data(data: "PeerData") -> None:
         _check_index("dropped", data.dropped, np.bool_, rows)
     if len(data.offsets) < 2 or data.offsets[0] != 0 or data.offsets[-1] != rows:
         raise DataError(
-            f"offsets: must run from 0 to {rows} (the rows of the store) with "
-            f"one entry more than there are peers, got "
+            f"offsets: must run from 0 to {rows} (the samples in the store) with one "
+            "entry more than there are peers, got "
             f"{validate.show(data.offsets.tolist())}; build it with "
             "PeerData.from_tensors"
         )
@@ -58,7 +58,7 @@ def check_data(data: "PeerData") -> None:
 
 
 def _check_test(data: "PeerData", place: str, batch: TensorBatch) -> None:
-    """Refuse test rows that are not like the peers'."""
+    """Validate a test set, whose inputs must have the shape of the peers' inputs."""
     needed = tuple(data.store.inputs.shape[1:])
     if batch.inputs.shape[1:] != needed:
         raise DataError(
@@ -70,7 +70,7 @@ def _check_test(data: "PeerData", place: str, batch: TensorBatch) -> None:
 
 
 def _check_names(data: "PeerData") -> None:
-    """Check what there is one of per class or per peer."""
+    """Check the fields that have one entry per class or per peer."""
     for name, held, needed in (
         ("classes", data.classes, data.num_classes),
         ("own_tests", data.own_tests, data.n),
@@ -87,8 +87,8 @@ def _check_names(data: "PeerData") -> None:
         validate.of_type(TensorBatch, own_tests=batch)
         if not len(batch):
             raise DataError(
-                f"tests[{i}]: must hold at least one record, got none; give peer "
-                f"{i} test rows, or common ones to all by test=..."
+                f"tests[{i}]: must hold at least one record, got none; give peer {i} "
+                "test samples, or pass a shared test set as test=..."
             )
         _check_test(data, f"tests[{i}]", batch)
 

@@ -1,4 +1,4 @@
-"""Labels that came as floats, as the classes that a classifier takes them for."""
+"""Conversion of integer-valued float labels into class labels."""
 
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def whole_targets(data: "PeerData") -> tuple[int, ...]:
-    """Return the different targets of a regression, ascending, if all are whole."""
+    """Return the sorted distinct regression targets if all are integers, else ()."""
     if data.num_classes:
         return ()
     found = torch.cat([batch.labels for batch in _batches(data)]).unique()
@@ -21,7 +21,7 @@ def whole_targets(data: "PeerData") -> tuple[int, ...]:
 
 
 def with_classes(data: "PeerData") -> "PeerData":
-    """Return the data that the same labels give as whole numbers."""
+    """Return the data with its float targets converted to class labels."""
     batches = _batches(data)
     numbers, known = read_labels(
         [batch.labels.long() for batch in batches],

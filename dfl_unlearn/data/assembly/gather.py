@@ -1,4 +1,4 @@
-"""What peers hold, put together from what somebody gives for each of them."""
+"""Assembly of user-supplied per-peer data into one store."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -19,7 +19,7 @@ from dfl_unlearn.errors import DataError
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Gathered:
-    """Fields of ``PeerData`` with the same names."""
+    """The ``PeerData`` fields of the same names."""
 
     store: TensorBatch
     offsets: NDArray[np.int64]
@@ -41,16 +41,15 @@ def gather(
     classes: Sequence[Any] | None,
     dtype: torch.dtype | None,
 ) -> Gathered:
-    """Return the fields of ``PeerData`` for rows of one's own.
+    """Build the fields of ``PeerData`` from user-supplied samples.
 
-    - peers: What ``data.formats.own.read_rows`` takes, per peer; or that by name.
-    - test: The same for rows that no peer trains on, or one per peer; None joins
-      ``tests``.
-    - dtype: Floating-point type of inputs and targets; None keeps what there is.
+    peers: One input of ``data.formats.own.read_rows`` per peer, as a list or by name.
+    test: The test set in the same format, or one per peer; None concatenates ``tests``.
+    dtype: Floating-point type of inputs and targets; None keeps the input's.
     """
     if isinstance(peers, Dataset | DataLoader | TensorBatch) or is_table(peers):
         raise DataError(
-            f"peers: must be a list with the rows of each peer, got one "
+            "peers: must be a list with the samples of each peer, got one "
             f"{type(peers).__name__}; split it with torch.utils.data.random_split, or "
             "let PeerData.load(Dataset.of(train, test), peers=8) or "
             "PeerData.from_table do it"
@@ -67,8 +66,8 @@ def gather(
     own = [] if tests is None else _in_order(tests, peers, len(given))
     if test is None and not own:
         raise DataError(
-            "test: must be rows that no peer trains on, got none; give test=(inputs, "
-            "labels), or one test set per peer by tests=[...]"
+            "test: must be samples that no peer trains on, got none; give "
+            "test=(inputs, labels), or one test set per peer as tests=[...]"
         )
     common = [] if test is None else [test]
     places = [f"peer {i}" for i in range(len(given))]
@@ -110,7 +109,7 @@ def _read(
     dtype: torch.dtype | None,
     trained: int,
 ) -> list[Read]:
-    """Return all parts, those of peers ready to stand in one store."""
+    """Read all parts and align those of the peers so that they fit in one store."""
     lengths = [len(each) if _is_set(each) else 0 for each in given]
     total = sum(lengths)
     parts = [
@@ -121,7 +120,7 @@ def _read(
 
 
 def _together(tests: list[TensorBatch]) -> list[TensorBatch]:
-    """Return all test rows as one batch, then each peer's, which lies in it."""
+    """Return the concatenated test set, followed by each peer's view into it."""
     inputs = torch.cat([each.inputs for each in tests])
     labels = torch.cat([each.labels for each in tests])
     cuts = np.cumsum([0, *map(len, tests)]).tolist()
@@ -131,12 +130,12 @@ def _together(tests: list[TensorBatch]) -> list[TensorBatch]:
 
 
 def _is_set(given: object) -> bool:
-    """Tell whether something is a PyTorch data set that knows its length."""
+    """Return whether an object is a PyTorch dataset with a length."""
     return isinstance(given, Dataset) and hasattr(given, "__len__")
 
 
 def _one_each(test: Any) -> bool:
-    """Tell whether test rows are a list with an entry per peer, no pair of arrays."""
+    """Return whether ``test`` lists one test set per peer, not a pair of arrays."""
     if not isinstance(test, list | tuple) or not test:
         return False
     return all(
@@ -169,13 +168,13 @@ def _in_order(
     if len(tests) != count:
         raise DataError(
             f"tests: must have {count} entries, one per peer, got {len(tests)}; give "
-            "rows for all by test=(inputs, labels)"
+            "a shared test set as test=(inputs, labels)"
         )
     return list(tests)
 
 
 def _named(parts: Sequence[Read], num_classes: int | None) -> tuple[str, ...] | None:
-    """Return the classes that the parts' data sets name, where all name the same."""
+    """Return the class names of the parts' datasets if they all agree, else None."""
     names = {part.classes for part in parts}
     if len(names) != 1 or num_classes is not None:
         return None

@@ -1,4 +1,4 @@
-"""Which rows of a data set each peer gets, and the peers' own test rows."""
+"""Assignment of a dataset's training and test samples to peers."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -18,9 +18,10 @@ from dfl_unlearn.rng import RngTree
 def rows_by_peer(
     dataset: Dataset, peers: int, partition: str, seed: int, options: Mapping[str, Any]
 ) -> tuple[NDArray[np.int64], ...]:
-    """Return the rows of each peer.
+    """Return the indices of each peer's training samples.
 
-    - partition: A registered way to split; left at ``iid`` where rows name peers.
+    ``partition`` is a registered name. It must be ``iid``, the default, if the dataset
+    already assigns samples to peers.
     """
     partitions.get(partition)
     if dataset.owner is None:
@@ -28,16 +29,16 @@ def rows_by_peer(
         return split(partition, labels, peers, RngTree(seed), dict(options))
     if partition != "iid" or options:
         raise InvalidArgumentError(
-            f"partition: must be left out where rows name their peers, got "
-            f"{validate.show(partition)}; leave out the column of the peers to split "
-            "the rows"
+            "partition: must be omitted if the samples are already assigned to "
+            f"peers, got {validate.show(partition)}; omit the peer column to "
+            "partition them"
         )
     held = int(dataset.owner.max()) + 1
     if held != peers:
         names = validate.show(dataset.peer_names)
         raise DataError(
-            f"peers: must be {held}, as many as the rows name, got {peers}; the rows "
-            f"are of {names}: take a network of {held} peers"
+            f"peers: must be {held}, the number of peers in the data, got {peers}; "
+            f"the data names {names}: use a topology of {held} peers"
         )
     order = np.argsort(dataset.owner, kind="stable")
     cuts = np.cumsum(np.bincount(dataset.owner, minlength=held))[:-1]
@@ -45,7 +46,7 @@ def rows_by_peer(
 
 
 def tests_by_peer(dataset: Dataset, peers: int) -> tuple[TensorBatch, ...] | None:
-    """Return each peer's test rows, or None unless every peer has some."""
+    """Return each peer's test set, or None unless every peer has one."""
     if dataset.test_owner is None:
         return None
     rows = [np.flatnonzero(dataset.test_owner == peer) for peer in range(peers)]

@@ -1,1 +1,1 @@
-"""Frozen extractors: where they come from, what they saw, and their features kept."""
+"""Frozen feature extractors: loading, training-data provenance and caching."""

@@ -1,8 +1,9 @@
-"""Features on disk, one file for each extractor and one entry for each row.
+"""On-disk feature cache, with one file per extractor and one entry per sample.
 
-A row is found by the digest of its content, so another split, a larger slice or a few
-poisoned rows cost only what is new, and an interrupted extraction goes on. The cache is
-a convenience: where it cannot be used, features are computed and a warning says so.
+Samples are keyed by a hash of their content. A different partition, a larger subset or
+a few poisoned samples therefore only compute what is new, and an interrupted extraction
+resumes. If the cache cannot be used, a warning is logged and the features are computed
+without it.
 """
 
 import logging
@@ -17,33 +18,33 @@ from dfl_unlearn._base import validate
 from dfl_unlearn.data.extractors.contract import FeatureOptions, brief
 from dfl_unlearn.data.formats.folders import cache_folder
 
-_VERSION = 1  # of preprocessing and pooling: raise it when either changes
+_VERSION = 1  # of preprocessing and pooling; increment when either changes
 _TABLE = "CREATE TABLE IF NOT EXISTS features (row BLOB PRIMARY KEY, value, crc)"
 
 _log = logging.getLogger(__name__)
 
 
 def features_folder() -> Path:
-    """Return where features are kept."""
+    """Return the folder of the feature cache."""
     return cache_folder() / "features"
 
 
 def key_of(options: FeatureOptions, *parts: str) -> str:
-    """Return the digest of what identifies a network, and of its preprocessing."""
+    """Return a hash of the parts that identify a model and of its preprocessing."""
     scales = [[float(x) for x in each or ()] for each in (options.mean, options.std)]
     told = (_VERSION, parts, int(options.pixels or 0), scales)
     return sha256(repr(told).encode()).hexdigest()
 
 
 class FeatureCache:
-    """The features of one extractor, as bytes by the digest of their row."""
+    """Cached features of one extractor, as bytes keyed by sample hash."""
 
     def __init__(self, key: str | None) -> None:
-        """Name the file; without a key nothing is kept."""
+        """Choose the cache file; a key of None disables caching."""
         self._path = None if key is None else features_folder() / f"{key[:32]}.sqlite"
 
     def read(self, rows: Iterable[bytes]) -> dict[bytes, bytes]:
-        """Return the undamaged entries that there are of some rows."""
+        """Return the cached entries of these samples that pass their checksum."""
         found: dict[bytes, bytes] = {}
         if self._path is None:
             return found
@@ -56,7 +57,7 @@ class FeatureCache:
         return found
 
     def write(self, entries: Mapping[bytes, bytes]) -> None:
-        """Keep entries, all or none."""
+        """Store entries in a single transaction."""
         if self._path is None or not entries:
             return
         lines = [(row, x, zlib.crc32(row + x)) for row, x in entries.items()]
@@ -69,8 +70,8 @@ class FeatureCache:
             yield
         except (OSError, sqlite3.Error) as error:
             _log.warning(
-                "features are not kept, since %s cannot be used (%s); delete it, or "
-                "set XDG_CACHE_HOME to a folder that can be written",
+                "features are not cached because %s cannot be used (%s); delete it, "
+                "or set XDG_CACHE_HOME to a writable folder",
                 validate.clean(str(self._path)),
                 brief(error),
             )
@@ -78,7 +79,7 @@ class FeatureCache:
 
 
 def _opened(path: Path) -> sqlite3.Connection:
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # features tell of rows
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # features leak samples
     base = sqlite3.connect(path, timeout=60)
     try:
         base.execute(_TABLE)

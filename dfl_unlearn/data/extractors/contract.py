@@ -1,4 +1,4 @@
-"""What can be asked of an extractor, and what every kind of extractor gives."""
+"""Feature extraction options and the interface shared by all extractors."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
@@ -12,7 +12,7 @@ from dfl_unlearn.errors import DataError, InvalidArgumentError
 
 Saw = Literal["older_data", "other_data", "these_data"]
 Network = Callable[[Tensor], Tensor]
-"""Takes stored rows ``(B, ...)`` and returns features ``(B, K)``."""
+"""Maps stored inputs ``(B, ...)`` to features ``(B, K)``."""
 
 _OF_SOME = ("pixels", "mean", "std", "revision", "width", "scale", "seed", "saw")
 _NO_RESULT = ("batch_size", "device", "cache", "progress")
@@ -20,32 +20,38 @@ _NO_RESULT = ("batch_size", "device", "cache", "progress")
 
 @dataclass(frozen=True, kw_only=True)
 class FeatureOptions:
-    """The options of ``PeerData.with_features``, and ``[data.features]`` of a file.
+    """Options of ``PeerData.with_features`` and of ``[data.features]`` in a file.
 
     Attributes:
-        use: The extractor's name or folder.
-        pixels: Side of the square that images are resized to. None keeps the
-            extractor's own size and crop, usually 224; time grows with the area.
-        mean: Subtracted from each channel in [0, 1]; None is the extractor's own.
-        std: What each channel is then divided by; None is the extractor's own.
-        revision: Branch, tag or commit on the model hub; None is the newest.
+        use: Name or folder of the extractor.
+        pixels: Side length of the square that images are resized to. None uses the
+            extractor's size and crop, usually 224. Run time grows with the area.
+        mean: Per-channel mean subtracted from pixels in [0, 1]; None uses the
+            extractor's.
+        std: Per-channel divisor applied afterwards; None uses the extractor's.
+        revision: Branch, tag or commit on the model hub; None is the latest.
         width: Number of ``random`` features; None is 512.
-        scale: Distance over which ``random`` features change. None is the square root
-            of the number of inputs, times a third of their bound where they have one.
-        seed: Of ``random`` features; None is 0.
-        saw: What the weights were trained on. ``older_data``: they were published
-            before the peers' rows were made, which is checked, and claims are
-            certified. ``other_data``: you state that they saw none of the rows, and
-            claims are conditional, as they are with None. ``these_data``: claims are
-            heuristic.
-        centre: Whether the mean of public rows is subtracted. None does so where there
-            are any: ``public``, else test rows that cannot be a peer's own.
-        whiten: Number of principal directions of the public rows that are kept, each
-            scaled to the same variance; None keeps the features.
-        batch_size: Rows that a network takes at once; None is 8, on a GPU 128.
-        device: Where it runs, e.g. ``cuda``.
-        cache: Whether features are kept in, and read from, the user's cache folder.
-        progress: Whether standard error shows how far a network has come.
+        scale: Length scale of ``random`` features. None is a third of the public bound
+            on the input norm, or without one the square root of the input dimension.
+        seed: Seed of ``random`` features; None is 0.
+        saw: The data that the weights were trained on. ``older_data``: the weights were
+            published before the peers' samples were created; this is checked, and
+            guarantees are certified. ``other_data``: you state that none of the samples
+            were used; guarantees are conditional, as with None. ``these_data``:
+            guarantees are heuristic.
+        centre: Whether to subtract the mean of public samples. None does so if there
+            are any: ``public``, or else test samples that cannot belong to a peer.
+        whiten: Number of principal components of the public samples to keep, each
+            scaled to the same variance; None disables whitening.
+        batch_size: Samples per forward pass; None is 8, or 128 on a GPU.
+        device: Device that runs the extractor, e.g. ``cuda``.
+        cache: Whether to cache features in the user's cache folder.
+        progress: Whether to show progress on standard error.
+
+    Example:
+        >>> from dfl_unlearn import FeatureOptions
+        >>> FeatureOptions(use="random", width=64).recipe()
+        {'use': 'random', 'width': 64}
     """
 
     use: str
@@ -83,29 +89,29 @@ class FeatureOptions:
             validate.number(std=value, above=0)
         if self.whiten is not None and self.centre is False:
             raise InvalidArgumentError(
-                f"whiten: must be None with centre=False, got {self.whiten}; whitening "
-                "centres, so leave out one of the two"
+                f"whiten: must be None with centre=False, got {self.whiten}; "
+                "whitening requires centring, so omit one of the two"
             )
 
     @classmethod
     def of(cls, use: str, given: Mapping[str, Any]) -> "FeatureOptions":
-        """Return the options of a call, refusing those that do not exist."""
+        """Build options from keyword arguments, rejecting unknown names."""
         known = tuple(f.name for f in fields(cls) if f.name != "use")
         for name in given:
             validate.one_of(known, option=name)
         return cls(use=use, **given)
 
     def only(self, *allowed: str, of: str) -> None:
-        """Refuse options that this kind of extractor would ignore."""
+        """Reject options that this kind of extractor would ignore."""
         for name, value in self._given(*_OF_SOME).items():
             if name not in allowed:
                 raise InvalidArgumentError(
-                    f"{name}: must be left out for {of}, got {validate.show(value)}; "
-                    f"the options of this kind are {', '.join(allowed)}"
+                    f"{name}: must be omitted for {of}, got {validate.show(value)}; "
+                    f"the supported options are {', '.join(allowed)}"
                 )
 
     def recipe(self) -> dict[str, Any]:
-        """Return what a run folder keeps to make the same features again."""
+        """Return the options that a run folder stores to recompute the features."""
         names = (f.name for f in fields(self) if f.name not in _NO_RESULT)
         found = {
             name: list(value) if isinstance(value, tuple) else value
@@ -114,7 +120,7 @@ class FeatureOptions:
         return found if self.cache else {**found, "cache": False}
 
     def torch_device(self) -> torch.device:
-        """Return the device, once it is known to hold a number."""
+        """Return the device after checking that it is usable."""
         try:
             torch.zeros(1, device=self.device).item()
         except (RuntimeError, AssertionError, ImportError) as error:
@@ -130,15 +136,15 @@ class FeatureOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class Extractor:
-    """A fixed function from rows to features.
+    """A frozen function from samples to features.
 
     Attributes:
-        name: What certificates call it.
-        load: Gives the function; it is not called where the cache has every row.
-        key: Digest of weights and preprocessing; None keeps nothing in the cache.
-        weights: SHA-256 of the file of its weights, where it has one.
-        drawn: Whether it follows from public numbers alone, and so saw no data.
-        again: Options that find this very extractor again; None where none can.
+        name: Name used in certificates.
+        load: Returns the function; not called if all samples are cached.
+        key: Hash of the weights and preprocessing; None disables caching.
+        weights: SHA-256 of the weights file, if there is one.
+        drawn: Whether it is built from public values alone, without training data.
+        again: Options that reload exactly this extractor, or None if there are none.
     """
 
     name: str
@@ -150,11 +156,12 @@ class Extractor:
 
 
 def pooled(output: Any) -> Tensor:
-    """Return one vector per row, ``(B, K)``, of whatever a network gives.
+    """Pool a model's output into one vector per sample, shape ``(B, K)``.
 
-    Tokens ``(B, T, D)`` give the first one beside the mean of the others; maps
-    ``(B, K, H, W)`` their mean. The pooler of transformers is not used, since many
-    checkpoints have no weights for it and it would be drawn at random.
+    Tokens ``(B, T, D)`` give the first token concatenated with the mean of the others.
+    Feature maps ``(B, K, H, W)`` give their spatial mean. The pooler of transformers is
+    not used, because many checkpoints have no weights for it and it would be
+    initialised randomly.
     """
     output = getattr(output, "last_hidden_state", output)
     if not isinstance(output, Tensor) or output.ndim not in (2, 3, 4):
@@ -169,16 +176,16 @@ def pooled(output: Any) -> Tensor:
 
 
 def check_alone(among: Tensor, alone: Tensor, row: int) -> None:
-    """Refuse an extractor that would carry a forgotten row into the others."""
+    """Reject an extractor that would leak a forgotten sample into other features."""
     if not torch.allclose(among, alone.to(among), rtol=1e-3, atol=1e-4):
         raise DataError(
-            "extractor: must take each row's features from that row alone, got "
-            f"others for row {row} alone than among others; freeze its statistics "
-            "(e.g. batch norm) first, with module.eval()"
+            "extractor: must compute each sample's features from that sample alone, "
+            f"got different features for sample {row} alone and in a batch; freeze "
+            "its statistics (e.g. batch norm) first, with module.eval()"
         )
 
 
 def brief(error: BaseException) -> str:
-    """Return the beginning of another library's message."""
+    """Return the type and the start of the message of a third-party exception."""
     lines = str(error).strip().splitlines() or [""]
     return validate.clean(f"{type(error).__name__}: {lines[0][:160]}").rstrip(". :")

@@ -1,4 +1,4 @@
-"""Extractors that follow from a seed: they need no download and saw no data."""
+"""Random feature extractors, which need no download and no training data."""
 
 import math
 
@@ -29,14 +29,15 @@ def fourier(inputs: int, width: int, scale: float, seed: int) -> Network:
 
 
 def of_numbers(options: FeatureOptions, rows: Tensor, bound: float | None) -> Extractor:
-    """Return random Fourier features for rows of this shape.
+    """Return a random Fourier feature extractor for inputs of this shape.
 
-    - bound: Public bound on the norm of a row, or None.
+    ``bound`` is a public bound on the norm of a sample, or None.
     """
     options.only("width", "scale", "seed", of="random features")
     inputs, width = math.prod(rows.shape[1:]), options.width or _WIDTH
     check_cap(LOAD_BYTES, 8 * width * (inputs + len(rows)), "width")
-    # Two images lie about a third of the diagonal of their cube apart.
+    # The distance between two images is about a third of the diagonal of the pixel
+    # cube.
     scale = options.scale or (math.sqrt(inputs) if bound is None else bound / 3)
     return Extractor(
         name=f"{width} random Fourier features",
@@ -47,7 +48,7 @@ def of_numbers(options: FeatureOptions, rows: Tensor, bound: float | None) -> Ex
 
 
 def of_texts(options: FeatureOptions, rows: Tensor) -> Extractor:
-    """Return hashed counts of three to five letters, which need no vocabulary."""
+    """Return an extractor of hashed character 3- to 5-grams (no vocabulary needed)."""
     from sklearn.feature_extraction.text import HashingVectorizer
 
     options.only("width", of="random features of texts")

@@ -1,4 +1,4 @@
-"""Rows through an extractor: in batches, each different row once, with progress."""
+"""Batched feature extraction with deduplication, caching and progress output."""
 
 import sys
 import time
@@ -21,7 +21,7 @@ from dfl_unlearn.data.extractors.contract import (
 from dfl_unlearn.data.formats.texts import PADDING
 from dfl_unlearn.errors import DataError, DflUnlearnError
 
-_KEPT_EVERY = 256  # rows; so many are lost where the process is killed
+_KEPT_EVERY = 256  # samples between cache writes; a killed process loses these
 _LINE_SECONDS = 30.0
 
 
@@ -32,11 +32,11 @@ def extracted(
     *,
     texts: bool,
 ) -> list[Tensor]:
-    """Return float32 features ``(R, K)`` for each part, the first of which has rows."""
+    """Return float32 features ``(R, K)`` of each part; the first must not be empty."""
     keys = [row_keys(part, texts) for part in parts]
     cache = FeatureCache(extractor.key if options.cache else None)
     known = cache.read({key for each in keys for key in each})
-    missing: dict[tuple[object, ...], dict[bytes, Tensor]] = {}  # what can be stacked
+    missing: dict[tuple[object, ...], dict[bytes, Tensor]] = {}  # by dtype and shape
     for part, named in zip(parts, keys, strict=True):
         for row, key in enumerate(named):
             if key not in known:
@@ -66,15 +66,16 @@ def applied(network: Network, rows: Tensor) -> Tensor:
         raise
     except Exception as error:
         raise DataError(
-            f"extractor: must take rows of shape {tuple(rows.shape[1:])}, got "
-            f"{brief(error)}; for images give pixels= a size that it takes, and where "
-            "memory ran out a smaller batch_size="
+            f"extractor: must take inputs of shape {tuple(rows.shape[1:])}, got "
+            f"{brief(error)}; for images set pixels= to a supported size, and if "
+            "memory ran out use a smaller batch_size="
         ) from error
     if len(found) != len(rows) or not found.numel() or not found.isfinite().all():
         raise DataError(
-            f"extractor: must return finite features for each of {len(rows)} rows, got "
-            f"the shape {tuple(found.shape)} with {int((~found.isfinite()).sum())} "
-            "numbers that are not finite; check its weights and its last step"
+            f"extractor: must return finite features for each of {len(rows)} samples, "
+            f"got the shape {tuple(found.shape)} with "
+            f"{int((~found.isfinite()).sum())} non-finite values; check its weights "
+            "and its last layer"
         )
     return found
 
@@ -86,14 +87,14 @@ def _computed(
     cache: FeatureCache,
     advance: Callable[[int], None],
 ) -> dict[bytes, bytes]:
-    """Return the features of rows by their keys, and keep them as they come."""
+    """Compute features keyed by sample hash, caching them along the way."""
     keys = list(rows)
     found: dict[bytes, bytes] = {}
     waiting: dict[bytes, bytes] = {}
     try:
         for begin in range(0, len(keys), size):
             taken = keys[begin : begin + size]
-            # Full batches only: the last bits of a product can depend on its size.
+            # Pad to a full batch: rounding in a matrix product can depend on its size.
             batch = torch.stack([rows[taken[k % len(taken)]] for k in range(size)])
             features = applied(network, batch)
             if begin == 0:
@@ -112,7 +113,7 @@ def _computed(
 
 
 def row_keys(part: Tensor, texts: bool) -> list[bytes]:
-    """Return the digest of every row; that of a text is without its padding."""
+    """Return the hash of every sample, ignoring the padding of documents."""
     kind = b"text|" if texts else f"{part.dtype}{tuple(part.shape[1:])}|".encode()
     padding = PADDING if texts else b""
     return [sha256(kind + x.tobytes().rstrip(padding)).digest() for x in part.numpy()]
@@ -120,7 +121,7 @@ def row_keys(part: Tensor, texts: bool) -> list[bytes]:
 
 @contextmanager
 def _progress(label: str, total: int, shown: bool) -> Iterator[Callable[[int], None]]:
-    """Give what moves a bar on a terminal, and elsewhere writes a line now and then."""
+    """Yield a callback that advances a progress bar, or prints lines if not a TTY."""
     if shown and sys.stderr.isatty():
         from rich.console import Console
         from rich.markup import escape
@@ -141,6 +142,6 @@ def _progress(label: str, total: int, shown: bool) -> Iterator[Callable[[int], N
             due, left = now + _LINE_SECONDS, (now - begun) * (total - done) / done
             rest = f"{left / 60:.0f} min" if left > 90 else f"{left:.0f} s"
             end = f", about {rest} left" if done < total else ""
-            sys.stderr.write(f"{label}: {done:,} of {total:,} rows{end}\n")
+            sys.stderr.write(f"{label}: {done:,} of {total:,} samples{end}\n")
 
     yield advance

@@ -1,4 +1,4 @@
-"""The folder of a pretrained model: the user's own, or a copy from the model hub."""
+"""Lookup of a pretrained model in a local folder or on the model hub."""
 
 import hashlib
 import re
@@ -28,7 +28,7 @@ _COMMIT = re.compile(r"[0-9a-f]{40}")
 
 
 def library(name: str) -> Any:
-    """Return a library of the extra ``features``."""
+    """Import a library of the ``features`` extra."""
     try:
         return import_module(name)
     except ImportError as error:
@@ -39,7 +39,7 @@ def library(name: str) -> Any:
 
 
 def located(options: FeatureOptions) -> tuple[Path, FeatureOptions]:
-    """Return a model's folder, and options that lead to the same one from anywhere."""
+    """Return a model's folder, and options pinned to its absolute path or revision."""
     name = SHORT_NAMES.get(options.use, options.use)
     folder = Path(name).expanduser()
     if name and folder.is_dir():
@@ -51,7 +51,7 @@ def located(options: FeatureOptions) -> tuple[Path, FeatureOptions]:
     else:
         raise UnknownNameError(
             f"extractor: must be random, {', '.join(SHORT_NAMES)}, owner/model on the "
-            "model hub, timm/model, torchvision/model or a folder that exists, got "
+            "model hub, timm/model, torchvision/model or an existing folder, got "
             f"{validate.show(options.use)}; check the name or the path"
         )
     if not _has_model(folder):
@@ -64,7 +64,7 @@ def located(options: FeatureOptions) -> tuple[Path, FeatureOptions]:
 
 
 def digests(folder: Path) -> tuple[str, str]:
-    """Return the SHA-256 of a model's weights, and that of its settings."""
+    """Return the SHA-256 of a model's weights and of its configuration files."""
     patterns = (*_SETTINGS, "*_Pooling/config.json")
     settings = [path for each in patterns for path in folder.glob(each)]
     return _digest(list(folder.glob(_WEIGHTS))), _digest(settings)
@@ -84,7 +84,7 @@ def _has_model(folder: Path) -> bool:
 
 @contextmanager
 def _bars(shown: bool) -> Iterator[None]:
-    """Hide the hub's progress bars for a while, unless they are to be shown."""
+    """Temporarily hide the hub's progress bars unless ``shown`` is true."""
     utils = library("huggingface_hub.utils")
     hidden = not shown and not utils.are_progress_bars_disabled()
     if hidden:
@@ -97,7 +97,7 @@ def _bars(shown: bool) -> Iterator[None]:
 
 
 def _downloaded(name: str, revision: str | None, *, progress: bool) -> Path:
-    """Return the hub's copy on this machine, fetching what it lacks."""
+    """Return the local snapshot of a hub model, downloading missing files."""
     download = library("huggingface_hub").snapshot_download
     wanted = {
         "revision": revision,
@@ -107,18 +107,18 @@ def _downloaded(name: str, revision: str | None, *, progress: bool) -> Path:
     with suppress(OSError, ValueError):
         folder = Path(download(name, local_files_only=True, **wanted))
         if _has_model(folder):
-            if _COMMIT.fullmatch(revision or ""):  # it never changes: no need to ask
+            if _COMMIT.fullmatch(revision or ""):  # a commit is immutable
                 return folder
             progress = False
     try:
         with _bars(progress):
             return Path(download(name, **wanted))
-    except Exception as error:  # each HTTP library has classes of its own
+    except Exception as error:  # HTTP libraries raise their own exception types
         short = name.partition("/")[2]
         raise MissingDataError(
             f"extractor: {name} must come from the model hub, got "
-            f"{type(error).__name__}; check the name, or bring it as a folder: run "
-            f"`hf download {name} --local-dir {short}` on a machine that reaches the "
-            f"hub, copy the folder here and give './{short}' as the extractor. The "
+            f"{type(error).__name__}; check the name, or use a local folder: run `hf "
+            f"download {name} --local-dir {short}` on a machine that reaches the hub, "
+            f"copy the folder here and give './{short}' as the extractor. The "
             "extractor 'random' needs no download"
         ) from error

@@ -1,4 +1,4 @@
-"""Images as a pretrained network expects them: size, crop, channels and their scale."""
+"""Image preprocessing for pretrained models: resizing, cropping and normalisation."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -13,20 +13,20 @@ from dfl_unlearn._base.arrays import as_features
 from dfl_unlearn.data.extractors.contract import FeatureOptions
 from dfl_unlearn.errors import DataError, InvalidArgumentError
 
-_BILINEAR = 2  # as Pillow numbers its filters
+_BILINEAR = 2  # Pillow's code for the bilinear filter
 _UNCROPPED = 384  # from this size on, ConvNeXt's processor does not crop
 
 
 @dataclass(frozen=True, kw_only=True)
 class Preprocessing:
-    """Resize, crop the middle, and scale each channel.
+    """Resize, centre crop and per-channel normalisation.
 
     Attributes:
-        resize: The shorter side, or height and width; None keeps the size.
-        crop: Height and width of the middle; None keeps all.
+        resize: Length of the shorter side, or height and width; None keeps the size.
+        crop: Height and width of the centre crop; None does not crop.
         bicubic: Whether resizing is bicubic and not bilinear.
-        mean: Subtracted from each channel in [0, 1]; grey images get as many channels.
-        std: What each channel is then divided by.
+        mean: Subtracted from each channel in [0, 1]; grey images are broadcast to it.
+        std: Divisor of each channel, applied after ``mean``.
     """
 
     resize: int | tuple[int, int] | None = None
@@ -37,7 +37,7 @@ class Preprocessing:
 
     @classmethod
     def of_transformers(cls, told: Mapping[str, Any]) -> "Preprocessing":
-        """Return what the settings of an image processor of transformers say."""
+        """Build from the settings of a transformers image processor."""
         size, crop = told["size"], told.get("do_center_crop") and told["crop_size"]
         resize = size.get("shortest_edge") or (size["height"], size["width"])
         crop = (crop["height"], crop["width"]) if crop else None
@@ -55,7 +55,7 @@ class Preprocessing:
 
     @classmethod
     def of_timm(cls, told: Mapping[str, Any]) -> "Preprocessing":
-        """Return what the ``pretrained_cfg`` of a model of timm says."""
+        """Build from the ``pretrained_cfg`` of a timm model."""
         _, height, width = told["input_size"]
         share = told.get("crop_pct") or 0.875
         sides = int(height / share), int(width / share)
@@ -68,7 +68,7 @@ class Preprocessing:
         )
 
     def changed_by(self, options: FeatureOptions) -> "Preprocessing":
-        """Return it with what the user asks for; ``pixels`` cuts no margin off."""
+        """Apply the user's overrides; with ``pixels``, no margin is cropped."""
         side = options.pixels
         sized = self if side is None else replace(self, resize=side, crop=(side, side))
         return replace(
@@ -76,7 +76,7 @@ class Preprocessing:
         )
 
     def __call__(self, rows: Tensor) -> Tensor:
-        """Return stored rows as float32 images ``(B, C, H, W)``."""
+        """Convert stored inputs to float32 images ``(B, C, H, W)``."""
         x = _as_images(rows)
         if (size := self.resize) is not None:
             if isinstance(size, int):
@@ -96,7 +96,7 @@ class Preprocessing:
 
 
 def _as_images(rows: Tensor) -> Tensor:
-    """Return rows as images in [0, 1] with their channels first."""
+    """Convert inputs to channels-first images in [0, 1]."""
     x = as_features(rows, torch.float32)
     if x.ndim == 2 and (side := math.isqrt(x.shape[1])) ** 2 == x.shape[1]:
         x = x.reshape(-1, side, side)
@@ -106,8 +106,9 @@ def _as_images(rows: Tensor) -> Tensor:
         x = x.permute(0, 3, 1, 2)
     if x.ndim != 4 or x.shape[1] not in (1, 3):
         raise DataError(
-            "data: must be grey or RGB images for this extractor, got rows of shape "
-            f"{tuple(rows.shape[1:])}; for other numbers use with_features('random')"
+            "data: must be grey or RGB images for this extractor, got inputs of "
+            f"shape {tuple(rows.shape[1:])}; for other data use "
+            "with_features('random')"
         )
     if x.min() < -1e-3 or x.max() > 1 + 1e-3:
         raise DataError(

@@ -1,4 +1,4 @@
-"""Extractors that are modules in memory: torchvision's by name, and the user's own."""
+"""Extractors from torchvision models and from user-supplied modules or functions."""
 
 import copy
 from collections.abc import Callable, Iterable
@@ -28,10 +28,10 @@ TORCHVISION = "torchvision/"
 
 
 def of_torchvision(options: FeatureOptions) -> Extractor:
-    """Return ``torchvision/model`` or ``torchvision/model.WEIGHTS`` without its end."""
+    """Return the extractor ``torchvision/model[.WEIGHTS]``, minus its last layer."""
     from torchvision import models
 
-    options.only("pixels", "mean", "std", "saw", of="a network of torchvision")
+    options.only("pixels", "mean", "std", "saw", of="a torchvision model")
     name, _, tag = options.use.removeprefix(TORCHVISION).partition(".")
     known = name in models.list_models(module=models)
     choice = models.get_model_weights(name).__members__ if known else {}
@@ -46,14 +46,14 @@ def of_torchvision(options: FeatureOptions) -> Extractor:
     def load() -> Network:
         try:
             with torch.random.fork_rng(devices=[]):
-                # The first call checks the download and admits nothing but tensors.
+                # The first call verifies the download and loads only tensors.
                 weights.get_state_dict(
                     progress=options.progress, check_hash=True, weights_only=True
                 )
                 module = models.get_model(name, weights=weights)
-        except Exception as error:  # of the network, of the archive, of its content
+        except Exception as error:  # connection, archive or content errors
             raise MissingDataError(
-                f"extractor: the weights of {options.use} must be at hand, got "
+                f"extractor: the weights of {options.use} must be available, got "
                 f"{brief(error)}; download {weights.url} on another machine and put "
                 f"it into {torch.hub.get_dir()}/checkpoints"
             ) from error
@@ -73,7 +73,7 @@ def of_torchvision(options: FeatureOptions) -> Extractor:
         )
         return on_images(module, own, options)
 
-    # The name of torchvision's file holds the beginning of its SHA-256.
+    # The name of torchvision's weights file contains a prefix of its SHA-256.
     key = key_of(options, name, weights.url)
     return Extractor(name=options.use, load=load, key=key, again=options)
 
@@ -81,10 +81,10 @@ def of_torchvision(options: FeatureOptions) -> Extractor:
 def of_user(
     given: Callable[..., Any], options: FeatureOptions, probe: Tensor, *, texts: bool
 ) -> Extractor:
-    """Return a module or a function as an extractor; a module is copied, not changed.
+    """Wrap a module or a function as an extractor; a module is copied first.
 
-    - probe: Some rows. What a module makes of them stands for its code in the key of
-      the cache; a function's weights cannot be seen, so its features are not kept.
+    probe: A few samples. A module's output on them represents its code in the cache
+      key. A function's weights cannot be inspected, so its features are not cached.
     """
     if texts:
         options.only("saw", of="a text encoder")
@@ -100,7 +100,7 @@ def of_user(
 
 
 def _for_texts(given: Callable[..., Any]) -> Network:
-    encode = getattr(given, "encode", given)  # as a SentenceTransformer has it
+    encode = getattr(given, "encode", given)  # as in SentenceTransformer
     return lambda rows: pooled(torch.as_tensor(encode(unpacked(rows))))
 
 

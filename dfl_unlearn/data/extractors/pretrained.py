@@ -1,4 +1,4 @@
-"""Networks of transformers, sentence-transformers and timm, read from a folder."""
+"""Extractors from transformers, sentence-transformers and timm model folders."""
 
 import inspect
 import json
@@ -35,10 +35,10 @@ _POOLINGS: dict[str, Network] = {
 
 
 def pretrained(options: FeatureOptions, *, texts: bool) -> Extractor:
-    """Return the extractor of a folder, or of a name on the model hub."""
+    """Return the extractor for a model folder or a name on the model hub."""
     if texts:
         options.only("revision", "saw", of="a text encoder")
-    options.only("pixels", "mean", "std", "revision", "saw", of="a pretrained network")
+    options.only("pixels", "mean", "std", "revision", "saw", of="a pretrained model")
     folder, again = located(options)
     name = validate.clean(Path(again.use).name)
     with _reading(name):
@@ -50,8 +50,9 @@ def pretrained(options: FeatureOptions, *, texts: bool) -> Extractor:
             "images; use e.g. all-MiniLM-L6-v2"
             if texts
             else f"extractor: must take images, got {name}, which has no "
-            "preprocessor_config.json; save its image processor beside it, or for a "
-            "text encoder give texts by PeerData.from_table(..., text=...)"
+            "preprocessor_config.json; save its image processor in the same "
+            "folder, or for a text encoder load documents with "
+            "PeerData.from_table(..., text=...)"
         )
 
     def load() -> Network:
@@ -69,7 +70,7 @@ def pretrained(options: FeatureOptions, *, texts: bool) -> Extractor:
 
 
 def on_images(module: Any, own: Preprocessing, options: FeatureOptions) -> Network:
-    """Return a module, which is changed, behind its preprocessing."""
+    """Compose a module with its preprocessing; the module is modified in place."""
     device, prepare = options.torch_device(), own.changed_by(options)
     module = getattr(module, "vision_model", module).eval().to(device, torch.float32)
     any_size = "interpolate_pos_encoding"
@@ -79,7 +80,7 @@ def on_images(module: Any, own: Preprocessing, options: FeatureOptions) -> Netwo
 
 
 def preprocessing_of(place: str | Path) -> Preprocessing:
-    """Return the preprocessing that is saved with a model of transformers."""
+    """Return the preprocessing saved with a transformers model."""
     with _reading(validate.clean(str(place))), _quiet() as transformers:
         found = transformers.AutoImageProcessor.from_pretrained(
             place, trust_remote_code=False
@@ -113,7 +114,7 @@ def _for_texts(folder: Path, options: FeatureOptions) -> Network:
     with _quiet() as transformers:
         tokenizer = transformers.AutoTokenizer.from_pretrained(folder, **_LOCAL)
     if len(tokenizer) <= len(tokenizer.all_special_ids):
-        raise FileNotFoundError("no vocabulary of a tokenizer")
+        raise FileNotFoundError("the tokenizer has no vocabulary")
     most = _json(folder / "sentence_bert_config.json", {}).get("max_seq_length") or min(
         tokenizer.model_max_length,
         getattr(module.config, "max_position_embeddings", _MOST_TOKENS),
@@ -124,7 +125,7 @@ def _for_texts(folder: Path, options: FeatureOptions) -> Network:
     def network(rows: Tensor) -> Tensor:
         ids = tokenizer(unpacked(rows), truncation=True, max_length=most)["input_ids"]
         found = []
-        # One by one: padding would let a text's last bits depend on the others' length.
+        # One document at a time: with padding, rounding would depend on the others.
         for each in ids:
             given = torch.tensor([each], device=device)
             found.append(_POOLINGS[pooling](module(given).last_hidden_state[0]))
@@ -134,7 +135,7 @@ def _for_texts(folder: Path, options: FeatureOptions) -> Network:
 
 
 def _pooling(folder: Path) -> str:
-    """Return how a sentence encoder pools its tokens; the mean where none is said."""
+    """Return the token pooling mode of a sentence encoder; the default is the mean."""
     told = _json(folder / "1_Pooling" / "config.json", {})
     asked = [key for key, value in told.items() if value is True]
     asked.append(f"pooling_mode_{told.get('pooling_mode')}")
@@ -145,7 +146,7 @@ def _pooling(folder: Path) -> str:
 
 
 def _model(folder: Path) -> Any:
-    """Return a model of transformers, none of whose weights in use is drawn."""
+    """Load a transformers model, rejecting it if weights that are used are missing."""
     with _quiet() as transformers:
         module, told = transformers.AutoModel.from_pretrained(
             folder,
@@ -167,7 +168,7 @@ def _json(path: Path, otherwise: Any) -> Any:
 
 @contextmanager
 def _quiet() -> Iterator[Any]:
-    """Give transformers without its bars and its report of unused classifiers."""
+    """Yield transformers with its progress bars and warnings switched off."""
     transformers = library("transformers")
     log = transformers.logging
     level, bars = log.get_verbosity(), log.is_progress_bar_enabled()
@@ -189,7 +190,7 @@ def _reading(name: str) -> Iterator[None]:
         raise
     except Exception as error:  # the libraries raise many classes on damaged files
         raise InputFileError(
-            f"extractor: {name} must be a whole model of transformers or timm with its "
-            f"image processor or tokenizer, got {brief(error)}; download or save it "
-            "again"
+            f"extractor: {name} must be a complete transformers or timm model with "
+            f"its image processor or tokenizer, got {brief(error)}; download or save "
+            "it again"
         ) from error

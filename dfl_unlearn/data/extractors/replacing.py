@@ -1,4 +1,4 @@
-"""The peers' data with features in place of its rows: ``PeerData.with_features``."""
+"""Implementation of ``PeerData.with_features``: replace inputs by their features."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -29,11 +29,11 @@ from dfl_unlearn.data.formats.texts import packed
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidTypeError
 
-_TRIGGERED = 2000  # test images, as many as ``attack-success`` looks at
+_TRIGGERED = 2000  # test images to trigger; as many as ``attack-success`` uses
 
 
 def options_for(extractor: object, given: Mapping[str, Any]) -> FeatureOptions:
-    """Return the options of a call, with a name for whatever the extractor is."""
+    """Build the options of a call, deriving a name for the extractor."""
     if isinstance(extractor, Path):
         name = str(extractor.expanduser().absolute())
     elif isinstance(extractor, str):
@@ -55,15 +55,15 @@ def on_features(
     own: Callable[..., Any] | None = None,
     public: Any = None,
 ) -> PeerData:
-    """Return the data as features of norm 1.
+    """Return the data with its inputs replaced by unit-norm features.
 
-    - own: A module or function that is used in place of what ``options`` names.
-    - public: Inputs that are no peer's, to centre and whiten by.
+    own: A module or function to use instead of the one that ``options`` names.
+    public: Inputs that belong to no peer, used for centring and whitening.
     """
     if data.extractor is not None:
         raise DataError(
-            f"data: must be rows as they were loaded, got features of "
-            f"{data.extractor.value}; call with_features once"
+            f"data: must hold the raw inputs, got features of {data.extractor.value}; "
+            "call with_features only once"
         )
     options.torch_device()
     centre = _centre(data, options, public)
@@ -74,9 +74,11 @@ def on_features(
         extractor = replace(extractor, name=f"{extractor.name}, {options.pixels} px")
     assumption = seen(extractor, options.saw, data.oldest)
     if public is not None:
-        assumption = _centred_on_trust(assumption, "rows that were given for it")
+        assumption = _centred_on_trust(assumption, "user-supplied samples")
     elif centre is not None and _tests_are_owned(data):
-        assumption = _centred_on_trust(assumption, "test rows that may be the peers'")
+        assumption = _centred_on_trust(
+            assumption, "test samples that may be the peers'"
+        )
     triggered = _triggered(data)
     batches = [data.store, data.test, *(data.own_tests or ()), *triggered]
     parts = [batch.inputs for batch in batches] + ([] if centre is None else [centre])
@@ -107,7 +109,7 @@ def on_features(
 
 
 def _map(options: FeatureOptions, own: object, public: Tensor | None) -> str:
-    """Return a digest of what features are made with; no peer's row goes into it."""
+    """Return a hash of the feature map, which depends on no peer's samples."""
     numbers = [] if public is None else [public]
     if isinstance(own, nn.Module):
         numbers += [*own.parameters(), *own.buffers()]
@@ -138,25 +140,26 @@ def _extractor(
 
 
 def _centre(data: PeerData, options: FeatureOptions, public: Any) -> Tensor | None:
-    """Return the rows that features are centred by, or None."""
+    """Return the inputs used to centre the features, or None."""
     if public is not None:
         if options.centre is False:
             raise InvalidArgumentError(
-                "public: must be None with centre=False, got rows; leave out one"
+                "public: must be None with centre=False, got samples; omit one of "
+                "the two"
             )
         return _public_rows(data, public)
     asked = options.centre or options.whiten is not None
     if asked and not len(data.test):
         raise InvalidArgumentError(
-            "public: must be rows to centre by where there are no test rows, got None; "
-            "give some that are no peer's, or leave out centre and whiten"
+            "public: must be samples to centre by if there is no test set, got None; "
+            "give some that belong to no peer, or omit centre and whiten"
         )
     usual = options.centre is None and len(data.test) and not _tests_are_owned(data)
     return data.test.inputs if asked or usual else None
 
 
 def _public_rows(data: PeerData, public: Any) -> Tensor:
-    """Return inputs as the peers' are stored."""
+    """Convert public inputs to the format of the peers' store."""
     shape = tuple(data.store.inputs.shape[1:])
     try:
         if not data.texts:
@@ -167,7 +170,9 @@ def _public_rows(data: PeerData, public: Any) -> Tensor:
             return packed(public)
     except (TypeError, ValueError, RuntimeError):
         pass
-    needed = "a list of texts" if data.texts else f"an array of rows of shape {shape}"
+    needed = (
+        "a list of strings" if data.texts else f"an array of samples of shape {shape}"
+    )
     raise DataError(
         f"public: must be {needed}, got {validate.show(public)}; give inputs like the "
         "peers', without labels"
@@ -175,24 +180,27 @@ def _public_rows(data: PeerData, public: Any) -> Tensor:
 
 
 def _tests_are_owned(data: PeerData) -> bool:
-    """Tell whether test rows may be those of somebody who asks to be forgotten."""
+    """Return whether test samples may belong to a peer, and so be forgotten."""
     return data.own_tests is not None or data.peer_names is not None
 
 
 def _check_apart(data: PeerData, rows: Tensor, *, tests: bool) -> None:
-    """Refuse a peer's row among public ones; a lower status would tell of that row."""
+    """Reject public samples that a peer also holds.
+
+    Lowering the certificate's status instead would leak information about that sample.
+    """
     public = _contents(rows, data.texts)
     own = () if tests else data.own_tests or ()
     if any(public & _contents(each.inputs, data.texts) for each in (data.store, *own)):
         raise DataError(
-            f"{'test' if tests else 'public'}: must hold no row of a peer, since "
-            "features are centred by it, got one that a peer has too; take such rows "
-            "out, or do without centring by centre=False"
+            f"{'test' if tests else 'public'}: must hold no sample of a peer, since "
+            "it is used to centre the features, got one that a peer has too; remove "
+            "such samples, or set centre=False"
         )
 
 
 def _contents(rows: Tensor, texts: bool) -> set[bytes]:
-    """Return digests of rows that are the same whatever type their numbers have."""
+    """Return sample hashes that do not depend on the dtype."""
     if texts:
         return set(row_keys(rows, texts))
     parts = (as_features(x, torch.float32) + 0.0 for x in rows.split(1024))  # no -0.0
@@ -200,12 +208,15 @@ def _contents(rows: Tensor, texts: bool) -> set[bytes]:
 
 
 def _centred_on_trust(known: Assumption, rows: str) -> Assumption:
-    note = f"the features are centred by {rows}, and the claim needs these to be public"
+    note = (
+        f"the features are centred by {rows}, and the guarantee assumes that these "
+        "are public"
+    )
     return replace(known, source="assumed", note=f"{known.note}; {note}")
 
 
 def _triggered(data: PeerData) -> list[TensorBatch]:
-    """Return test images with the backdoor's trigger, which features cannot get."""
+    """Return triggered test images; a trigger cannot be applied to features later."""
     if data.backdoor is None:
         return []
     index = torch.nonzero(data.test.labels != data.backdoor.target)[:, 0]

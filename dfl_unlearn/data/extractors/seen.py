@@ -1,9 +1,10 @@
-"""What an extractor has seen, as a certificate says it.
+"""Certificate assumptions about the training data of a feature extractor.
 
-A head forgets; the extractor below it does not. A claim is therefore certified only
-where no row of a peer can have gone into the extractor: it was drawn from a seed, or
-its weights were public before the rows were made. That a benchmark is not on the list
-of a model's training sets is not enough where both were collected from the web.
+Unlearning changes the head but not the frozen extractor. A guarantee is therefore
+certified only if no peer's sample can have influenced the extractor: either it was
+generated from a seed, or its weights were public before the samples were created. A
+benchmark's absence from a model's list of training sets is not enough if both were
+collected from the web.
 """
 
 from dataclasses import dataclass
@@ -16,12 +17,12 @@ from dfl_unlearn.errors import DataError
 
 @dataclass(frozen=True, kw_only=True)
 class Published:
-    """Weights whose origin is on record.
+    """Pretrained weights with a known publication date.
 
     Attributes:
-        name: On the model hub.
-        year: They were public by its end.
-        trained_on: What their makers say that they saw.
+        name: Name on the model hub.
+        year: The weights were public by the end of this year.
+        trained_on: The training data, according to the authors.
     """
 
     name: str
@@ -46,71 +47,80 @@ PUBLISHED = {
         trained_on="over a billion pairs of sentences from the web",
     ),
 }
-"""By the SHA-256 of ``model.safetensors``: a name may come to mean other weights."""
+"""Keyed by the SHA-256 of ``model.safetensors``, since a name can be reused."""
 
 _STATED: dict[Saw | None, tuple[State, str]] = {
     None: (
         "unknown",
-        "the claim holds if it was trained on none of the forgotten rows, and what it "
-        "was trained on is not known",
+        "the guarantee holds if it was trained on none of the forgotten samples, and "
+        "its training data are unknown",
     ),
     "other_data": (
         "held",
-        "stated, not checked: it saw none of the peers' rows, so that these are in the "
-        "head alone",
+        "stated, not checked: it was trained on none of the peers' samples, so these "
+        "affect only the head",
     ),
     "these_data": (
         "violated",
-        "it saw rows of the peers, and they stay in it whatever the head forgets",
+        "it was trained on samples of the peers, and unlearning in the head does not "
+        "remove them from it",
     ),
 }
 
 
 def seen(extractor: Extractor, saw: Saw | None, oldest: date | None) -> Assumption:
-    """Return what claims on a head take of its extractor.
+    """Return the assumption that guarantees for a head make about its extractor.
 
-    - oldest: Day of the peers' oldest row, or None; the result does not tell it.
+    ``oldest`` is the date of the peers' oldest sample, or None. The result does not
+    reveal it.
     """
     name, known = extractor.name, PUBLISHED.get(extractor.weights or "")
     if extractor.drawn:
-        return _of(name, "proven", "held", "made of public numbers: it saw no data")
+        return _of(
+            name,
+            "proven",
+            "held",
+            "built from public values only, without training data",
+        )
     if saw == "older_data":
         note = (
             f"its weights were public by the end of {_year(name, known, oldest)} and "
-            "every row is dated later, so it saw none of them"
+            "every sample is dated later, so it was trained on none of them"
         )
         return _of(name, "set", "held", note)
     if saw is None and known is not None:
         note = (
-            "the claim holds if none of the forgotten rows is among what it was "
-            f"trained on, {known.trained_on}"
+            "the guarantee holds if none of the forgotten samples is in its training "
+            f"data, {known.trained_on}"
         )
         return _of(name, "assumed", "unknown", note)
     return stated(name, saw)
 
 
 def stated(name: str, saw: Saw | None) -> Assumption:
-    """Return what claims take of an extractor on its user's word, or without any."""
+    """Return the extractor assumption given only the user's statement, or none."""
     return _of(name, "assumed", *_STATED[saw])
 
 
 def _year(name: str, known: Published | None, oldest: date | None) -> int:
-    """Return by when the weights were public, if every row is younger."""
+    """Return the weights' publication year, checking that all samples are newer."""
     if known is None:
         names = ", ".join(each.name for each in PUBLISHED.values())
         raise DataError(
-            f"saw: 'older_data' needs weights whose date is on record ({names}), got "
-            f"those of {name}; take one of these, or state saw='other_data'"
+            "saw: 'older_data' needs weights with a known publication date "
+            f"({names}), got those of {name}; use one of these, or state "
+            "saw='other_data'"
         )
     if oldest is None:
         raise DataError(
-            "saw: 'older_data' needs the day on which each row was made, got none; "
-            "name a table's column by date=..., or call data.dated(dates)"
+            "saw: 'older_data' needs the creation date of each sample, got none; "
+            "name a table's column with date=..., or call data.dated(dates)"
         )
     if oldest.year <= known.year:
         raise DataError(
-            f"saw: 'older_data' needs rows made after {known.year} for {name}, got an "
-            "older one; leave such rows out, or leave out saw for a conditional claim"
+            f"saw: 'older_data' needs samples created after {known.year} for {name}, "
+            "got an older one; remove such samples, or omit saw for a conditional "
+            "guarantee"
         )
     return known.year
 

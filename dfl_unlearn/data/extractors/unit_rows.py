@@ -1,7 +1,7 @@
-"""Features as rows of norm 1, by a map that public rows alone determine.
+"""Normalisation of features to unit norm, using only public samples.
 
-The norm is what every constant of a certificate rests on, so it is made and not
-measured. The last entry of a row is a constant, which does the work of a bias.
+Every constant in a certificate depends on the feature norm, so the norm is enforced
+rather than measured. The last feature is a constant that acts as a bias.
 """
 
 import math
@@ -16,18 +16,18 @@ from dfl_unlearn.data.extractors.contract import Network
 from dfl_unlearn.errors import InvalidArgumentError
 
 CONSTANT = 0.125
-_FLAT = 1e-5  # spread, against the largest, that is only the rounding of float32
+_FLAT = 1e-5  # relative singular values below this are float32 rounding error
 
 
 def unit_rows(public: Tensor | None, whiten: int | None) -> Network:
-    """Return the map from features ``(R, K)`` to float64 rows of norm at most 1.
+    """Return a map from features ``(R, K)`` to float64 vectors of norm at most 1.
 
     - public: Features whose mean is subtracted; None subtracts nothing.
-    - whiten: How many of their principal directions are kept; None keeps the features.
+    whiten: Number of their principal components to keep; None disables whitening.
     """
     mean, directions = None, None
     if public is not None:
-        # NumPy adds in the same order whatever the number of threads.
+        # NumPy sums in the same order for any number of threads.
         mean = torch.from_numpy(public.double().numpy().mean(axis=0))
         if whiten is not None:
             directions = _whitening(public.double() - mean, whiten)
@@ -35,7 +35,7 @@ def unit_rows(public: Tensor | None, whiten: int | None) -> Network:
     def mapped(features: Tensor) -> Tensor:
         x = features.double() if mean is None else features.double() - mean
         if directions is not None:
-            with threadpool_limits(1):  # a stored run needs the same bits again
+            with threadpool_limits(1):  # stored runs must reproduce bitwise
                 x = torch.from_numpy(x.numpy() @ directions.numpy())
         x = normalize(x, dim=1, eps=1e-300).mul_(math.sqrt(1 - CONSTANT**2))
         return pad(x, (0, 1), value=CONSTANT)
@@ -44,13 +44,13 @@ def unit_rows(public: Tensor | None, whiten: int | None) -> Network:
 
 
 def _whitening(centred: Tensor, count: int) -> Tensor:
-    """Return the first principal directions over their spread, ``(K, count)``."""
+    """Return the ``(K, count)`` PCA whitening matrix of centred features."""
     with threadpool_limits(1):
         _, spread, directions = np.linalg.svd(centred.numpy(), full_matrices=False)
     rank = int((spread > _FLAT * spread[0]).sum())
     if count > rank:
         raise InvalidArgumentError(
-            f"whiten: must be at most {rank}, the directions in which {len(centred)} "
-            f"public rows differ, got {count}; keep fewer, or give more rows as public="
+            f"whiten: must be at most {rank}, the rank of the {len(centred)} centred "
+            f"public samples, got {count}; keep fewer, or give more samples as public="
         )
     return torch.from_numpy(directions[:count].T / spread[:count])

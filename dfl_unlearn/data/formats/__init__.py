@@ -1,1 +1,1 @@
-"""Rows from files, tables and data sets of others."""
+"""Readers for external files, tables and datasets."""

@@ -1,4 +1,4 @@
-"""A data set of your own from a file of plain arrays."""
+"""A custom dataset from a file of plain arrays."""
 
 from pathlib import Path
 from typing import Any
@@ -27,30 +27,30 @@ def arrays(
     norm_bound: float | None = None,
     map_labels: bool = True,
 ) -> Dataset:
-    """Arrays of your own from a .npz or .safetensors file, read under strict limits.
+    """Custom arrays from a .npz or .safetensors file, read under strict limits.
 
-    The file holds ``inputs`` ``(R, ...)`` (uint8 images, or float32 or float64
-    features) and ``labels`` ``(R,)`` (whole numbers are classes, floating-point ones
-    make it a regression), and may hold ``test_inputs`` and ``test_labels``; see
-    ``store.inputs.read_arrays`` for what is refused.
+    The file contains ``inputs`` ``(R, ...)`` (uint8 images, or float32 or float64
+    features) and ``labels`` ``(R,)`` (integers for classification, floats for
+    regression), and optionally ``test_inputs`` and ``test_labels``. See
+    ``store.inputs.read_arrays`` for the files that are rejected.
 
     Args:
         file: The file.
-        num_classes: Number of classes, 0 for a regression; None counts the labels (see
+        num_classes: Number of classes, or 0 for regression; None infers it (see
             ``data.labels``).
-        test_share: Where the file has no test rows: share of each class (of all rows
-            of a regression) that is held out, always the same rows, in [0, 1).
-        feature_bound: Public bound on the size of every feature, or None.
-        norm_bound: Public bound on the norm of every row, or None.
-        map_labels: Whether labels such as 1..C or 0 and 255 become 0..C-1; else every
-            whole number up to the largest label is a class.
+        test_share: If the file has no test set, the fraction in [0, 1) of each class
+            (of all samples, for regression) to hold out. The split is deterministic.
+        feature_bound: Public bound on the absolute value of every feature, or None.
+        norm_bound: Public bound on the norm of every sample, or None.
+        map_labels: Whether to map labels such as 1..C, or 0 and 255, to 0..C-1.
+            Otherwise every integer up to the largest label is a class.
 
     Returns:
-        The data set.
+        The dataset.
 
     Raises:
         InputFileError: If the file holds other arrays.
-        DataError: If they do not fit together.
+        DataError: If the arrays are inconsistent.
     """
     validate.of_type((str, Path), file=file)
     validate.number(test_share=test_share, at_least=0, below=1)
@@ -108,7 +108,7 @@ def _test_rows(labels: NDArray[Any], share: float) -> NDArray[np.bool_]:
 
 
 def _batch(where: str, inputs: NDArray[Any], labels: NDArray[Any]) -> TensorBatch:
-    """Return rows as tensors; classes in any whole type become int64."""
+    """Convert arrays to a batch; integer labels become int64."""
     if not np.issubdtype(labels.dtype, np.floating):
         labels = labels.astype(np.int64)
     pair = (torch.from_numpy(np.ascontiguousarray(part)) for part in (inputs, labels))

@@ -1,8 +1,8 @@
-"""Numbers as people write them in tables: ``1200.5``, ``1.200,5``, ``1 200,5``.
+"""Parsing of locale-specific numbers such as ``1200.5``, ``1.200,5``, ``1 200,5``.
 
-Which mark is the decimal one is read off the cells that leave no doubt: ``0,5`` and
-``1,25`` have a decimal comma, ``1.200,5`` has thousands points. ``1.234`` alone may be
-either, so beside ``1,5`` it is refused and never guessed.
+The decimal mark is inferred from unambiguous cells: ``0,5`` and ``1,25`` have a decimal
+comma, and ``1.200,5`` uses the point as thousands separator. ``1.234`` could be either,
+so in a file that also has ``1,5`` it is rejected rather than guessed.
 """
 
 import re
@@ -14,7 +14,7 @@ from dfl_unlearn._base import validate
 from dfl_unlearn.errors import DataError
 
 Cell = tuple[int, str]
-"""A cell's row and its text."""
+"""The row number and text of a cell."""
 
 _SPACE = re.compile(r"(?<=[0-9])[ \u00a0\u202f\u2009'\u2019](?=[0-9]{3}(?![0-9]))")
 _LIKE = re.compile(r"[+-]?[0-9.,]*[0-9][0-9.,]*(?:[eE][+-]?[0-9]+)?")
@@ -27,14 +27,14 @@ _OTHER = {".": ",", ",": "."}
 
 
 def bare(text: str) -> str:
-    """Return a cell in plain digits, without spaces between its thousands."""
+    """Normalise a cell to ASCII digits and remove spaces between thousands."""
     if not text.isascii():
         text = unicodedata.normalize("NFKC", text).replace("\u2212", "-")
     return _SPACE.sub("", text.strip())
 
 
 def is_number(text: str) -> bool:
-    """Tell whether a cell looks like a number, whatever its marks mean."""
+    """Return whether a cell is a number under either decimal mark."""
     found = bare(text)
     if not _LIKE.fullmatch(found):
         return False
@@ -43,18 +43,18 @@ def is_number(text: str) -> bool:
 
 @dataclass(frozen=True, kw_only=True)
 class Marks:
-    """What the marks in a file's numbers mean.
+    """The decimal mark and thousands separator of a file.
 
     Attributes:
         decimal: ``.`` or ``,``.
-        groups: Whether the other one stands between thousands.
+        groups: Whether the other mark is used as thousands separator.
     """
 
     decimal: str
     groups: bool
 
     def number(self, text: str) -> float | None:
-        """Return a cell's number, or None where it is none."""
+        """Parse a cell, or return None if it is not a number."""
         return _read(bare(text), self.decimal, groups=self.groups)
 
 
@@ -65,11 +65,10 @@ def detect_marks(
     decimal: str | None,
     place: Callable[[int], str],
 ) -> Marks:
-    """Find out what the marks in numbers mean.
+    """Infer the decimal mark and thousands separator from a file's cells.
 
-    - point_usual: Whether a point is decimal where nothing else is said: commas
-      separate the fields.
-    - decimal: Stated decimal mark, or None.
+    point_usual: Whether an ambiguous point is decimal, as in a comma-separated file.
+    decimal: The decimal mark given by the user, or None.
     """
     if decimal is not None:
         return Marks(decimal=decimal, groups=True)
@@ -104,7 +103,7 @@ def detect_marks(
 
 
 def _evidence(text: str) -> tuple[str, str]:
-    """Return what a number shows: ``decimal``, ``groups`` or "", and of which mark."""
+    """Return the role of a number's mark (``decimal``, ``groups``, "") and the mark."""
     number = text.lstrip("+-").partition("e")[0].partition("E")[0]
     points, commas = number.count("."), number.count(",")
     if points and commas:
@@ -120,7 +119,7 @@ def _evidence(text: str) -> tuple[str, str]:
 
 
 def _read(text: str, decimal: str, *, groups: bool) -> float | None:
-    """Return a number with this decimal mark, or None."""
+    """Parse a number with the given decimal mark, or return None."""
     whole, mark, rest = text.partition(decimal)
     other = _OTHER[decimal]
     if other in whole:
@@ -132,13 +131,13 @@ def _read(text: str, decimal: str, *, groups: bool) -> float | None:
 
 
 def _open(place: Callable[[int], str], cell: Cell, *others: Cell) -> str:
-    """Return the message about a number that has two meanings."""
+    """Return the error message for an ambiguous number."""
     beside = "".join(
-        f", beside {validate.show(text)} in line {place(row).rpartition(':')[2]}"
+        f", given {validate.show(text)} in line {place(row).rpartition(':')[2]}"
         for row, text in others[:1]
     )
     return (
-        f"{place(cell[0])}: {validate.show(cell[1])} may have a decimal mark or one "
-        f"between thousands{beside}; say which by decimal='.' or decimal=',', or write "
-        "numbers without marks between thousands"
+        f"{place(cell[0])}: {validate.show(cell[1])} may have a decimal mark or a "
+        f"thousands separator{beside}; specify decimal='.' or decimal=',', or write "
+        "numbers without thousands separators"
     )

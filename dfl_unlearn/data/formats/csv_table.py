@@ -1,7 +1,7 @@
-"""CSV files as spreadsheets and people save them, as tables of pandas.
+"""Reading of spreadsheet exports and hand-written CSV files into DataFrames.
 
-Whatever the separator, decimal mark, line end or encoding, and with titles above the
-header or not: the same table. What can be read in two ways is refused with its line.
+The result does not depend on the separator, decimal mark, line endings, encoding or
+title lines above the header. Ambiguous input is rejected with its line number.
 """
 
 import csv
@@ -23,11 +23,11 @@ from dfl_unlearn.data.formats.csv_numbers import Marks, bare, detect_marks, is_n
 from dfl_unlearn.errors import DataError, InputFileError
 
 _SEPARATORS = (",", ";", "\t", "|")
-_HEAD = 60  # records that are looked through for the header
+_HEAD = 60  # records searched for the header
 _HEAD_LETTERS = 2**20
 _SEP_LINE = re.compile(r"\s*\"?sep=(.)\"?\s*\n", re.IGNORECASE)
-_EXTRA = "\0more"  # name of what stands behind the last column
-# Words for an empty cell in a column of numbers.
+_EXTRA = "\0more"  # name of the column that catches surplus cells
+# Strings that mean a missing value in a numeric column.
 _NONE = ("na", "n/a", "#n/a", "nan", "null", "none", "-", "?", "missing")
 
 
@@ -36,12 +36,12 @@ def read_csv(
 ) -> Any:
     """Read a CSV file.
 
-    - path: Text with a row of column names; UTF-8, or as its byte order mark says.
-    - columns: Names that the header must have: they find it among titles, and the
-      separator. Upper and lower case are alike.
-    - decimal: Decimal mark, ``.`` or ``,``; None finds it.
-    - returns: A table of pandas: columns of numbers, truth values or texts, NaN in
-      empty cells; its index is each row's line in the file.
+    path: Text file with a header row, in UTF-8 or the encoding of its byte order mark.
+    columns: Names that the header must contain, ignoring case. They identify the header
+      row and the separator.
+    decimal: Decimal mark, ``.`` or ``,``; None infers it.
+    returns: A DataFrame of numeric, boolean or string columns, with NaN for empty
+      cells, indexed by line number.
     """
     where = validate.clean(str(path))
     if decimal is not None:
@@ -49,10 +49,10 @@ def read_csv(
     text = _text(Path(path), where)
     separator = None
     if found := _SEP_LINE.match(text):
-        separator, text = found[1], "\n" + text[found.end() :]  # lines keep numbers
+        separator, text = found[1], "\n" + text[found.end() :]  # keeps line numbers
     separator, names, begin, above = _header(text, separator, columns, where)
     body = text[begin:]
-    # The mark that all numbers have where nothing is unusual: pandas reads these fast.
+    # Try the most likely decimal mark first, since pandas parses that quickly.
     usual = "," if separator != "," and "." not in body else "."
     frame = _parsed(body, separator, names, where, usual)
     if decimal not in (None, usual) or _marks_matter(frame, separator, decimal):
@@ -76,7 +76,7 @@ def read_csv(
 
 
 def _text(path: Path, where: str) -> str:
-    """Return a file's text with one kind of line end and whole letters."""
+    """Return a file's text with normalised line endings and NFC characters."""
     data = read_utf8(
         path, where, max_bytes=LOAD_BYTES.most // 2, remedy="save it as Parquet"
     )
@@ -89,7 +89,7 @@ def _text(path: Path, where: str) -> str:
 def _header(
     text: str, separator: str | None, columns: Sequence[str], where: str
 ) -> tuple[str, list[str], int, int]:
-    """Return separator, column names, and the letter and line where rows begin."""
+    """Return the separator, column names, and offset and line where the data begin."""
     head = text[:_HEAD_LETTERS]
     wanted = {_key(name) for name in columns}
     found: list[tuple[int, str, list[str], int]] = []
@@ -102,7 +102,7 @@ def _header(
                 if wanted <= set(map(_key, names)):
                     found.append((len(names), mark, names, reader.line_num))
                 widest = max(widest, names, key=len)
-        except csv.Error:  # an open quote; another separator may fit
+        except csv.Error:  # an unclosed quote; another separator may work
             continue
     if not found:
         raise DataError(
@@ -110,7 +110,7 @@ def _header(
             f"{validate.show(list(columns))}, got {validate.show(widest)}; give a "
             "column's name as the file has it"
         )
-    # The widest is the header, the first of several: a title may have the same word.
+    # A title may contain the same names, so take the first of the widest rows.
     _, mark, names, line = max(found, key=lambda entry: entry[0])
     while len(names) > 1 and not names[-1]:
         names.pop()
@@ -133,17 +133,17 @@ def _key(name: str) -> str:
 def _parsed(
     text: str, separator: str, names: list[str], where: str, decimal: str | None
 ) -> Any:
-    """Return the rows, numbers with this decimal mark as numbers; None: all as texts.
+    """Parse the rows with a decimal mark, or as strings if ``decimal`` is None.
 
     Raises:
-        DataError: If there are none.
-        InputFileError: If quotes or cells are not in order.
+        DataError: If there are no rows.
+        InputFileError: If quotes are unbalanced or a row has too many cells.
     """
     import pandas as pd
 
     unnamed = [name or f"\0{at}" for at, name in enumerate(names)]
     try:
-        with warnings.catch_warnings():  # a warning tells of cells that would be lost
+        with warnings.catch_warnings():  # a warning means that cells would be lost
             warnings.simplefilter("error", pd.errors.ParserWarning)
             return pd.read_csv(
                 io.StringIO(text),
@@ -170,7 +170,7 @@ def _parsed(
 
 
 def _lines(body: str, separator: str, records: int) -> NDArray[np.int64]:
-    """Return the line that each record begins in, counted from 1."""
+    """Return the line number, from 1, at which each record begins."""
     plain = np.arange(1, records + 1)
     if body.count("\n") + (not body.endswith("\n")) == records:
         return plain
@@ -180,7 +180,7 @@ def _lines(body: str, separator: str, records: int) -> NDArray[np.int64]:
 
 
 def _texts(frame: Any) -> list[str]:
-    """Return the names of columns that hold texts."""
+    """Return the names of the string columns."""
     from pandas.api import types
 
     return [
@@ -191,7 +191,7 @@ def _texts(frame: Any) -> list[str]:
 
 
 def _marks_matter(frame: Any, separator: str, decimal: str | None) -> bool:
-    """Tell whether a mark in a number may be another than a decimal point."""
+    """Return whether a number may use a mark other than a decimal point."""
     for name in _texts(frame):
         if any(is_number(text) for text in map(str, frame[name].dropna().unique())):
             return True
@@ -209,7 +209,7 @@ def _marks_matter(frame: Any, separator: str, decimal: str | None) -> bool:
 def _converted(
     frame: Any, separator: str, decimal: str | None, place: Callable[[int], str]
 ) -> Any:
-    """Return a table whose texts that are numbers or truth values have become such."""
+    """Convert string columns that hold numbers or booleans to those types."""
     frame = frame.copy()
     numeric = {}
     for name in _texts(frame):
@@ -241,7 +241,7 @@ def _converted(
 
 
 def _numbers(column: Any, marks: Marks, place: Callable[[int], str]) -> Any:
-    """Return a column's numbers, whole ones as such; words for "none" are left out."""
+    """Parse a numeric column, as int64 if possible, skipping missing-value markers."""
     import pandas as pd
 
     column = column[~column.str.casefold().isin(_NONE)]

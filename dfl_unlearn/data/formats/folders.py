@@ -1,4 +1,4 @@
-"""Where data sets that come as files are looked for, and which rows a slice takes."""
+"""Search path for dataset files, and deterministic subsets of their samples."""
 
 import os
 from pathlib import Path
@@ -13,17 +13,17 @@ from dfl_unlearn.rng import RngTree
 
 
 def cache_folder() -> Path:
-    """Return the user's cache folder for data sets."""
-    # Not Path.home, which fails for users that the machine does not know.
+    """Return the user's cache folder for datasets."""
+    # Path.home would fail for a user without a passwd entry.
     home = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     return Path(home) / "dfl_unlearn"
 
 
 def search_folders(root: str | Path | None, below: str = "") -> list[Path]:
-    """Return the folders that may hold a data set's files, first choice first.
+    """Return the folders to search for a dataset's files, in order.
 
-    - returns: ``root``, what ``DFL_UNLEARN_DATA`` names, and the user's cache, where
-      they are given; each followed by its ``below``.
+    These are ``root`` and ``DFL_UNLEARN_DATA``, if set, and the user's cache. Each is
+    followed by its subfolder ``below``.
     """
     validate.of_type((str, Path), root="" if root is None else root)
     roots = [Path(root).expanduser()] if root else []
@@ -37,14 +37,14 @@ def search_folders(root: str | Path | None, below: str = "") -> list[Path]:
 def slice_rows(
     total: int, count: int | None, *, argument: str, part: str
 ) -> NDArray[np.int64]:
-    """Return which rows a slice of a table takes, the same ones every time.
+    """Return the indices of a deterministic random subset of a table.
 
-    The rows are drawn, so that tables sorted by class give every class; a smaller
-    slice of a table is a part of a larger one.
+    The subset is random so that a table sorted by class yields every class. A smaller
+    subset is contained in a larger one.
 
-    - count: How many to take; None takes all.
-    - part: ``train`` or ``test``; the two draw apart.
-    - returns: Ascending row numbers, shape ``(count,)``.
+    count: Size of the subset; None takes all rows.
+    part: ``train`` or ``test``; each has its own random stream.
+    returns: Ascending row indices, shape ``(count,)``.
     """
     if count is None:
         return np.arange(total)

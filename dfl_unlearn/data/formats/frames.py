@@ -1,4 +1,4 @@
-"""Tables of pandas as data sets: which columns are labels, inputs and peers."""
+"""Conversion of DataFrames with label, feature and peer columns into datasets."""
 
 import logging
 from collections.abc import Mapping, Sequence
@@ -20,21 +20,20 @@ from dfl_unlearn.errors import DataError
 
 _LOG = logging.getLogger(__name__)
 
-_FEW = 20  # rows that a column may number by chance
+_FEW = 20  # in shorter tables, a column may be consecutive by chance
 
 
 @dataclass(frozen=True, kw_only=True)
 class Columns:
-    """Which columns of a table mean what.
+    """The roles of a table's columns.
 
     Attributes:
         label: The labels.
-        peer: Whose each row is; None leaves that to a partition.
+        peer: The owner of each row; None leaves the assignment to a partition.
         features: The inputs; None takes all others.
-        one_hot: Columns of texts that become a column of 0 and 1 for each text; True
-            takes all of them.
-        text: Texts that are the inputs, in place of ``features``.
-        date: When each row was made.
+        one_hot: String columns to one-hot encode; True selects all of them.
+        text: Documents to use as inputs instead of ``features``.
+        date: The creation date of each row.
     """
 
     label: str
@@ -58,10 +57,10 @@ def from_frames(
     name: str = "table",
     source: str = "a table",
 ) -> Dataset:
-    """Return tables of pandas as a data set.
+    """Convert DataFrames into a dataset.
 
-    - test: Rows for tests, or None to hold some out.
-    - returns: The data set; rows know their peers where a column names them.
+    If ``test`` is None, a test set is held out from ``train``. If there is a peer
+    column, the dataset records the owner of each sample.
     """
     validate.one_of(("refuse", "drop"), missing=missing)
     validate.number(test_share=test_share, at_least=0, below=1)
@@ -118,10 +117,10 @@ def from_frames(
 
 
 def _known(frame: Any, place: str) -> Any:
-    """Return a table of pandas with texts as column names, without a saved index."""
+    """Return a DataFrame with string column names and without a saved index column."""
     if not is_table(frame) or len(frame.shape) != 2:
         raise DataError(
-            f"{place}: must be a table of pandas or the path of one, got "
+            f"{place}: must be a pandas DataFrame or the path of a table, got "
             f"{type(frame).__name__}; for arrays use PeerData.from_tensors"
         )
     frame = as_frame(frame)
@@ -140,13 +139,13 @@ def _known(frame: Any, place: str) -> Any:
 
 
 def _counts(column: Any) -> bool:
-    """Tell whether a column only numbers the rows."""
+    """Return whether a column holds consecutive numbers, like an index."""
     numbers = column.to_numpy()
     return numbers.dtype.kind in "iuf" and bool((np.diff(numbers) == 1).all())
 
 
 def _resolved(frame: Any, columns: Columns) -> tuple[Columns, list[str]]:
-    """Return the columns by the names they have in the table, and the features'."""
+    """Match the column names to the table's; also return the feature names."""
 
     def found(name: str, argument: str) -> str:
         if name in frame.columns:
@@ -165,8 +164,8 @@ def _resolved(frame: Any, columns: Columns) -> tuple[Columns, list[str]]:
     date = None if columns.date is None else found(columns.date, "date")
     if text is not None and (columns.features is not None or columns.one_hot):
         raise DataError(
-            f"text: must be the only input, got {validate.show(text)} beside features "
-            "or one_hot; leave these out"
+            f"text: must be the only input, got {validate.show(text)} together with "
+            "features or one_hot; leave these out"
         )
     chosen = columns.features if text is None else text
     if isinstance(chosen, str):
@@ -176,8 +175,8 @@ def _resolved(frame: Any, columns: Columns) -> tuple[Columns, list[str]]:
         for name in names:
             if len(frame) >= _FEW and _counts(frame[name]):
                 _LOG.warning(
-                    "column %s only numbers the rows and is a feature like the others; "
-                    "leave it out by features=[...]",
+                    "column %s only numbers the rows but is used as a feature; leave "
+                    "it out with features=[...]",
                     validate.show(name),
                 )
     else:
@@ -200,7 +199,7 @@ def _resolved(frame: Any, columns: Columns) -> tuple[Columns, list[str]]:
 def _whole(
     frame: Any, columns: Columns, inputs: list[str], missing: str, place: str
 ) -> Any:
-    """Return the rows without empty cells in the columns that are used."""
+    """Select the used columns, and drop or reject rows with empty cells."""
     peer = [columns.peer] if columns.peer in frame.columns else []
     needed = [*inputs, columns.label, *peer]
     if columns.date in frame.columns and columns.date not in needed:
@@ -209,7 +208,8 @@ def _whole(
     if absent:
         raise DataError(
             f"{place}: must have the column {validate.show(absent[0])}, got "
-            f"{validate.show(list(frame.columns))}; name columns alike in both tables"
+            f"{validate.show(list(frame.columns))}; use the same column names in both "
+            "tables"
         )
     frame = frame[needed]
     empty = frame.isna()
@@ -219,8 +219,8 @@ def _whole(
         name = frame.columns[int(np.argmax(empty.iloc[row].to_numpy()))]
         raise DataError(
             f"{_place((place, frame), row)}: column {validate.show(name)} is empty "
-            f"(so are cells in {int(rows.sum())} rows); fill it, leave the column out "
-            "by features=[...], or the rows by missing='drop'"
+            f"(so are cells in {int(rows.sum())} rows); fill it, exclude the column "
+            "with features=[...], or drop the rows with missing='drop'"
         )
     if rows.all():
         raise DataError(f"{place}: must have rows without empty cells, got none")
@@ -230,7 +230,7 @@ def _whole(
 
 
 def _place(part: tuple[str, Any], row: int) -> str:
-    """Return a row's name in messages, by the table's own index."""
+    """Describe a row for a message, using the table's index."""
     place, index = part[0], part[1].index
     return f"{place}, {index.name or 'row'} {validate.show(index.tolist()[row])}"
 
@@ -238,7 +238,7 @@ def _place(part: tuple[str, Any], row: int) -> str:
 def _one_hot(
     frames: Mapping[str, Any], inputs: list[str], columns: Columns
 ) -> tuple[dict[str, Any], Assumption | None]:
-    """Return the inputs, texts as columns of 0 and 1, and what claims take on trust."""
+    """One-hot encode string columns; return the inputs and the resulting assumption."""
     import pandas as pd
     from pandas.api import types
 
@@ -254,8 +254,8 @@ def _one_hot(
     if left:
         raise DataError(
             f"the table: column {validate.show(left[0])} must hold numbers, got "
-            f"{validate.show(first[left[0]].iloc[0])}; write it as 0 and 1 for each "
-            f"text by one_hot=[{left[0]!r}], or leave it out by features=[...]"
+            f"{validate.show(first[left[0]].iloc[0])}; encode it with "
+            f"one_hot=[{left[0]!r}], or leave it out with features=[...]"
         )
     if not chosen:
         return {place: frame[inputs] for place, frame in frames.items()}, None
@@ -274,7 +274,8 @@ def _one_hot(
         name="columns for texts",
         value=f"one for each text in {', '.join(map(validate.clean, chosen))}",
         source="assumed",
-        note="taken as public: a text that only forgotten rows have keeps its column",
+        note="assumed public: a category that occurs only in forgotten samples keeps "
+        "its column",
     )
     return {p: pd.concat(series, axis=1) for p, series in coded.items()}, condition
 
@@ -282,7 +283,7 @@ def _one_hot(
 def _owners(
     frames: Mapping[str, Any], peer: str | None
 ) -> tuple[list[NDArray[np.int64] | None], tuple[str, ...] | None]:
-    """Return whose the rows of each table are, and the peers' names in their order."""
+    """Return the owner of each row of each table, and the sorted peer names."""
     if peer is None:
         return [None] * len(frames), None
     held = [

@@ -1,8 +1,8 @@
-"""Rows of your own as tensors: arrays, lists, pandas tables, PyTorch data sets.
+"""Conversion of user-supplied arrays, lists, tables and PyTorch datasets to tensors.
 
-Whatever somebody gives for a peer or as test rows comes through ``read_rows``. Columns
-of tables are put into one order by their names, and labels stay as they are written
-until those of all peers are known (``data.labels``).
+All user-supplied training and test data pass through ``read_rows``. Table columns are
+aligned by name. Labels are left unchanged until those of all peers are known (see
+``data.labels``).
 """
 
 import math
@@ -28,22 +28,22 @@ Rows = (
     | Dataset[Any]
     | DataLoader[Any]
 )
-"""Inputs and labels of one peer, in one of the forms that are taken."""
+"""Inputs and labels of one peer, in any supported format."""
 
-_SHARE = 0.8  # of the memory that is left, which rows that are read may take
+_SHARE = 0.8  # fraction of the free memory that loaded samples may use
 _HALVES = (torch.float16, torch.bfloat16)
 _WHOLE = (torch.bool, torch.int8, torch.int16, torch.int32, torch.int64)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Read:
-    """Rows before their labels are known to be classes or targets.
+    """Samples whose labels are not yet interpreted as classes or targets.
 
     Attributes:
         inputs: Shape ``(R, ...)``.
-        labels: Numbers, or texts; shape ``(R,)``.
-        columns: Names of the features, where a table has some.
-        classes: What classes 0..C-1 are called, where a data set says so.
+        labels: Numbers or strings, shape ``(R,)``.
+        columns: Feature names, if the source is a table.
+        classes: Names of the classes 0..C-1, if the source dataset has them.
     """
 
     inputs: Tensor
@@ -52,18 +52,18 @@ class Read:
     classes: tuple[str, ...] | None = None
 
     def __len__(self) -> int:
-        """Return the number of records R."""
+        """Return the number of samples R."""
         return len(self.inputs)
 
 
 def read_rows(
     place: str, given: Any, dtype: torch.dtype | None, coming: int = 0
 ) -> Read:
-    """Return the rows that somebody gives, as tensors of the types the store keeps.
+    """Convert user-supplied samples to tensors with the dtypes of the store.
 
-    - given: A pair ``(inputs, labels)`` of tensors, arrays, lists or pandas tables; or
-      a PyTorch data set or loader of such pairs.
-    - dtype: Floating-point type of inputs and targets; None keeps what there is.
+    given: A pair ``(inputs, labels)`` of tensors, arrays, lists or pandas tables, or a
+      PyTorch dataset or loader of such pairs.
+    dtype: Floating-point type of inputs and targets; None keeps the input's.
     """
     if isinstance(given, TensorBatch):
         return Read(inputs=given.inputs, labels=given.labels)
@@ -99,10 +99,10 @@ def read_rows(
 
 
 def align(places: Sequence[str], parts: list[Read], trained: int) -> list[Read]:
-    """Return rows that fit together: columns in the order of the first.
+    """Put all parts' columns in the order of the first, and check compatibility.
 
-    - trained: How many of them stand in one store; test rows may have floating-point
-      numbers of another type.
+    trained: Number of leading parts that share the training store. The others are test
+      sets, which may have a different floating-point type.
     """
     first, aligned = parts[0], []
     for at, (place, part) in enumerate(zip(places, parts, strict=True)):
@@ -122,10 +122,7 @@ def align(places: Sequence[str], parts: list[Read], trained: int) -> list[Read]:
 
 
 def joined(parts: list[Read], labels: Sequence[Tensor]) -> TensorBatch:
-    """Return all rows in one batch, freeing each part as it is copied.
-
-    - parts: The rows, at least one part; the list is emptied.
-    """
+    """Concatenate one or more parts, emptying the list to free each as it is copied."""
     first = parts[0].inputs
     inputs = empty_rows((sum(map(len, parts)), *first.shape[1:]), first.dtype)
     begin = 0
@@ -137,7 +134,7 @@ def joined(parts: list[Read], labels: Sequence[Tensor]) -> TensorBatch:
 
 
 def is_table(given: object) -> bool:
-    """Tell whether something is a table or a column of pandas or polars."""
+    """Return whether an object is a pandas or polars DataFrame or Series."""
     kind = type(given)
     return kind.__module__.split(".")[0] in ("pandas", "polars") and kind.__name__ in (
         "DataFrame",
@@ -146,15 +143,15 @@ def is_table(given: object) -> bool:
 
 
 def as_frame(given: Any) -> Any:
-    """Return a table of pandas; polars converts itself."""
+    """Convert a polars table to pandas; return anything else unchanged."""
     module = type(given).__module__.split(".")[0]
     return given.to_pandas() if module == "polars" else given
 
 
 def features(place: str, frame: Any) -> tuple[Tensor, tuple[str, ...]]:
-    """Return a pandas table as numbers, with the names of its columns.
+    """Return a DataFrame as a tensor ``(R, F)``, with its column names.
 
-    - returns: Shape ``(R, F)``, float32 where every column is, else float64.
+    The tensor is float32 if every column is, and float64 otherwise.
     """
     from pandas.api import types
 
@@ -166,7 +163,7 @@ def features(place: str, frame: Any) -> tuple[Tensor, tuple[str, ...]]:
             got = validate.show(held[0]) if held else f"type {kind}"
             raise DataError(
                 f"{place}: column {validate.show(name)} must hold numbers, got {got}; "
-                "leave it out, or make columns of 0 and 1 with pandas.get_dummies"
+                "leave it out, or one-hot encode it with pandas.get_dummies"
             )
     narrow = len(frame.dtypes) and all(str(kind) == "float32" for kind in frame.dtypes)
     kind = np.float32 if narrow else np.float64
@@ -175,10 +172,9 @@ def features(place: str, frame: Any) -> tuple[Tensor, tuple[str, ...]]:
 
 
 def as_labels(place: str, given: Any) -> Labels:
-    """Return labels as a tensor of numbers, or texts as an array of objects.
+    """Convert numeric labels to a tensor, and string labels to an object array.
 
-    - given: One label per row, also as a column ``(R, 1)``.
-    - returns: Shape ``(R,)`` for these.
+    A column of shape ``(R, 1)`` is flattened to ``(R,)``.
     """
     if isinstance(given, Tensor):
         return _flat(given.detach().cpu())
@@ -191,12 +187,12 @@ def as_labels(place: str, given: Any) -> Labels:
     if array.dtype.kind in "OUS" and array.ndim == 1:
         return _objects(place, array)
     if array.dtype.kind == "f" and isinstance(given, list | tuple):
-        array = array.astype(np.float32)  # as torch takes lists
+        array = array.astype(np.float32)  # as torch does for lists
     return _shared(array)
 
 
 def _objects(place: str, array: NDArray[Any]) -> Labels:
-    """Return texts, or numbers that stand in an array of objects."""
+    """Convert an object array of labels, which must be all strings or all numbers."""
     values = [
         value.decode("utf-8", "replace") if isinstance(value, bytes) else value
         for value in array.tolist()
@@ -212,14 +208,14 @@ def _objects(place: str, array: NDArray[Any]) -> Labels:
         if isinstance(value, str) != texts or not (texts or number):
             raise DataError(
                 f"{place}, record {row}: label must be a "
-                f"{'text' if texts else 'number'} like those before, got "
-                f"{validate.show(value)}; write all in one way"
+                f"{'string' if texts else 'number'} like those before, got "
+                f"{validate.show(value)}; use one type for all labels"
             )
     return np.array(values, dtype=np.object_) if texts else _shared(np.array(values))
 
 
 def _pair(place: str, x: Any, y: Any) -> Read:
-    """Return a pair of arrays, lists or tables."""
+    """Read an ``(inputs, labels)`` pair of arrays, lists or tables."""
     if is_table(x) and is_table(y):
         _check_index(place, as_frame(x), as_frame(y))
     columns = None
@@ -242,7 +238,7 @@ def _pair(place: str, x: Any, y: Any) -> Read:
 
 
 def _check_index(place: str, x: Any, y: Any) -> None:
-    """Refuse a table and a column whose rows have the same names in another order."""
+    """Reject inputs and labels whose indexes are permutations of each other."""
     one, other = x.index, y.index
     if len(one) == len(other) and not one.equals(other) and one.is_unique:
         same = other.is_unique and len(one.difference(other)) == 0
@@ -256,10 +252,10 @@ def _check_index(place: str, x: Any, y: Any) -> None:
 
 
 def _tensor(array: Any) -> Tensor:
-    """Return an array as a tensor, copied only where torch cannot share its memory."""
+    """Convert an array to a tensor, copying only if memory cannot be shared."""
     if isinstance(array, Tensor):
         return array.detach().cpu()
-    if hasattr(array, "toarray"):  # a sparse matrix of SciPy
+    if hasattr(array, "toarray"):  # a SciPy sparse matrix
         check_room("inputs", array.shape[0], 8 * math.prod(array.shape))
         array = array.toarray()
     if np.ma.is_masked(array):
@@ -278,7 +274,7 @@ def _tensor(array: Any) -> Tensor:
 
 
 def _shared(array: NDArray[Any]) -> Tensor:
-    """Return an array as a tensor that shares its memory where it can."""
+    """Convert a NumPy array to a tensor, sharing memory where possible."""
     if array.dtype.byteorder == ">":
         array = array.astype(array.dtype.newbyteorder("="))
     if array.dtype.kind == "u" and array.dtype != np.uint8:
@@ -300,8 +296,7 @@ def _check(place: str, inputs: Tensor, labels: Labels) -> None:
     if classes and len(stand_in) == rows and stand_in.shape[1] > 1:
         raise DataError(
             f"{place}: labels: must be one number per record, shape ({rows},), got "
-            f"{tuple(stand_in.shape)}; for a 1 in the column of each class (one-hot) "
-            "give labels.argmax(1)"
+            f"{tuple(stand_in.shape)}; for one-hot labels give labels.argmax(1)"
         )
     try:
         TensorBatch(inputs, stand_in)
@@ -310,7 +305,7 @@ def _check(place: str, inputs: Tensor, labels: Labels) -> None:
 
 
 def _check_alike(place: str, part: Read, leader: str, first: Read) -> None:
-    """Refuse rows that cannot stand in one store with the first ones."""
+    """Reject a part whose dtypes or input shape differ from the first part's."""
     texts = isinstance(part.labels, np.ndarray), isinstance(first.labels, np.ndarray)
     kinds: tuple[tuple[str, object, object, str], ...] = (
         ("inputs", part.inputs.dtype, first.inputs.dtype, "pass dtype=torch.float32"),
@@ -324,7 +319,7 @@ def _check_alike(place: str, part: Read, leader: str, first: Read) -> None:
     )
     for what, given, needed, remedy in kinds:
         if what == "labels" and any(texts):
-            continue  # told with both labels by data.labels
+            continue  # data.labels reports this, showing both labels
         if given != needed:
             raise DataError(
                 f"{place}: {what} must be {needed} like {leader}'s, got {given}; "
@@ -333,7 +328,7 @@ def _check_alike(place: str, part: Read, leader: str, first: Read) -> None:
 
 
 def _are_items(given: Any) -> bool:
-    """Tell whether something is a list of pairs (input, label), one per row."""
+    """Return whether an object is a list of ``(input, label)`` pairs."""
     return isinstance(given, list) and all(
         isinstance(item, tuple)
         and len(item) == 2
@@ -344,7 +339,7 @@ def _are_items(given: Any) -> bool:
 
 
 def _brief(value: object) -> str:
-    """Return what something is, without pages of its content."""
+    """Describe a value briefly, using the shape of an array instead of its content."""
     shape = getattr(value, "shape", None)
     if is_table(value) or isinstance(shape, tuple):
         return f"a {type(value).__name__} of shape {validate.show(shape)}"
@@ -352,13 +347,13 @@ def _brief(value: object) -> str:
 
 
 def check_room(place: str, rows: int, nbytes: int) -> None:
-    """Refuse rows that would not fit into memory, before they are read."""
+    """Raise before reading samples that would not fit into memory."""
     import psutil
 
     room = int(psutil.virtual_memory().available)
     if nbytes > _SHARE * room:
         raise ResourceError(
-            f"{place}: {rows} rows need {nbytes / 1e9:.3g} GB of {room / 1e9:.3g} GB "
-            "that are left; leave out ToTensor (images of bytes take a quarter), make "
-            "them smaller, or take a Subset"
+            f"{place}: {rows} samples need {nbytes / 1e9:.3g} GB of {room / 1e9:.3g} "
+            "GB available; omit ToTensor (uint8 images need a quarter), make them "
+            "smaller, or use a Subset"
         )

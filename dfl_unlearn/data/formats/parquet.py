@@ -1,8 +1,8 @@
-"""Encoded images and integer labels in Parquet tables, as the public hubs keep them.
+"""Parquet tables of encoded images and integer labels, as used by public hubs.
 
-A table is read as if a stranger had made it: sizes are checked before anything is
-allocated, images are decoded in small batches and only if the first one's size and
-mode say what all others must have, and every message names file, row and remedy.
+Files are treated as untrusted. Sizes are checked before anything is allocated. Images
+are decoded in small batches, and only if their size and mode match the first image.
+Every error names the file, the row and a remedy.
 """
 
 import io
@@ -35,22 +35,22 @@ _MAX_ROWS = 10**7
 _MAX_ENCODED = 2**24  # bytes of one encoded image
 _MAX_PIXELS = 2**24  # of one image: 4096 x 4096
 _MAX_CLASSES = 10**5
-# Rows read at a time. A file of a kilobyte can repeat one large value in every row, so
-# this times _MAX_ENCODED, half a GiB, is what such a file can make us hold.
+# Rows read at a time. A 1 kB file can repeat one large value in every row, so the
+# worst-case memory use is _BATCH * _MAX_ENCODED, half a GiB.
 _BATCH = 32
 _FORMATS = ("PNG", "JPEG")
-_MODES = {"L": 1, "RGB": 3}  # and the channels of each
+_MODES = {"L": 1, "RGB": 3}  # number of channels
 
 
 @dataclass(frozen=True, kw_only=True)
 class ImageTable:
-    """One part of a data set, decoded.
+    """The decoded training or test part of a dataset.
 
     Attributes:
         batch: Images uint8, shape ``(R, H, W)`` or ``(R, 3, H, W)``; labels int64.
-        classes: Largest label of the whole table plus 1, slice or not.
-        present: The different labels of the whole table, ascending.
-        formats: How the images were encoded, e.g. ``("PNG",)``.
+        classes: One more than the largest label of the full table, even for a subset.
+        present: The distinct labels of the full table, ascending.
+        formats: The image encodings found, e.g. ``("PNG",)``.
     """
 
     batch: TensorBatch
@@ -74,29 +74,29 @@ def image_parquet(
 ) -> Dataset:
     """Tables of encoded images with integer labels, from local Parquet files.
 
-    The files are looked for in ``root``, then in the folder that the variable
-    ``DFL_UNLEARN_DATA`` names, then in the user's cache. An image column holds PNG or
-    JPEG files, as binary values or as structs with a binary field ``bytes``; all
-    images have one size and one mode, grey or RGB.
+    The files are searched for in ``root``, then in ``$DFL_UNLEARN_DATA``, then in the
+    user's cache. The image column holds PNG or JPEG files, as binary values or as
+    structs with a binary field ``bytes``. All images must have the same size and mode
+    (grey or RGB).
 
     Args:
-        root: Folder to look in first.
-        train: Name of the training table below the folder, ``*`` for any letters; the
-            files it fits are read in the order of their names.
-        test: The same for the test table.
-        image: Column of the images; None takes the only one of that type.
-        label: Column of the labels; None takes the only one of integers.
+        root: Folder to search first.
+        train: Glob pattern of the training table, relative to the folder. Matching
+            files are read in name order.
+        test: Glob pattern of the test table.
+        image: Name of the image column; None selects the only column of that type.
+        label: Name of the label column; None selects the only integer column.
         num_classes: Labels are 0 .. num_classes - 1; None counts up to the largest
             label of the training table.
-        rows: Training rows to take, always the same ones; None takes all.
+        rows: Size of a deterministic subset of the training table; None takes all.
         test_rows: The same for the test table.
-        map_labels: Whether labels such as 1..C or 0 and 255 become 0..C-1.
+        map_labels: Whether to map labels such as 1..C, or 0 and 255, to 0..C-1.
 
     Returns:
-        The data set; inputs uint8, ``(R, H, W)`` for grey, ``(R, 3, H, W)`` for RGB.
+        The dataset; inputs uint8, ``(R, H, W)`` for grey, ``(R, 3, H, W)`` for RGB.
 
     Raises:
-        InvalidArgumentError: If a name leads out of the folder.
+        InvalidArgumentError: If a pattern points outside the folder.
         MissingDataError: If no folder holds both tables.
         DataError: If the two tables' images have different shapes.
     """
@@ -113,9 +113,10 @@ def image_parquet(
     if found is None:
         places = ", ".join(validate.clean(str(folder)) for folder in folders)
         raise MissingDataError(
-            f"image-parquet: files that fit {validate.show(train)} and "
-            f"{validate.show(test)} must lie together in one of the folders {places}, "
-            "got none that has both; pass root, train and test, or set DFL_UNLEARN_DATA"
+            f"image-parquet: files matching {validate.show(train)} and "
+            f"{validate.show(test)} must be together in one of the folders {places}, "
+            "got none that has both; pass root, train and test, or set "
+            "DFL_UNLEARN_DATA"
         )
     first = read_images(
         found[0],
@@ -159,7 +160,7 @@ def image_parquet(
 
 
 def described(*tables: ImageTable) -> str:
-    """Return how the tables' images were encoded, and whether that lost anything."""
+    """Describe the image encodings of the tables, noting lossy ones."""
     formats = sorted({format for table in tables for format in table.formats})
     return " and ".join("JPEG, lossy" if f == "JPEG" else f for f in formats)
 
@@ -167,10 +168,7 @@ def described(*tables: ImageTable) -> str:
 def find_tables(
     folders: list[Path], train: str, test: str
 ) -> tuple[list[Path], list[Path]] | None:
-    """Return the files of both tables in the first folder that has both.
-
-    - returns: Two sorted lists, or None.
-    """
+    """Return the sorted files of both tables in the first folder with both, or None."""
     for folder in folders:
         parts = [
             sorted(path for path in folder.glob(pattern) if path.is_file())
@@ -191,13 +189,9 @@ def read_images(
     rows: int | None = None,
     argument: str = "rows",
 ) -> ImageTable:
-    """Decode a table that may lie in several files.
+    """Decode a table, which may span several files, keeping its row order.
 
-    - image: Column of the images; None takes the only one of that type.
-    - label: Column of the labels; None takes the only one of integers.
-    - num_classes: Upper bound of the labels; None for any.
-    - rows: How many rows to take; None takes all.
-    - returns: The images and labels, in the order of the table.
+    The options are those of ``image_parquet``.
     """
     if num_classes is not None:
         validate.integer(num_classes=num_classes, at_least=2, at_most=_MAX_CLASSES)
@@ -227,7 +221,7 @@ def read_images(
 
 
 class _File:
-    """One Parquet file, its size checked and its columns found."""
+    """A Parquet file with validated size and identified image and label columns."""
 
     def __init__(self, path: Path, image: str | None, label: str | None) -> None:
         import pyarrow.parquet as pq
@@ -245,13 +239,13 @@ class _File:
             groups = [
                 meta.row_group(k).total_byte_size for k in range(meta.num_row_groups)
             ]
-        except Exception as error:  # pyarrow raises many classes on damaged files
+        except Exception as error:  # pyarrow raises many types on damaged files
             raise self._damaged(error) from error
         self.rows: int = meta.num_rows
         for what, got, limit in (
             ("rows", self.rows, _MAX_ROWS),
             ("bytes in a row group", max(groups, default=0), _MAX_GROUP),
-            ("bytes in all", sum(groups), _MAX_STORE),
+            ("bytes in total", sum(groups), _MAX_STORE),
         ):
             if not 0 <= got <= limit:
                 raise InputTooLargeError(
@@ -262,7 +256,7 @@ class _File:
         self._label = self._column("label", label, _is_integer, "integer labels")
 
     def labels(self, num_classes: int | None) -> NDArray[np.int64]:
-        """Return all labels, checked, shape ``(rows,)``."""
+        """Return all labels after validating them, shape ``(rows,)``."""
         import pyarrow as pa
         import pyarrow.compute as pc
 
@@ -287,7 +281,7 @@ class _File:
             got = str(column[row].as_py()) if row >= 0 else ""
         if row >= 0:
             remedy = (
-                f"the largest that is taken is {_MAX_CLASSES - 1}"
+                f"the largest supported label is {_MAX_CLASSES - 1}"
                 if num_classes is None
                 else "count the classes from 0, or set num_classes"
             )
@@ -299,7 +293,7 @@ class _File:
         return values
 
     def images(self, wanted: NDArray[np.int64]) -> Iterator[tuple[int, bytes]]:
-        """Yield row number and encoded image of the ascending rows ``wanted``."""
+        """Yield the index and encoded image of each row in ``wanted`` (ascending)."""
         import pyarrow as pa
 
         begin = 0
@@ -322,13 +316,13 @@ class _File:
                     raise DataError(
                         f"{self.name}: row {row}: {self._image} must hold the bytes "
                         "of an image, got null; drop the row, or embed the images "
-                        "that the table only names"
+                        "that the table only refers to"
                     )
                 yield row, value.as_buffer().to_pybytes()
             begin = end
 
     def _column(self, argument: str, name: str | None, fits: Any, what: str) -> str:
-        """Return the column's name: the given one, or the only one that fits."""
+        """Return the requested column, or else the only one of a suitable type."""
         columns = [(field.name, field.type) for field in self._schema]
         shown = validate.show([f"{n}: {t}" for n, t in columns])
         if len({n for n, _ in columns}) < len(columns):
@@ -356,7 +350,7 @@ class _File:
 
 
 class _Store:
-    """Decoded images of one size and mode, in one array that the first one shapes."""
+    """Decodes images into one array, whose shape is set by the first image."""
 
     def __init__(self, rows: int) -> None:
         self.formats: set[str] = set()
@@ -371,7 +365,7 @@ class _Store:
         return self._pixels[:, 0] if self._pixels.shape[1] == 1 else self._pixels
 
     def add(self, data: bytes, where: str) -> None:
-        """Decode one image; nothing is decoded before its header fits."""
+        """Decode one image after validating its header."""
         from PIL import Image, UnidentifiedImageError
 
         if len(data) > _MAX_ENCODED:
@@ -379,7 +373,7 @@ class _Store:
                 f"{where}: an encoded image must have at most {_MAX_ENCODED} bytes, "
                 f"got {len(data)}; make it smaller"
             )
-        # Pillow warns of large images and refuses huge ones; both are refused here.
+        # Pillow warns about large images and rejects huge ones; reject both here.
         with warnings.catch_warnings():
             warnings.simplefilter("error")
             try:
@@ -399,7 +393,7 @@ class _Store:
                     f"{where}: an image must have at most {_MAX_PIXELS} pixels, got "
                     f"{validate.clean(str(e))[:200]}; make it smaller"
                 ) from e
-            except Exception as error:  # decoders raise many classes on damaged bytes
+            except Exception as error:  # decoders raise many types on bad data
                 raise DataError(
                     f"{where}: must be an undamaged PNG or JPEG image, got "
                     f"{type(error).__name__}: {validate.clean(str(error))[:200]}; "
@@ -411,7 +405,7 @@ class _Store:
         self._filled += 1
 
     def _check(self, picture: Any, where: str) -> None:
-        """Compare a header with the first one, which decides about the array."""
+        """Compare an image header with the first one, which allocates the array."""
         width, height = picture.size
         if getattr(picture, "is_animated", False):
             raise DataError(f"{where}: must be one image, got an animation; drop it")
@@ -425,7 +419,7 @@ class _Store:
             size = self._rows * channels * width * height
             for what, got, limit in (
                 ("pixels in an image", width * height, _MAX_PIXELS),
-                ("bytes of pixels in all", size, _MAX_STORE),
+                ("bytes of pixels in total", size, _MAX_STORE),
             ):
                 if got > limit:
                     raise InputTooLargeError(
@@ -439,13 +433,13 @@ class _Store:
             mode, (w, h) = self._first
             raise DataError(
                 f"{where}: must be {w} x {h} pixels of mode {mode} like the first "
-                f"image, got {width} x {height} of mode {picture.mode}; bring all "
+                f"image, got {width} x {height} of mode {picture.mode}; convert all "
                 "images to one size and mode"
             )
 
 
 def _is_image(kind: Any) -> bool:
-    """Tell whether a column's type can hold encoded images."""
+    """Return whether a column type can hold encoded images."""
     import pyarrow as pa
 
     if pa.types.is_struct(kind):
@@ -461,5 +455,5 @@ def _is_integer(kind: Any) -> bool:
 
 
 def _name(path: Path) -> str:
-    """Return how messages name a file."""
+    """Format a path for a message."""
     return validate.clean(str(path))

@@ -1,8 +1,9 @@
-"""Data sets of torchvision read as a whole, where that gives the very same rows.
+"""Vectorised reading of torchvision datasets, where it gives identical samples.
 
-Item by item, 60,000 pictures take ten seconds. Those that lie in one array and go
-through nothing but ``ToTensor`` and ``Normalize`` are converted together; a first and a
-last item are compared, and where they differ, every item is read by itself.
+Reading 60,000 images one at a time takes ten seconds. If the images are stored in one
+array and the only transforms are ``ToTensor`` and ``Normalize``, they are converted in
+bulk. The first and last results are compared with the dataset's own items; if they
+differ, every item is read individually.
 """
 
 from collections.abc import Callable
@@ -23,10 +24,11 @@ def read_pictures(
     item: Callable[[int], Any],
     room: Callable[..., None],
 ) -> tuple[Tensor, Tensor] | None:
-    """Return inputs and labels of a data set, or None where it must be read by items.
+    """Return a dataset's inputs and labels, or None if it must be read item by item.
 
-    - index: Its rows that are wanted; None takes all.
-    - room: Refuses an array of some rows and bytes that would not fit into memory.
+    index: Indices of the samples to read; None reads all.
+    room: Called with a number of samples and bytes; raises if they do not fit in
+      memory.
     """
     found = _whole(base)
     steps = _steps(getattr(base, "transform", None))
@@ -49,7 +51,7 @@ def read_pictures(
 
 
 def _whole(base: Any) -> tuple[Tensor, Tensor] | None:
-    """Return all pictures, channels first, and labels, where they lie in two arrays."""
+    """Return the channels-first images and the labels, if stored as two arrays."""
     reader = getattr(type(base), "__getitem__", None)
     if not str(getattr(reader, "__module__", "")).startswith("torchvision.datasets."):
         return None
@@ -67,7 +69,7 @@ def _whole(base: Any) -> tuple[Tensor, Tensor] | None:
 
 
 def _steps(transform: Any) -> list[Any] | None:
-    """Return the transforms, or None if one may treat rows apart."""
+    """Return the list of transforms, or None if they cannot be applied in bulk."""
     if transform is None:
         return []
     from torchvision.transforms import Compose, Normalize, ToTensor
@@ -78,7 +80,7 @@ def _steps(transform: Any) -> list[Any] | None:
 
 
 def _through(steps: list[Any], pixels: Tensor) -> Tensor:
-    """Return pictures after their transforms, the first of which is ``ToTensor``."""
+    """Apply transforms, the first of which is ``ToTensor``, to a batch of images."""
     if not steps:
         return pixels
     pictures = pixels if pixels.ndim == 4 else pixels[:, None]

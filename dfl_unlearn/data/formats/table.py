@@ -1,4 +1,4 @@
-"""Tables with a named column of labels, and maybe one that says whose a row is."""
+"""Datasets from tables with a label column and an optional peer column."""
 
 from pathlib import Path
 from typing import Any, Literal
@@ -35,30 +35,29 @@ def table(
     text: str | None = None,
     date: str | None = None,
 ) -> Dataset:
-    """A CSV or Parquet table of your own, with a named column of labels.
+    """A custom CSV or Parquet table with a named label column.
 
     Args:
-        file: The table; CSV with any separator and decimal mark.
-        label: Column of the labels: texts and whole numbers are classes, other numbers
-            make it a regression.
-        peer: Column that says whose a row is; each peer then gets its own rows.
-        test: Another table, of rows that no peer trains on.
-        features: Columns of the inputs; None takes all others.
-        one_hot: Columns of texts to be written as 0 and 1 for each text that occurs;
-            True takes all of them.
-        missing: What to do with rows that have an empty cell.
-        num_classes: Number of classes, 0 for a regression; None counts the labels.
-        classes: The labels in the order of the classes; None sorts them.
-        test_share: Without ``test``: share of each class, or of each peer's rows where
-            ``peer`` is named, that is held out, always the same rows, in [0, 1).
-        decimal: Decimal mark of a CSV file, ``.`` or ``,``; None finds it.
-        feature_bound: Public bound on the size of every feature, or None.
-        text: Column of texts that are the inputs, in place of ``features``; they need
+        file: The table. A CSV file may use any separator and decimal mark.
+        label: Label column. Strings and integers are classes; other numbers are
+            regression targets.
+        peer: Column with the owner of each row; each peer then gets its own rows.
+        test: A second table, which no peer trains on.
+        features: Input columns; None selects all other columns.
+        one_hot: String columns to one-hot encode; True selects all of them.
+        missing: Whether rows with an empty cell raise an error or are dropped.
+        num_classes: Number of classes, or 0 for regression; None infers it.
+        classes: The labels in class order; None sorts them.
+        test_share: Without ``test``, the fraction in [0, 1) to hold out from each
+            class, or from each peer if ``peer`` is given. The split is deterministic.
+        decimal: Decimal mark of a CSV file, ``.`` or ``,``; None infers it.
+        feature_bound: Public bound on the absolute value of every feature, or None.
+        text: Column of documents to use as inputs instead of ``features``. They require
             ``PeerData.with_features``.
-        date: Column that says when a row was made, e.g. ``2025-03-31``; no input.
+        date: Column with each row's creation date, e.g. ``2025-03-31``; not an input.
 
     Returns:
-        The data set; inputs ``(R, F)`` float32, or texts as bytes.
+        The dataset; inputs ``(R, F)`` float32, or documents as bytes.
     """
     columns = Columns(
         label=label, peer=peer, features=features, one_hot=one_hot, text=text, date=date
@@ -80,12 +79,10 @@ def table(
 def table_source(
     table: Any, label: str, *, peer: str | None, test: Any, **options: Any
 ) -> tuple[Dataset, dict[str, Any] | None]:
-    """Return a table, or the path of one, as a data set.
+    """Build a dataset from DataFrames or paths; see ``table`` for the options.
 
-    - peer: Column that says whose a row is, or None.
-    - test: Another table or path, or None.
-    - returns: The data set, and the fields that make it again; None for tables in
-      memory.
+    Returns:
+        The dataset and the options that rebuild it, or None for in-memory tables.
     """
     paths = [isinstance(each, str | Path) for each in (table, test) if each is not None]
     if all(paths):
@@ -127,11 +124,7 @@ def read_table(
     decimal: str | None = None,
     test: bool = False,
 ) -> Any:
-    """Read a table as pandas has it.
-
-    - decimal: Decimal mark of a CSV file; None finds it.
-    - returns: The table; its index is each row's line or number.
-    """
+    """Read a CSV or Parquet file into a DataFrame indexed by line or row number."""
     validate.of_type((str, Path), file=path)
     path = Path(path).expanduser()
     kind = path.suffix.lower()
@@ -150,10 +143,7 @@ def read_table(
 
 
 def _read_parquet(path: Path) -> Any:
-    """Read a Parquet table after a look at its size.
-
-    - returns: As pandas has it.
-    """
+    """Read a Parquet file into a DataFrame after checking its size."""
     import pyarrow.parquet as pq
 
     where = validate.clean(str(path))
@@ -165,7 +155,7 @@ def _read_parquet(path: Path) -> Any:
         size = sum(file.metadata.row_group(k).total_byte_size for k in groups)
         if size <= LOAD_BYTES.most:
             return file.read().to_pandas()
-    except Exception as error:  # pyarrow raises many classes on damaged files
+    except Exception as error:  # pyarrow raises many types on damaged files
         raise InputFileError(
             f"{where}: must be an undamaged Parquet file, got {type(error).__name__}: "
             f"{validate.clean(str(error))[:200]}; replace it with a fresh copy"

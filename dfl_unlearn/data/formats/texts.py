@@ -1,4 +1,4 @@
-"""Texts as rows of bytes, until an encoder makes features of them; dates of rows."""
+"""Storage of documents as padded byte arrays, and parsing of sample dates."""
 
 from collections.abc import Iterable
 from datetime import date, datetime
@@ -11,12 +11,12 @@ from dfl_unlearn._base import validate
 from dfl_unlearn._base.limits import LOAD_BYTES, check_cap
 from dfl_unlearn.errors import DataError
 
-PADDING = b"\xff"  # occurs in no UTF-8
-MOST_BYTES = 8192  # of one text; sentence encoders stop reading long before
+PADDING = b"\xff"  # never occurs in UTF-8
+MOST_BYTES = 8192  # per document; sentence encoders truncate much earlier
 
 
 def packed(texts: Iterable[object]) -> Tensor:
-    """Return texts as UTF-8, padded to the longest: uint8 ``(R, bytes)``."""
+    """Encode documents as UTF-8, padded to the longest: uint8 ``(R, bytes)``."""
     coded = [str(text).encode(errors="replace")[:MOST_BYTES] for text in texts]
     width = max([1, *map(len, coded)])
     check_cap(LOAD_BYTES, len(coded) * width, "texts")
@@ -25,21 +25,21 @@ def packed(texts: Iterable[object]) -> Tensor:
 
 
 def unpacked(rows: Tensor) -> list[str]:
-    """Return the texts of ``packed``, without a letter that was cut in two."""
+    """Decode the output of ``packed``, dropping a truncated last character."""
     return [x.tobytes().rstrip(PADDING).decode(errors="ignore") for x in rows.numpy()]
 
 
 def oldest_of(dates: Iterable[object], argument: str) -> date:
-    """Return the first day among dates, times, and texts in the form of ISO 8601."""
+    """Return the earliest of some dates, datetimes or ISO 8601 strings."""
     days = []
     for row, each in enumerate(dates):
         try:
             if str(each).isdigit() and len(str(each)) != len("YYYYMMDD"):
-                raise ValueError  # a count of seconds can look like a date
+                raise ValueError  # a Unix timestamp can parse as a date
             days.append(datetime.fromisoformat(str(each)).date())
         except ValueError:
             raise DataError(
                 f"{argument}: must be dates such as 2025-03-31, got "
-                f"{validate.show(each)} in row {row}; write year, month and day so"
+                f"{validate.show(each)} in row {row}; use the format YYYY-MM-DD"
             ) from None
     return min(days)

@@ -1,8 +1,8 @@
-"""Rows of PyTorch data sets, subsets and loaders, each item read once.
+"""Reading of PyTorch datasets, subsets and data loaders into tensors.
 
-Transforms are applied as the item is read, so a random one gives every row one fixed
-form; where a second look at some rows differs, that is said. A loader is read in the
-order of its data set, whatever it shuffles, and only for the rows that it would give.
+Each item is read once, so a random transform is fixed at its first outcome. A few items
+are read again, and a warning is logged if they differ. A loader is read in the order of
+its dataset, ignoring shuffling, and only for the samples it would yield.
 """
 
 import logging
@@ -22,20 +22,19 @@ from dfl_unlearn.errors import DataError
 
 _LOG = logging.getLogger(__name__)
 
-_PROBES = 8  # rows that are read again, to find random transforms
-_CHUNK = 256  # items at a time for a loader's own collate function
+_PROBES = 8  # samples read twice, to detect random transforms
+_CHUNK = 256  # items per call of a custom collate function
 
-_LABELS = ("label", "labels", "target", "targets", "y")  # keys of items that are dicts
+_LABELS = ("label", "labels", "target", "targets", "y")  # label keys of dict items
 
 Item = tuple[Any, Any]
 
 
 def read_set(place: str, given: Any, coming: int = 0) -> Read:
-    """Return all rows of a data set or loader.
+    """Read all samples of a dataset or loader, in the order of the dataset.
 
-    - given: Gives pairs ``(input, label)``; inputs are tensors, arrays, pictures of
-      Pillow or numbers.
-    - returns: The rows in the data set's order; pictures as uint8 with channels first.
+    Items are ``(input, label)`` pairs whose inputs are tensors, arrays, Pillow images
+    or numbers. Pillow images become channels-first uint8.
     """
     collate: Callable[[list[Any]], Any] | None = None
     if isinstance(given, torch_data.DataLoader):
@@ -56,15 +55,13 @@ def read_set(place: str, given: Any, coming: int = 0) -> Read:
         )
     if isinstance(base, torch_data.IterableDataset) or not hasattr(base, "__len__"):
         raise DataError(
-            f"{place}: data set must have a length and numbered items, got "
+            f"{place}: dataset must have a length and support indexing, got "
             f"{type(base).__name__}; read it first: give list(zip(*dataset)), or a "
             "TensorDataset"
         )
     count = len(given)
     if not count:
-        raise DataError(
-            f"{place}: must hold at least one record, got an empty data set"
-        )
+        raise DataError(f"{place}: must hold at least one record, got an empty dataset")
     if collate is not None:
         return _collated(place, given, collate)
     if type(given) is torch_data.Subset or given is base:
@@ -84,7 +81,7 @@ def read_set(place: str, given: Any, coming: int = 0) -> Read:
 
 
 def _unwrapped(given: Any) -> tuple[Any, Tensor | None]:
-    """Return what subsets are of, and which of its rows they take."""
+    """Unwrap nested subsets into the base dataset and the selected indices."""
     index: NDArray[np.int64] | None = None
     while type(given) is torch_data.Subset:
         taken = np.asarray(given.indices, dtype=np.int64).reshape(-1)
@@ -94,7 +91,7 @@ def _unwrapped(given: Any) -> tuple[Any, Tensor | None]:
 
 
 def _chosen(place: str, loader: "torch_data.DataLoader[Any]") -> list[int] | None:
-    """Return the rows that a loader gives, ascending; None for all."""
+    """Return the ascending indices that a loader yields, or None for all."""
     sampler = loader.sampler
     if loader.batch_sampler is not None:
         sampler = getattr(loader.batch_sampler, "sampler", loader.batch_sampler)
@@ -108,14 +105,14 @@ def _chosen(place: str, loader: "torch_data.DataLoader[Any]") -> list[int] | Non
     endless = isinstance(loader.dataset, torch_data.IterableDataset)
     if not whole and not endless:
         raise DataError(
-            f"{place}: loader must give every row once, got the sampler "
-            f"{type(sampler).__name__}; give the data set, or a Subset of it"
+            f"{place}: loader must yield every sample once, got the sampler "
+            f"{type(sampler).__name__}; give the dataset, or a Subset of it"
         )
     return None
 
 
 def _class_names(base: Any) -> tuple[str, ...] | None:
-    """Return what a data set of torchvision calls its classes."""
+    """Return the class names of a torchvision dataset, or None."""
     names = getattr(base, "classes", None)
     if getattr(base, "target_transform", None) is not None:
         return None
@@ -126,7 +123,7 @@ def _class_names(base: Any) -> tuple[str, ...] | None:
 
 
 def _two(place: str, item: Any) -> Item:
-    """Return input and label of an item."""
+    """Split an item into its input and label."""
     if isinstance(item, tuple | list) and len(item) == 2:
         return item[0], item[1]
     if isinstance(item, dict) and len(item) == 2:
@@ -140,14 +137,14 @@ def _two(place: str, item: Any) -> Item:
     if isinstance(item, dict):
         got = f"a dict with {validate.show(list(item))}"
     raise DataError(
-        f"{place}: items must be pairs (input, label), got {got}; wrap the data set in "
-        "one that returns these two (several inputs become one by joined, for "
+        f"{place}: items must be pairs (input, label), got {got}; wrap the dataset in "
+        "one that returns such pairs (combine several inputs with joined, for "
         "SeveralInputs: see dfl_unlearn.models.several)"
     )
 
 
 def _array(value: Any) -> NDArray[Any]:
-    """Return one input as an array; pictures get their channels first."""
+    """Convert one input to an array; Pillow images become channels-first."""
     if isinstance(value, Tensor):
         return value.detach().cpu().numpy()
     array = np.asarray(value)
@@ -159,10 +156,7 @@ def _array(value: Any) -> NDArray[Any]:
 def _items(
     place: str, given: Any, count: int, coming: int
 ) -> tuple[Tensor, Tensor | list[Any]]:
-    """Read every item once into one array that the first one shapes.
-
-    - returns: All inputs and all labels.
-    """
+    """Read all inputs into one array shaped by the first; also return the labels."""
     value, label = _two(f"{place}, record 0", given[0])
     first = _first(place, _array(value))
     check_room(place, count + coming, (count + coming) * first.nbytes)
@@ -175,7 +169,7 @@ def _items(
         if array.shape != first.shape and array.size * first.size != 1:
             raise DataError(
                 f"{place}, record {row}: input must have the shape {first.shape} of "
-                f"record 0, got {array.shape}; bring all to one size, e.g. with "
+                f"record 0, got {array.shape}; make all the same size, e.g. with "
                 "transforms.Resize"
             )
         inputs[row] = array
@@ -184,10 +178,10 @@ def _items(
 
 
 def _first(place: str, array: NDArray[Any]) -> NDArray[Any]:
-    """Return the first input in the shape and type that all get."""
+    """Convert the first input, which sets the shape and dtype for all."""
     if array.dtype.kind not in "fiub":
         raise DataError(
-            f"{place}, record 0: input must be numbers or a picture, got "
+            f"{place}, record 0: input must be numbers or an image, got "
             f"{validate.show(array.tolist())}; add a transform that makes a tensor"
         )
     if array.ndim < 2 and array.dtype.kind != "f":  # features, not pixels
@@ -196,7 +190,7 @@ def _first(place: str, array: NDArray[Any]) -> NDArray[Any]:
 
 
 def _stacked(labels: list[Any]) -> Tensor | list[Any]:
-    """Return labels as one tensor where they are tensors or numbers of NumPy."""
+    """Stack labels into one tensor if they are tensors or NumPy numbers."""
     if isinstance(labels[0], Tensor):
         return torch.stack([torch.as_tensor(label) for label in labels])
     if isinstance(labels[0], np.ndarray | np.generic):
@@ -209,7 +203,7 @@ def _numeric(value: NDArray[Any] | np.generic) -> bool:
 
 
 def _collated(place: str, given: Any, collate: Callable[[list[Any]], Any]) -> Read:
-    """Return rows as a loader's own function puts them together."""
+    """Read all samples through a loader's custom collate function."""
     inputs: list[Tensor] = []
     labels: list[Any] = []
     for batch in _batches(given):
@@ -231,15 +225,15 @@ def _batches(given: Any) -> Iterator[list[Any]]:
 
 
 def _say_random(place: str, given: Any, inputs: Tensor) -> None:
-    """Say that a transform is random, where reading some rows again shows it."""
+    """Warn if reading a few samples again reveals a random transform."""
     kept = inputs.numpy()
     for row in np.unique(np.linspace(0, len(kept) - 1, _PROBES, dtype=int)).tolist():
         again = _array(_two(place, given[row])[0]).reshape(inputs.shape[1:])
         if not np.array_equal(again.astype(kept.dtype), kept[row]):
             _LOG.warning(
-                "%s: items differ from one reading to the next (random transforms); "
-                "every row keeps the form that it was read in once, and another run "
-                "gives others unless torch is seeded first",
+                "%s: items differ between reads (random transforms); each sample is "
+                "fixed as first read, and another run gets different samples unless "
+                "torch is seeded first",
                 place,
             )
             return

@@ -26,8 +26,8 @@ _FILES = tuple(
 )
 
 _BATCHES = "cifar-10-batches-py"
-# torchvision unpickles these files, which can run code: only the published ones are
-# handed to it, and its own check of the same digests follows.
+# torchvision unpickles these files, which can run code. Only files with the published
+# digests are passed to it, and it checks the same digests again.
 _CIFAR_MD5 = {
     "data_batch_1": "c99cafc152244af753f735de768cd75f",
     "data_batch_2": "d4bba439e000b95fd0a9bffe97cbabec",
@@ -42,19 +42,18 @@ _CIFAR_MD5 = {
 def mnist(*, root: str | Path | None = None, download: bool = False) -> Dataset:
     """MNIST, 60,000 + 10,000 handwritten digits of 28 x 28 pixels, from local files.
 
-    The four files are looked for in ``MNIST/raw`` below ``root``, then below the
-    folder that the variable ``DFL_UNLEARN_DATA`` names, then below the user's cache;
-    in each also in ``mnist/MNIST/raw``.
+    The four files are searched for in ``MNIST/raw`` and ``mnist/MNIST/raw``, under
+    ``root``, then ``$DFL_UNLEARN_DATA``, then the user's cache.
 
     Args:
-        root: Folder to look in first.
+        root: Folder to search first.
         download: Fetch missing files into ``root``, or into the user's cache.
 
     Returns:
-        The data set; inputs uint8 ``(R, 28, 28)``, 10 classes.
+        The dataset; inputs uint8 ``(R, 28, 28)``, 10 classes.
 
     Raises:
-        MissingDataError: If the files are nowhere and ``download`` is False.
+        MissingDataError: If the files are not found and ``download`` is False.
         InputFileError: If a file is damaged or a download fails.
     """
     validate.of_type(bool, download=download)
@@ -63,12 +62,12 @@ def mnist(*, root: str | Path | None = None, download: bool = False) -> Dataset:
     if found is None and not download:
         places = ", ".join(validate.clean(str(b / "MNIST" / "raw")) for b in bases)
         raise MissingDataError(
-            f"mnist: the files {', '.join(_FILES)} must lie together in one of the "
+            f"mnist: the files {', '.join(_FILES)} must be together in one of the "
             f"folders {places}, got none that has them all; set DFL_UNLEARN_DATA to "
             "the folder above mnist/MNIST/raw or MNIST/raw, pass root, or allow the "
             "download with download=True"
         )
-    # With the files in place torchvision downloads nothing.
+    # torchvision downloads nothing if the files exist.
     target = found or (Path(root).expanduser() if root else cache_folder() / "mnist")
     parts = [_read(target, train, download=found is None) for train in (True, False)]
     return Dataset(
@@ -90,24 +89,24 @@ def cifar10(
 ) -> Dataset:
     """CIFAR-10, 50,000 + 10,000 colour photographs of 32 x 32 pixels, from local files.
 
-    Looked for in ``root``, then in the folder that the variable ``DFL_UNLEARN_DATA``
-    names, then in the user's cache, in each also in ``cifar10``; in each of them the
-    original ``cifar-10-batches-py`` come first, then Parquet tables
-    ``train-*.parquet`` and ``test-*.parquet`` (see ``image-parquet``). Only those
-    original files whose MD5 digests are the published ones are opened.
+    The files are searched for in ``root``, then ``$DFL_UNLEARN_DATA``, then the user's
+    cache, each with its subfolder ``cifar10``. In each folder the original
+    ``cifar-10-batches-py`` takes precedence over the Parquet tables ``train-*.parquet``
+    and ``test-*.parquet`` (see ``image-parquet``). Original files are opened only if
+    they have the published MD5 digests.
 
     Args:
-        root: Folder to look in first.
+        root: Folder to search first.
         download: Fetch missing files into ``root``, or into the user's cache.
-        rows: Training rows to take, always the same ones; None takes all.
-        test_rows: The same for the test rows.
+        rows: Size of a deterministic subset of the training set; None takes all.
+        test_rows: The same for the test set.
 
     Returns:
-        The data set; inputs uint8 ``(R, 3, 32, 32)``, 10 classes. ``source`` says
-        which files they are from, and if those were compressed with loss.
+        The dataset; inputs uint8 ``(R, 3, 32, 32)``, 10 classes. Its ``source`` says
+        which files were read and whether their compression is lossy.
 
     Raises:
-        MissingDataError: If the files are nowhere and ``download`` is False.
+        MissingDataError: If the files are not found and ``download`` is False.
         UnsafeFormatError: If an original file's digest is not the published one.
         InputFileError: If a file is damaged or a download fails.
         DataError: If a Parquet table holds other images.
@@ -117,7 +116,7 @@ def cifar10(
         if all((base / _BATCHES / name).is_file() for name in _CIFAR_MD5):
             return _from_batches(base, rows, test_rows)
         tables = find_tables([base], "train-*.parquet", "test-*.parquet")
-        # Tables just below a general folder may be another data set's.
+        # Tables directly in a shared folder may belong to another dataset.
         named = base.name == "cifar10" or (root and base == Path(root).expanduser())
         if tables is not None and named:
             return _from_tables(tables, rows, test_rows)
@@ -130,14 +129,14 @@ def cifar10(
     )
     raise MissingDataError(
         f"cifar10: {_BATCHES} (with {', '.join(_CIFAR_MD5)}), or train-*.parquet and "
-        f"test-*.parquet, must lie in one of the folders {places}, got none that has "
+        f"test-*.parquet, must be in one of the folders {places}, got none that has "
         "them all; set DFL_UNLEARN_DATA to the folder above cifar10, pass root, or "
         "allow the download with download=True"
     )
 
 
 def _from_batches(base: Path, rows: int | None, test_rows: int | None) -> Dataset:
-    """Read the original files after a check of their digests."""
+    """Read the original CIFAR-10 files after verifying their digests."""
     folder = base / _BATCHES
     for name, digest in _CIFAR_MD5.items():
         path = folder / name
@@ -181,7 +180,7 @@ def _from_batches(base: Path, rows: int | None, test_rows: int | None) -> Datase
 def _from_tables(
     tables: tuple[list[Path], list[Path]], rows: int | None, test_rows: int | None
 ) -> Dataset:
-    """Read Parquet tables and check that they hold images of that kind."""
+    """Read CIFAR-10 from Parquet tables, checking the image shape."""
     train = read_images(
         tables[0], part="train", num_classes=10, rows=rows, argument="rows"
     )
@@ -220,9 +219,9 @@ def _download_cifar(target: Path) -> None:
         )
     except (OSError, RuntimeError, ValueError) as error:
         raise InputFileError(
-            f"cifar10: the archive must arrive whole in {validate.clean(str(target))}"
-            f", got {type(error).__name__}: {validate.clean(str(error))[:200]}; try "
-            "again, or copy the files there"
+            "cifar10: the archive must download completely to "
+            f"{validate.clean(str(target))}, got {type(error).__name__}: "
+            f"{validate.clean(str(error))[:200]}; try again, or copy the files there"
         ) from error
 
 
@@ -235,7 +234,7 @@ def _find(bases: list[Path]) -> Path | None:
 
 
 def _read(base: Path, train: bool, *, download: bool) -> TensorBatch:
-    """Read one part with torchvision's loader."""
+    """Read the training or test part of MNIST with torchvision."""
     loader = _loader()
     try:
         part = loader(str(base), train=train, download=download)
@@ -244,7 +243,7 @@ def _read(base: Path, train: bool, *, download: bool) -> TensorBatch:
         OSError,
         RuntimeError,
         TypeError,
-        LookupError,  # a type of numbers that the head names
+        LookupError,  # unknown dtype code in the file header
         ValueError,
         AssertionError,
     ) as error:
@@ -256,7 +255,7 @@ def _read(base: Path, train: bool, *, download: bool) -> TensorBatch:
 
 
 def _torchvision() -> Any:
-    """Return torchvision's data sets, or say why they cannot be imported."""
+    """Import ``torchvision.datasets``, with a clear error if that fails."""
     try:
         from torchvision import datasets as found
     except (ImportError, OSError, RuntimeError, AttributeError) as error:
@@ -270,7 +269,7 @@ def _torchvision() -> Any:
 
 
 def _loader() -> Any:
-    """Return torchvision's MNIST class, without its torch.load of old formats."""
+    """Return torchvision's MNIST class, with loading of legacy pickles disabled."""
     mnist: Any = _torchvision().MNIST
 
     class RawMnist(mnist):  # type: ignore[misc]
@@ -285,7 +284,7 @@ def _loader() -> Any:
 
 
 def _cifar_loader() -> Any:
-    """Return torchvision's CIFAR-10 class, checked here and without its class names."""
+    """Return torchvision's CIFAR-10 class, using our digests and no class names."""
     cifar: Any = _torchvision().CIFAR10
 
     class RawCifar(cifar):  # type: ignore[misc]
@@ -294,6 +293,6 @@ def _cifar_loader() -> Any:
         test_list = [["test_batch", _CIFAR_MD5["test_batch"]]]  # noqa: RUF012
 
         def _load_meta(self) -> None:
-            """Leave the names' file, another pickle, alone."""
+            """Skip the file of class names, which is another pickle."""
 
     return RawCifar

@@ -1,1 +1,1 @@
-"""Requests to forget: what is in one, how it reads, several as one."""
+"""Validation, formatting and merging of forget requests."""

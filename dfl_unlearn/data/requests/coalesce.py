@@ -1,4 +1,4 @@
-"""Several forget requests as one, so that one correction and one release serve all."""
+"""Merging of forget requests, so that one correction and one release cover them all."""
 
 from collections.abc import Sequence
 
@@ -11,15 +11,16 @@ from dfl_unlearn.errors import InvalidForgetSetError
 
 
 def coalesce(requests: Sequence[ForgetRequest], data: PeerData) -> ForgetRequest:
-    """Put several requests together as one, to be corrected and released once.
+    """Merge several requests into one, to be corrected and released once.
 
-    Each is resolved against the same data; rows that several of them name go once. A
-    request for a whole peer brings all rows it still holds.
+    All requests are resolved against the same data, and the result forgets the union of
+    their samples. A whole-peer request contributes all samples that the peer still
+    holds.
 
-    - requests: At least one; of one owner or several, of any kinds.
-    - returns: One resolved request of kind ``samples`` without an id. Its ``coalesced``
-      names each request, by its place (1, 2, ...) where it has no id; it is
-      ``adaptive`` if any of them is, and gives each reason once.
+    requests: At least one request, of any owners and kinds.
+    returns: A resolved request of kind ``samples`` without an id. Its ``coalesced``
+      lists each request's id, or its position (1, 2, ...) if it has none. It is
+      ``adaptive`` if any request is, and lists each reason once.
     """
     if not requests:
         raise InvalidForgetSetError(
@@ -28,21 +29,21 @@ def coalesce(requests: Sequence[ForgetRequest], data: PeerData) -> ForgetRequest
     for one in requests:
         if one.leaves:
             raise InvalidForgetSetError(
-                f"requests: must keep the network as it is to be coalesced, got {one!r}"
-                "; send that one by itself"
+                "requests: must not change the topology to be coalesced, got "
+                f"{one!r}; send that one separately"
             )
     meanings = {one.normalization for one in requests}
     if len(meanings) > 1:
         raise InvalidForgetSetError(
             "requests: must have one normalization to be coalesced, got "
-            f"{' and '.join(sorted(meanings))}, which mean different retrainings; "
-            "send them one after the other"
+            f"{' and '.join(sorted(meanings))}, which define different retrained "
+            "models; send them one after the other"
         )
     names = [one.request_id or str(at + 1) for at, one in enumerate(requests)]
     if len(set(names)) < len(names):
         raise InvalidForgetSetError(
-            f"request_id: must be each one's own, got {validate.show(names)}; leave "
-            "it out or choose others"
+            f"request_id: must be unique, got {validate.show(names)}; leave it out or "
+            "choose others"
         )
     chosen = np.zeros(len(data.store), dtype=np.bool_)
     for one in requests:

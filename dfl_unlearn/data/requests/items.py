@@ -1,4 +1,4 @@
-"""Rows, nodes and edges that a forget request names: brought into order and checked."""
+"""Sorting and validation of the samples, nodes and edges in a forget request."""
 
 import numbers
 from collections.abc import Iterable, Sequence
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 def sorted_rows(peer: int | str, indices: Iterable[Any]) -> tuple[int, ...]:
-    """Return indices ascending as Python integers; anything else is an error."""
+    """Validate indices and return them as ascending Python integers."""
     given = indices.tolist() if hasattr(indices, "tolist") else indices
     rows = tuple(given) if isinstance(given, Iterable) else (given,)
     for row in rows:
@@ -28,7 +28,7 @@ def sorted_rows(peer: int | str, indices: Iterable[Any]) -> tuple[int, ...]:
 
 
 def sorted_edges(edges: Iterable[Sequence[int]]) -> tuple[tuple[int, int], ...]:
-    """Return edges as ascending pairs (u, v) with u < v; anything else is an error."""
+    """Validate edges and return them as ascending pairs (u, v) with u < v."""
     given = edges.tolist() if hasattr(edges, "tolist") else edges
     pairs = []
     for edge in given:
@@ -46,7 +46,8 @@ def sorted_edges(edges: Iterable[Sequence[int]]) -> tuple[tuple[int, int], ...]:
         u, v = sorted(int(end) for end in ends)
         if u == v:
             raise InvalidForgetSetError(
-                f"edges: must join two nodes, got ({u}, {v}); graphs here have no loops"
+                f"edges: must join two nodes, got ({u}, {v}); self-loops are not "
+                "supported"
             )
         pairs.append((u, v))
     pairs.sort()
@@ -59,7 +60,7 @@ def sorted_edges(edges: Iterable[Sequence[int]]) -> tuple[tuple[int, int], ...]:
 
 
 def check_rows(peer: int, rows: object) -> None:
-    """Refuse rows that are no ascending, non-empty tuple of integers."""
+    """Check that indices are a non-empty, strictly ascending tuple of integers."""
     validate.of_type(tuple, items=rows)
     assert isinstance(rows, tuple)
     if not rows:
@@ -82,7 +83,7 @@ def check_rows(peer: int, rows: object) -> None:
 
 
 def check_range(data: "PeerData", peer: int, rows: tuple[int, ...]) -> None:
-    """Refuse rows that a peer does not have."""
+    """Reject indices that are out of range for a peer."""
     size = int(data.sizes[peer])
     for row in (rows[0], rows[-1]):
         if not 0 <= row < size:
@@ -93,7 +94,7 @@ def check_range(data: "PeerData", peer: int, rows: tuple[int, ...]) -> None:
 
 
 def check_against(data: "PeerData", peer: int, rows: tuple[int, ...]) -> None:
-    """Refuse rows that a peer does not have or has forgotten already."""
+    """Reject indices that are out of range or already forgotten."""
     check_range(data, peer, rows)
     kept = data.keep[data.rows(peer)][np.asarray(rows)]
     if not kept.all():

@@ -1,4 +1,4 @@
-"""Forget requests in words, and as the call that makes them."""
+"""Formatting of forget requests as descriptions and as constructor calls."""
 
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
@@ -9,11 +9,11 @@ if TYPE_CHECKING:
     from dfl_unlearn.data.forget import ForgetRequest
 
 _MOST = 8
-"""Items that are written out; of more the first ones and their number."""
+"""Longer lists are abbreviated to this many items and their total count."""
 
 
 def request_words(request: "ForgetRequest", labels: Sequence[str]) -> str:
-    """Return what goes in a few words, e.g. ``all data of peer 3 (bob)``."""
+    """Describe a forget set briefly, e.g. ``all data of peer 3 (bob)``."""
     if request.is_nothing:
         return "nothing"
     owners = "all peers"
@@ -28,13 +28,13 @@ def request_words(request: "ForgetRequest", labels: Sequence[str]) -> str:
     if request.about_graph:
         return f"{request.kind.replace('_', ' ')} of {owners}"
     if not request.items:
-        return f"{request.fraction:g} of the rows of {owners}"
+        return f"{request.fraction:g} of the samples of {owners}"
     size = request.group_size
-    return f"{size:,} row{'' if size == 1 else 's'} of {owners}"
+    return f"{size:,} sample{'' if size == 1 else 's'} of {owners}"
 
 
 def request_call(request: "ForgetRequest") -> str:
-    """Return a request as the call that makes it; of many items the first ones."""
+    """Format a request as its constructor call, abbreviating long lists."""
     owners = [validate.show(peer) for peer in request.peers]
     owner = owners[0] if owners else ""
     if request.is_nothing:

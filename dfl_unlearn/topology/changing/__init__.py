@@ -1,1 +1,1 @@
-"""Networks that change with the round; the registry is in ``topology.schedules``."""
+"""Time-varying topologies; their registry is in ``topology.schedules``."""

@@ -1,7 +1,7 @@
-"""What schedules share that compute each round's network when it is asked for.
+"""Base classes for schedules that compute each round's topology on demand.
 
-Training, replays and resumed runs ask for rounds in any order, so a round's network
-follows from the schedule's fields and the round's number alone.
+Training, replays and resumed runs request rounds in any order, so a round's topology
+must depend only on the schedule's fields and the round number.
 """
 
 import math
@@ -26,19 +26,27 @@ from dfl_unlearn.topology.changing.one_round import (
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.mixing import Stochastic
 
-_KEPT_ENTRIES = 50_000  # of the matrices of recent rounds; about 10 MB with the graphs
+_KEPT_ENTRIES = 50_000  # matrix entries cached; about 10 MB including the graphs
 _KEPT_ROUNDS = 64
 
 
 @dataclass(frozen=True, kw_only=True)
 class ChangingNetwork(ABC):
-    """A schedule that is given by one method, ``network(t)``.
+    """Base class for a time-varying topology, defined by the method ``network(t)``.
 
-    Derive a frozen dataclass and register it with ``schedules``: files, folders and
-    sweeps then know it by its name and fields.
+    Subclass it as a frozen dataclass and register it with ``schedules``. Configuration
+    files, run folders and sweeps then identify it by its name and fields.
 
     Attributes:
-        n: Number of peers, at least 2; left at 0 it becomes that of the run.
+        n: Number of peers, at least 2; the default 0 takes the run's.
+
+    Example:
+        >>> from dfl_unlearn import ChangingNetwork
+        >>> class Rotating(ChangingNetwork):
+        ...     def network(self, t):
+        ...         return [(t % self.n, (t + 1) % self.n)]
+        >>> Rotating(n=4).at(1).edges.tolist()
+        [[1, 2]]
     """
 
     n: int = 0
@@ -50,32 +58,32 @@ class ChangingNetwork(ABC):
 
     @abstractmethod
     def network(self, t: int) -> Network:
-        """Return who talks in round t; the same whenever it is asked.
+        """Return the communication graph of round t; must be deterministic.
 
         Args:
             t: The round, from 0.
 
         Returns:
             Pairs of peers or a graph, which get Metropolis-Hastings weights; a directed
-            graph, which gets those of ``out-degree``; or a ``Topology``.
+            graph, which gets ``out-degree`` weights; or a ``Topology``.
         """
 
     @property
     def stochastic(self) -> Stochastic:
-        """Which sums of the weights are one in every round."""
+        """Whether every round's weights are doubly, row or column stochastic."""
         return "doubly"
 
     @property
     def connected_within(self) -> float:
-        """Rounds whose union is sure to be connected; infinite where none is known."""
+        """Number of rounds whose union is always connected; infinite if unknown."""
         return math.inf
 
     def fitted(self, topology: Topology, seed: int) -> Self:
-        """Return the schedule with what it left open taken from a run."""
+        """Return the schedule with its unset fields filled in from a run."""
         return self if self.n else replace(self, n=topology.n)
 
     def at(self, t: int) -> Topology:
-        """Return the network of gossip round ``t``."""
+        """Return the topology of gossip round ``t``."""
         validate.integer(t=t, at_least=0)
         self._check_fitted()
         turn, recent = self._turn(t), self._recent
@@ -88,13 +96,13 @@ class ChangingNetwork(ABC):
         return recent[turn]
 
     def _turn(self, t: int) -> int:
-        """Return a number that only rounds with the same network have in common."""
+        """Return a cache key that only rounds with the same topology share."""
         return t
 
     def _check_fitted(self) -> None:
         if not self.n:
             raise InvalidArgumentError(
-                "n: must be given to look at a schedule outside a run, got none; use "
+                "n: must be given to use a schedule outside a run, got none; use "
                 f"{type(self).__name__}(n=...), or run.schedule"
             )
 
@@ -105,13 +113,13 @@ class ChangingNetwork(ABC):
             given = of_links(pairs, self.n, directed=has_arcs(given))
         if given.n != self.n:
             raise TopologyError(
-                f"{where}: must have {self.n} peers, got {given.n}; keep absent peers "
-                "in it, without links"
+                f"{where}: must have {self.n} peers, got {given.n}; include absent "
+                "peers as isolated nodes"
             )
         if given.stochastic not in ("doubly", self.stochastic):
             raise TopologyError(
                 f"{where}: must have {self.stochastic} stochastic weights, got "
-                f"{given.stochastic} stochastic ones; say stochastic = "
+                f"{given.stochastic} stochastic ones; set stochastic = "
                 f"{given.stochastic!r} in the class"
             )
         return given
@@ -123,10 +131,18 @@ class ChangingNetwork(ABC):
 
 @dataclass(frozen=True, kw_only=True)
 class RandomNetwork(ChangingNetwork):
-    """A changing network that is drawn, by one key for each round.
+    """Base class for a random time-varying topology, with one random stream per round.
 
     Attributes:
-        seed: Of the draws; None becomes that of the run, and is 0 outside a run.
+        seed: Random seed; None takes the run's, or 0 outside a run.
+
+    Example:
+        >>> from dfl_unlearn import RandomNetwork
+        >>> class OnePair(RandomNetwork):
+        ...     def network(self, t):
+        ...         return [self.draws(t).permutation(self.n)[:2]]
+        >>> len(OnePair(n=4).at(0).edges)
+        1
     """
 
     seed: int | None = None
@@ -138,15 +154,15 @@ class RandomNetwork(ChangingNetwork):
             validate.integer(seed=self.seed, at_least=0, at_most=2**63 - 1)
 
     def fitted(self, topology: Topology, seed: int) -> Self:
-        """Return the schedule with what it left open taken from a run."""
+        """Return the schedule with its unset fields filled in from a run."""
         sized = super().fitted(topology, seed)
         return replace(sized, seed=seed) if self.seed is None else sized
 
     def draws(self, t: int) -> np.random.Generator:
-        """Return a fresh generator of round ``t``."""
+        """Return a fresh random generator for round ``t``."""
         return RngTree(self.seed or 0).numpy("schedule", who="network", round=t)
 
 
 def shuffled(count: int, draws: np.random.Generator) -> NDArray[np.int64]:
-    """Return a random order from uniforms, which NumPy's versions draw alike."""
+    """Return a random permutation that is the same in all NumPy versions."""
     return np.argsort(draws.random(count), kind="stable")

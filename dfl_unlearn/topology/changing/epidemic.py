@@ -1,7 +1,7 @@
-r"""Epidemic learning: every round, each peer sends its model to s others at random.
+r"""Epidemic learning: in every round, each peer sends its model to s random peers.
 
-A peer takes the plain mean of its own model and those that it got. In expectation one
-round multiplies the squared distances between the peers by
+Each peer takes the unweighted mean of its own model and those it received. In
+expectation, one round multiplies the squared distances between the peers by
 
 * ``epidemic-oracle``: :math:`\frac{1}{s + 1} (1 - \frac{s}{n - 1})`;
 * ``epidemic-local``: :math:`\frac{1}{s} (1 - (1 - \frac{s}{n - 1})^n) - \frac{1}{n-1}`.
@@ -25,7 +25,7 @@ from dfl_unlearn.topology.mixing import Stochastic
 from dfl_unlearn.topology.schedules import schedules
 from dfl_unlearn.topology.simple import check_size
 
-_SWITCHES = 8  # that each edge goes through, on average
+_SWITCHES = 8  # average number of switches per edge
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,7 +38,7 @@ class _Epidemic(RandomNetwork):
             degree=self.degree,
             at_least=1,
             at_most=self.n - 1 if self.n else None,
-            why="it is the number of other peers that each one sends to",
+            why="it is the number of peers that each peer sends to",
         )
         check_size(self.n, self.n * self.degree, source="degree")
 
@@ -48,12 +48,14 @@ class _Epidemic(RandomNetwork):
 class EpidemicOracle(_Epidemic):
     """Average over a fresh random regular graph in every round.
 
-    Any two peers can meet, whatever the run's topology. The mean is kept.
+    Any two peers can communicate, regardless of the run's topology. The mean of the
+    models is preserved.
 
     Attributes:
         degree: Neighbours of every peer, below ``n``; ``n * degree`` must be even.
 
     Example:
+        >>> from dfl_unlearn import EpidemicOracle
         >>> len(EpidemicOracle(n=10, degree=3).at(5).edges)
         15
     """
@@ -75,24 +77,29 @@ class EpidemicOracle(_Epidemic):
 @schedules.register("epidemic-local")
 @dataclass(frozen=True, kw_only=True)
 class EpidemicLocal(_Epidemic):
-    """Send to some peers of one's own random choice in every round.
+    """Let each peer send to a few randomly chosen peers in every round.
 
-    Any two peers can meet, whatever the run's topology. Some get more models than
-    others, so the mean is kept in expectation only.
+    Any two peers can communicate, regardless of the run's topology. Some peers receive
+    more models than others, so the mean is preserved only in expectation.
 
     Attributes:
-        degree: Peers that each one sends to, below ``n``.
+        degree: Number of peers that each peer sends to, below ``n``.
+
+    Example:
+        >>> from dfl_unlearn import EpidemicLocal
+        >>> EpidemicLocal(n=10, degree=3).at(0).stochastic
+        'row'
     """
 
     @property
     def stochastic(self) -> Stochastic:
-        """Which sums of the weights are one in every round."""
+        """Whether every round's weights are doubly, row or column stochastic."""
         return "row"
 
     def network(self, t: int) -> Topology:
-        """Return the arcs of round ``t`` with the weights of a plain mean."""
+        """Return the arcs of round ``t`` with uniform averaging weights."""
         n, draws = self.n, self.draws(t)
-        # Floyd's sample of distances 1 .. n-1, for all at once; 0 is the peer itself.
+        # Floyd's sampling of offsets 1 .. n-1, vectorised; offset 0 is the peer itself.
         ahead = np.zeros((self.degree + 1, n), dtype=np.int64)
         for k, most in enumerate(range(n - self.degree, n), start=1):
             drawn = 1 + (draws.random(n) * most).astype(np.int64)
@@ -104,17 +111,17 @@ class EpidemicLocal(_Epidemic):
 
 
 def _regular(n: int, degree: int, draws: np.random.Generator) -> Pairs:
-    """Draw a regular graph: a circulant one with its edges switched, renumbered.
+    """Draw a regular graph by switching edges of a circulant graph and relabelling.
 
-    Stored runs draw their networks again, so this must not change with the version of
-    NetworkX. Renumbering makes every pair an edge equally often.
+    Stored runs redraw their topologies, so the result must not depend on the NetworkX
+    version. Relabelling makes every pair equally likely to be an edge.
     """
     if 2 * degree >= n:  # few switches succeed in a dense graph
         linked = np.ones((n, n), dtype=np.bool_)
         i, j = _regular(n, n - 1 - degree, draws).T
         linked[i, j] = linked[j, i] = False
         return np.argwhere(np.triu(linked, 1))
-    # An odd degree ends with half a lap, of edges across the circle.
+    # An odd degree adds n / 2 edges between opposite peers.
     lap, peer = np.divmod(np.arange(n * degree // 2), n)
     jump = np.where(lap < degree // 2, lap + 1, n // 2)
     edges = np.column_stack([peer, (peer + jump) % n])
@@ -125,7 +132,7 @@ def _regular(n: int, degree: int, draws: np.random.Generator) -> Pairs:
 
 
 def _switched(edges: Pairs, n: int, draws: np.random.Generator) -> Pairs:
-    """Pair the edges off; a-b, c-d become a-d, c-b where the graph stays simple."""
+    """Pair up edges and replace a-b, c-d by a-d, c-b if the graph stays simple."""
     count, half = len(edges), len(edges) // 2
     edges = edges[shuffled(count, draws)]
     tails, heads = np.where(draws.random(count) < 0.5, edges.T, edges.T[::-1])

@@ -1,16 +1,16 @@
-r"""Base-(k+1) graphs: the exact average of any number of peers in a few sparse rounds.
+r"""Base-(k+1) graphs: exact averaging of any number of peers in a few sparse rounds.
 
-With b = k + 1, a number of peers without a prime factor above b is a grid with sides of
-at most b, and averaging along one axis after the other is exact. Any other number is
-cut by its digits in base b into parts of :math:`a b^p` peers, each of a groups:
+Let b = k + 1. If n has no prime factor above b, the peers form a grid with sides of at
+most b, and averaging along each axis in turn is exact. Any other n is split by its
+digits in base b into parts of :math:`a b^p` peers, each made of a groups:
 
 1. Every part averages as a grid.
-2. One part after the other, the largest first, trades with all peers behind it, by the
-   weight that brings the mean of each of its groups to the mean of all.
-3. After its trade, each group averages as a grid.
+2. Each part in turn, largest first, exchanges with all later peers, using the weight
+   that brings the mean of each of its groups to the global mean.
+3. After its exchange, each group averages as a grid.
 
-That takes at most :math:`2 \log_b n + 2` rounds. Where it is shorter, only the factor
-of n that is no grid is treated so, and the rest are further axes.
+This takes at most :math:`2 \log_b n + 2` rounds. If that saves rounds, only the factor
+of n that does not form a grid is treated this way, and the others become further axes.
 
 References:
     Takezawa, Sato, Bao, Niwa and Yamada (2023), Beyond exponential graph:
@@ -36,13 +36,14 @@ from dfl_unlearn.topology.simple import check_size
 @schedules.register("base-graph")
 @dataclass(frozen=True, kw_only=True)
 class BaseGraph(ChangingNetwork):
-    """Reach the exact average of any number of peers with few neighbours a round.
+    """Average any number of peers exactly, with few neighbours per round.
 
     Attributes:
-        degree: Most neighbours of a peer in a round, k. With 1 it is a one-peer graph,
-            and for a power of two peers the one-peer hypercube.
+        degree: Maximum number k of neighbours per round. 1 gives a one-peer graph,
+            which is the one-peer hypercube if n is a power of two.
 
     Example:
+        >>> from dfl_unlearn import BaseGraph
         >>> BaseGraph(n=6).period, BaseGraph(n=6, degree=2).period
         (4, 2)
     """
@@ -57,16 +58,16 @@ class BaseGraph(ChangingNetwork):
 
     @property
     def period(self) -> int:
-        """Rounds, from round 0, that give the exact average; then they repeat."""
+        """Number of rounds, from round 0, to the exact average; they then repeat."""
         return len(self._rounds)
 
     @property
     def connected_within(self) -> int:
-        """Rounds whose union is sure to be connected."""
+        """Number of rounds whose union is always connected."""
         return self.period
 
     def network(self, t: int) -> Topology:
-        """Return the network of round ``t``, with symmetric weights."""
+        """Return the topology of round ``t``, with symmetric weights."""
         return of_weights(self._rounds[self._turn(t)])
 
     def _turn(self, t: int) -> int:
@@ -86,7 +87,7 @@ class BaseGraph(ChangingNetwork):
 
 
 def _sides(n: int, base: int) -> list[int]:
-    """Return factors of n up to ``base``, each as large as it can be."""
+    """Return factors of n of at most ``base``, chosen greedily from the largest."""
     side = next((side for side in range(base, 1, -1) if n % side == 0), None)
     return [] if side is None else [side, *_sides(n // side, base)]
 
@@ -96,13 +97,13 @@ def _mean(n: int) -> csr_array:
 
 
 def _axis(weights: csr_array, *, outer: int = 1, inner: int = 1) -> csr_array:
-    """Mix along the middle axis of a grid of peers."""
+    """Apply a mixing matrix along the middle axis of a grid of peers."""
     within = kron(weights, eye_array(inner), format="csr")
     return csr_array(kron(eye_array(outer), within, format="csr"))
 
 
 def _grid(n: int, base: int) -> list[csr_array]:
-    """Return the rounds that average peers whose number has small factors only."""
+    """Return the mixing matrices that average n peers if n has only small factors."""
     rounds, inner = [], 1
     for side in _sides(n, base):
         rounds.append(_axis(_mean(side), outer=n // (inner * side), inner=inner))
@@ -111,7 +112,7 @@ def _grid(n: int, base: int) -> list[csr_array]:
 
 
 def _by_digits(n: int, base: int) -> list[csr_array]:
-    """Return the rounds that average any number of peers: steps 1 to 3."""
+    """Return the mixing matrices that average any number of peers (steps 1 to 3)."""
     powers = [base**p for p in reversed(range(n.bit_length()))]
     parts = [(n // size % base, size) for size in powers if n // size % base]
     whole = [_grid(groups * size, base) or [_mean(1)] for groups, size in parts]
@@ -132,12 +133,12 @@ def _by_digits(n: int, base: int) -> list[csr_array]:
 
 
 def _trade(groups: int, size: int, *, behind: int, base: int) -> csr_array:
-    """Link each peer behind a part with one peer in each of the part's groups."""
+    """Connect each peer after a part to one peer in each of the part's groups."""
     n = groups * size + behind
     part = np.arange(groups * size).reshape(groups, size)
     others = np.tile(np.arange(groups * size, n), groups)
     entries = [(np.full(len(others), size / n), part[:, :behind].ravel(), others)]
-    # The part's other peers agree already; in training they gain by averaging anyway.
+    # The part's other peers already agree, but averaging still helps in training.
     idle = part[:, behind:].ravel()
     for first in range(0, len(idle), base):
         clique = idle[first : first + base]

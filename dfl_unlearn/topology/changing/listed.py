@@ -1,8 +1,8 @@
-"""Networks that are written out: a trace of contacts, or what a function returned.
+"""Schedules given as an explicit list of topologies, such as a contact trace.
 
-A function of the round is asked once for each round, and only its answers are kept. So
-a run folder holds data, never code, and a function that draws or has a memory still
-gives the same networks to training, replay and retraining.
+A user-supplied function of the round is called once per round, and only its results are
+stored. A run folder therefore holds data and never code, and even a random or stateful
+function gives the same topologies to training, replay and retraining.
 """
 
 import logging
@@ -36,7 +36,7 @@ _log = logging.getLogger(__name__)
 _LINK = re.compile(
     r"(\d{1,9})([->])(\d{1,9})(?::(\d+(?:\.\d+)?(?:e-?\d+)?))?", re.ASCII
 )
-_REMEDY = "derive a class from ChangingNetwork, which computes rounds as they come"
+_REMEDY = "subclass ChangingNetwork, which computes each round on demand"
 _LINKS = Cap("links in all its networks", EDGES.most // 5, _REMEDY)
 _ROWS = Cap("peers in all its networks", EDGES.most, _REMEDY)
 
@@ -44,17 +44,19 @@ _ROWS = Cap("peers in all its networks", EDGES.most, _REMEDY)
 @schedules.register("listed")
 @dataclass(frozen=True, kw_only=True, repr=False)
 class ListedNetworks(ChangingNetwork):
-    """Use networks that are written out as lists of links.
+    """Use an explicit sequence of topologies, each given as a list of edges.
 
     Attributes:
-        networks: One text each, of links with spaces between them. ``0-1`` is an edge
-            and ``0>1`` says that 0 sends to 1. Edges get Metropolis-Hastings weights, a
-            network with an arc those of ``out-degree``. Or every link has its weight,
-            as in ``0>1:0.25``, and so has every peer on itself: ``0>0:0.75``.
-        order: The number of each round's network; training cannot be longer. None takes
-            them in turn, again and again.
+        networks: One string of space-separated edges per topology. ``0-1`` is an
+            undirected edge, and ``0>1`` means that 0 sends to 1. An undirected topology
+            gets Metropolis-Hastings weights and a directed one ``out-degree`` weights.
+            Alternatively, give all weights, as in ``0>1:0.25``, including each peer's
+            self-weight, as in ``0>0:0.75``.
+        order: Index into ``networks`` for each round; training cannot run longer. None
+            cycles through the topologies.
 
     Example:
+        >>> from dfl_unlearn import ListedNetworks
         >>> turns = ListedNetworks(n=4, networks=("0-1 2-3", "1-2 3-0"))
         >>> turns.at(2).edges.tolist()
         [[0, 1], [2, 3]]
@@ -64,7 +66,7 @@ class ListedNetworks(ChangingNetwork):
     order: tuple[int, ...] | None = None
 
     def __post_init__(self) -> None:
-        """Check the fields, and every network once the number of peers is known."""
+        """Check the fields, and every topology once the number of peers is known."""
         super().__post_init__()
         for name in ("networks",) if self.order is None else ("networks", "order"):
             given = getattr(self, name)
@@ -85,13 +87,13 @@ class ListedNetworks(ChangingNetwork):
 
     @classmethod
     def of(cls, function: Callable[[int], Network], rounds: int) -> "ListedNetworks":
-        """Write down what a function of the round returns.
+        """Record the topologies that a function of the round returns.
 
         Args:
-            function: Takes the round, from 0; returns what ``ChangingNetwork.network``
-                does. It is called once for each round, in order.
-            rounds: The most that will be trained, also by ``resume``. Rounds of
-                protocols beyond them begin with the first network again.
+            function: Takes the round, from 0, and returns the same as
+                ``ChangingNetwork.network``. It is called once per round, in order.
+            rounds: Maximum number of training rounds, including those of ``resume``.
+                Protocol rounds beyond that restart from the first topology.
 
         Returns:
             The schedule.
@@ -109,25 +111,25 @@ class ListedNetworks(ChangingNetwork):
 
     @property
     def stochastic(self) -> Stochastic:
-        """Which sums of the weights are one in every round."""
+        """Whether every round's weights are doubly, row or column stochastic."""
         return next(iter(self._survey[0] - {"doubly"}), "doubly")
 
     def network(self, t: int) -> Topology:
-        """Return the network of round ``t``."""
+        """Return the topology of round ``t``."""
         return self._read(self._turn(t))
 
     def check_training(self, rounds: int) -> None:
-        """Refuse more rounds than are written down; warn of peers that never meet."""
+        """Reject more rounds than are listed; warn if the union is disconnected."""
         if self.order is not None and rounds > len(self.order):
             raise InvalidArgumentError(
-                f"rounds: must be at most the {len(self.order)} whose networks are "
-                f"written down, got {rounds}; start a run with "
+                f"rounds: must be at most the {len(self.order)} whose topologies are "
+                f"listed, got {rounds}; start a run with "
                 f"schedule=ListedNetworks.of(function, rounds={rounds})"
             )
         if (parts := self._survey[1]) > 1:
             _log.warning(
-                "schedule: all its networks together leave the %d peers in %d parts, "
-                "which will not agree on a model",
+                "schedule: the union of its topologies splits the %d peers into %d "
+                "components, which will not reach consensus",
                 self.n,
                 parts,
             )
@@ -145,7 +147,7 @@ class ListedNetworks(ChangingNetwork):
 
     @cached_property
     def _survey(self) -> tuple[set[Stochastic], int]:
-        """The kinds of weights, and the parts that the union of all links has."""
+        """The kinds of stochasticity used, and the component count of the union."""
         self._check_fitted()
         kinds, union = set(), csr_array((self.n, self.n))
         for network in map(self._read, range(len(self.networks))):
@@ -181,7 +183,7 @@ class ListedNetworks(ChangingNetwork):
 
 
 def as_data(schedule: TopologySchedule) -> TopologySchedule:
-    """Return a schedule that is made of objects as a list with the same bits."""
+    """Convert a schedule of ``Topology`` objects to a bitwise identical listed one."""
     if type(schedule) is Constant:
         schedule = TopologySequence(topologies=(schedule.topology,))
     if type(schedule) is not TopologySequence or schedule.n < 2:
@@ -191,7 +193,7 @@ def as_data(schedule: TopologySchedule) -> TopologySchedule:
 
 
 def _written(given: Network, where: str) -> str:
-    """Return a network as a text; equal networks give equal texts."""
+    """Serialise a topology as a string; equal topologies give equal strings."""
     if isinstance(given, Topology):
         w = coo_array(given.weights)
         entries = zip(w.col.tolist(), w.row.tolist(), w.data.tolist(), strict=True)

@@ -1,4 +1,4 @@
-"""Random matchings: in every round peers pair off, and each pair takes its mean.
+"""Random matchings: in every round, peers pair up and each pair averages.
 
 References:
     Boyd, Ghosh, Prabhakar and Shah (2006), Randomized gossip algorithms (the
@@ -23,17 +23,18 @@ from dfl_unlearn.topology.simple import check_connected
 @schedules.register("random-matching")
 @dataclass(frozen=True, kw_only=True)
 class RandomMatching(RandomNetwork):
-    """Average with one random neighbour a round.
+    """Average with one random neighbour per round.
 
-    Links are gone through in a random order, and one is taken if both its ends are
-    free. On the complete graph that is a uniform perfect matching, with one peer left
-    over where their number is odd.
+    Edges are visited in random order, and an edge is selected if both ends are still
+    unmatched. On the complete graph this gives a uniform perfect matching, with one
+    peer left over if n is odd.
 
     Attributes:
-        links: The pairs that can meet. None becomes the links of the run's topology,
-            and is all pairs outside a run.
+        links: The pairs that can be matched. None takes the edges of the run's
+            topology, or all pairs outside a run.
 
     Example:
+        >>> from dfl_unlearn import RandomMatching
         >>> len(RandomMatching(n=8).at(0).edges)
         4
     """
@@ -41,7 +42,7 @@ class RandomMatching(RandomNetwork):
     links: tuple[tuple[int, int], ...] | None = None
 
     def __post_init__(self) -> None:
-        """Check that the links reach everybody."""
+        """Check that the edges connect all peers."""
         super().__post_init__()
         if self.links is not None:
             object.__setattr__(self, "links", tuple(map(tuple, self._pairs.tolist())))
@@ -50,7 +51,7 @@ class RandomMatching(RandomNetwork):
                 check_connected(whole.graph, whole.labels, source="links")
 
     def fitted(self, topology: Topology, seed: int) -> Self:
-        """Return the schedule with what it left open taken from a run."""
+        """Return the schedule with its unset fields filled in from a run."""
         found, n = super().fitted(topology, seed), topology.n
         if self.links is not None or found.n != n:
             return found

@@ -1,8 +1,8 @@
-"""Peers that move about a square, and talk to whoever is in range.
+"""Mobile peers that move in the unit square and communicate with those in range.
 
-This is the random waypoint model with one change: every way takes equally long, instead
-of being gone at a drawn speed. So any round's places follow without the rounds before
-it, and the mean speed does not decay.
+This is the random waypoint model, except that every leg has the same duration instead
+of a random speed. The positions in any round can therefore be computed without the
+earlier rounds, and the mean speed does not decay.
 
 References:
     Johnson and Maltz (1996), Dynamic source routing in ad hoc wireless networks.
@@ -25,15 +25,16 @@ from dfl_unlearn.topology.simple import check_size
 @schedules.register("mobility")
 @dataclass(frozen=True, kw_only=True)
 class Mobility(RandomNetwork):
-    """Move between random places, and average with the peers in range.
+    """Move between random waypoints, and average with the peers in range.
 
     Attributes:
-        radius: Range of a peer, in sides of the square. None is ``1 / sqrt(n)``, which
-            gives about four neighbours.
-        travel: Rounds from one place to the next, at least 1.
-        pause: Rounds of rest at each place.
+        radius: Communication range; the square has side 1. None is ``1 / sqrt(n)``,
+            which gives about four neighbours.
+        travel: Rounds from one waypoint to the next, at least 1.
+        pause: Rounds of rest at each waypoint.
 
     Example:
+        >>> from dfl_unlearn import Mobility
         >>> Mobility(n=20).positions(3).shape
         (20, 2)
     """
@@ -55,12 +56,12 @@ class Mobility(RandomNetwork):
             check_size(self.n, near * self.n**2 / 2, source="radius")
 
     def positions(self, t: int) -> NDArray[np.float64]:
-        """Return where the peers are in round ``t``, shape ``(N, 2)``, in [0, 1]."""
+        """Return the peers' positions in round ``t``, shape ``(N, 2)``, in [0, 1]."""
         self._check_fitted()
         period, peers = self.travel + self.pause, np.arange(self.n)
         way, since = divmod(t, period)
         places = np.stack([self.draws(way + k).random((self.n, 2)) for k in (1, 2, 3)])
-        # Each peer is ahead by a time of its own, or all would turn together.
+        # Each peer has a random phase, so that they do not all turn at once.
         later, gone = np.divmod(since + period * self.draws(0).random(self.n), period)
         start, goal = (places[later.astype(np.int64) + k, peers] for k in (0, 1))
         share = np.minimum(gone / self.travel, 1.0)[:, None]

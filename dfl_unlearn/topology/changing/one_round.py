@@ -1,4 +1,4 @@
-"""The network of a single round, from links or from weights; it may fall into parts."""
+"""The possibly disconnected topology of one round, built from edges or weights."""
 
 from collections.abc import Iterable
 from typing import Any, TypeAlias
@@ -23,7 +23,7 @@ Network: TypeAlias = Topology | nx.Graph | Iterable[tuple[int, int]] | NDArray[A
 
 
 def as_pairs(given: Any, n: int, where: str) -> Pairs:
-    """Return the links of a graph or a list, shape ``(E, 2)``, without loops."""
+    """Return the edges of a graph or a list, shape ``(E, 2)``, without self-loops."""
     try:
         links = given.edges() if isinstance(given, nx.Graph) else given
         pairs = links if isinstance(links, np.ndarray) else np.array(list(links))
@@ -33,7 +33,7 @@ def as_pairs(given: Any, n: int, where: str) -> Pairs:
         return np.zeros((0, 2), dtype=np.int64)
     if pairs.shape[1:] != (2,) or pairs.dtype.kind not in "iu":
         raise InvalidTypeError(
-            f"{where}: must be pairs of peers' numbers or a graph of them, got "
+            f"{where}: must be pairs of peer indices or a graph of them, got "
             f"{validate.show(given)}; e.g. [(0, 1), (2, 3)], or "
             "networkx.from_numpy_array(matrix) for an adjacency matrix"
         )
@@ -46,7 +46,7 @@ def as_pairs(given: Any, n: int, where: str) -> Pairs:
 
 
 def of_links(pairs: Pairs, n: int, *, directed: bool = False) -> Topology:
-    """Weigh edges by Metropolis-Hastings, and arcs by their sender's out-degree."""
+    """Build a topology with Metropolis-Hastings weights, or out-degree if directed."""
     graph = _graph(pairs, n, directed)
     weights = out_degree(graph) if directed else metropolis_hastings(graph)
     kind = stochastic_kind(weights) if directed else "doubly"
@@ -54,7 +54,7 @@ def of_links(pairs: Pairs, n: int, *, directed: bool = False) -> Topology:
 
 
 def of_weights(weights: csr_array, stochastic: Stochastic | None = None) -> Topology:
-    """Return the network whose links are the entries of a mixing matrix."""
+    """Build the topology whose edges are the nonzero entries of a mixing matrix."""
     pattern = weights != 0
     takers, senders = coo_array(pattern).coords
     arcs = np.column_stack([senders, takers])[senders != takers]
@@ -67,7 +67,7 @@ def of_weights(weights: csr_array, stochastic: Stochastic | None = None) -> Topo
 
 
 def has_arcs(given: Network) -> bool:
-    """Tell whether links go one way; plain pairs go both."""
+    """Return whether the input is a directed graph; plain pairs are undirected."""
     return isinstance(given, nx.DiGraph)
 
 

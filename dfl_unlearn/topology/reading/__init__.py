@@ -1,1 +1,1 @@
-"""Networks from files and objects of others, whatever wrote them."""
+"""Readers for third-party graph files and objects."""

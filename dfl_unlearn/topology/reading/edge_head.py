@@ -1,4 +1,4 @@
-"""What stands above a list of links: titles, names of columns, counts."""
+"""Detection of the header lines of an edge list: titles, column names and counts."""
 
 import itertools
 import re
@@ -31,14 +31,14 @@ _MOST_TITLES = 20
 
 @dataclass(frozen=True)
 class Columns:
-    """Where the parts of a link are in a row.
+    """The roles of the columns in an edge list.
 
     Attributes:
-        tail: Column of one end.
-        head: Column of the other.
-        weight: Column of the weight, or None.
-        kind: Column that says whether a link is directed, or None.
-        named: Whether the file names its columns.
+        tail: Index of the source column.
+        head: Index of the target column.
+        weight: Index of the weight column, or None.
+        kind: Index of the column that marks an edge as directed, or None.
+        named: Whether the file has column names.
     """
 
     tail: int = 0
@@ -49,7 +49,7 @@ class Columns:
 
 
 def below_header(table: Table, where: str) -> tuple[Table, Columns]:
-    """Return the rows below the names of the columns, and where the ends are."""
+    """Return the rows below the header, and the roles of the columns."""
     for k in range(min(_MOST_TITLES, len(table.lines))):
         words = [re.sub(r"[\W_]+", "", field.lower()) for field in table.row(k)]
         tail = next((i for i, w in enumerate(words) if _TAIL.fullmatch(w)), None)
@@ -62,8 +62,8 @@ def below_header(table: Table, where: str) -> tuple[Table, Columns]:
             if len(words[tail]) < 2:
                 continue
             raise TopologyError(
-                f"{where}: line {table.lines[k]}: must have links below the names of "
-                "the columns, got none"
+                f"{where}: line {table.lines[k]}: must have edges below the column "
+                "names, got none"
             )
         if k:
             _say_skipped(table, k, where)
@@ -89,19 +89,19 @@ def below_header(table: Table, where: str) -> tuple[Table, Columns]:
 
 
 def _refuse_half(table: Table, words: list[str], where: str) -> None:
-    """Refuse names of columns of which only one is an end: source,weight."""
+    """Reject a header that names only one endpoint, e.g. ``source,weight``."""
     if any(map(_WEIGHT.fullmatch, words)) and max(map(len, words)) > 1:
         refuse(
             where,
             table.lines[0],
-            "names of columns with both ends of a link",
+            "column names for both ends of an edge",
             " ".join(table.row(0)),
             "name them source and target",
         )
 
 
 def _used(table: Table, k: int, *ends: int) -> bool:
-    """Tell whether a row's fields are names of vertices in other rows."""
+    """Return whether a row's fields occur as vertex names in other rows."""
     names = {table.columns[end][k] for end in ends}
     return any(
         table.columns[end][row] in names
@@ -114,7 +114,7 @@ def _used(table: Table, k: int, *ends: int) -> bool:
 def _say_skipped(table: Table, rows: int, where: str) -> None:
     shown = validate.show(" ".join(table.row(0)))
     more = f" and {rows - 1} more" if rows > 1 else ""
-    say(f"{where}: line {table.lines[0]}: left out {shown}{more}: no link")
+    say(f"{where}: line {table.lines[0]}: left out {shown}{more}: not an edge")
 
 
 def _refuse_wider(table: Table, width: int, header: int, where: str) -> None:
@@ -131,7 +131,7 @@ def _refuse_wider(table: Table, width: int, header: int, where: str) -> None:
 
 
 def without_counts(links: Links, table: Table, where: str) -> Links:
-    """Leave out a first line that counts vertices and links."""
+    """Drop a first line that gives the numbers of vertices and edges."""
     first = table.row(0)
     if len(first) != 2 or len(links.tails) < 2 or not all(map(is_count, first)):
         return links
@@ -145,20 +145,21 @@ def without_counts(links: Links, table: Table, where: str) -> Links:
     n, rows = len(known), len(rest.tails)
     numbered = _gapless(known)
     if not numbered and _gapless(links.names):
-        return links  # it has the number that the others lack
+        return links  # it supplies the vertex number that the other rows lack
     known_size = used[links.heads[0]]
     if counted == n and size in {rows, _pairs(rest)}:
         if known_size and counted != size and not _both_ways(links, rest):
             refuse(
                 where,
                 table.lines[0],
-                "a link or the numbers of vertices and links",
+                "an edge or the numbers of vertices and edges",
                 " ".join(first),
-                "it can be both: delete it if it counts, or put it below another link",
+                "it can be both: delete it if it holds counts, or put it below "
+                "another edge",
             )
         say(
             f"{where}: line {table.lines[0]}: left out {' '.join(first)!r}, which "
-            f"counts {n} vertices and {size} links"
+            f"counts {n} vertices and {size} edges"
         )
         return _only_used(rest, used)
     apart = not used[links.tails[0]] and not known_size
@@ -167,33 +168,32 @@ def without_counts(links: Links, table: Table, where: str) -> Links:
         refuse(
             where,
             table.lines[0],
-            f"a link, or the numbers of vertices and links, {n} and {rows}",
+            f"an edge, or the numbers of vertices and edges, {n} and {rows}",
             " ".join(first),
-            "correct or delete it, or put it below another link",
+            "correct or delete it, or put it below another edge",
         )
     if size == rows and counted > n and numbered and not used[links.tails[0]]:
         say(
-            f"{where}: line {table.lines[0]}: read {' '.join(first)!r} as a link; if "
-            f"it counts {counted} vertices, some without a link, and {size} links, "
-            "delete it"
+            f"{where}: line {table.lines[0]}: read {' '.join(first)!r} as an edge; if "
+            f"it counts {counted} vertices, some isolated, and {size} edges, delete it"
         )
     return links
 
 
 def _pairs(links: Links) -> int:
-    """Return how many pairs of vertices are linked."""
+    """Return the number of distinct unordered vertex pairs."""
     low = np.minimum(links.tails, links.heads)
     return len(np.unique(low * links.n + np.maximum(links.tails, links.heads)))
 
 
 def _both_ways(links: Links, rest: Links) -> bool:
-    """Tell whether all links but the first are given in both directions."""
+    """Return whether every edge but the first is listed in both directions."""
     keys = np.sort(rest.tails * links.n + rest.heads)
     return np.array_equal(keys, np.sort(rest.heads * links.n + rest.tails))
 
 
 def _gapless(names: Sequence[Hashable]) -> bool:
-    """Tell whether names are the numbers from 0 or 1 on."""
+    """Return whether the names are consecutive integers from 0 or 1."""
     known, n = set(names), len(names)
     return known in ({str(k) for k in range(n)}, {str(k + 1) for k in range(n)})
 
@@ -207,7 +207,7 @@ def _only_used(links: Links, used: NDArray[np.bool_]) -> Links:
 
 
 def without_count(table: Table, where: str) -> Table:
-    """Leave out first lines with the number of vertices or links alone."""
+    """Drop leading lines that hold only the number of vertices or of edges."""
     lines = int(np.argmax(table.widths > 1))
     counts = [table.row(k)[0] for k in range(lines)]
     if not 1 <= lines <= 2 or not all(map(is_count, counts)):
@@ -219,7 +219,7 @@ def without_count(table: Table, where: str) -> Table:
             refuse(
                 where,
                 table.lines[k],
-                f"{NEEDED}, or the number of vertices, {len(names)}, or links, {rows}",
+                f"{NEEDED}, or the number of vertices, {len(names)}, or edges, {rows}",
                 count,
                 "correct or delete it",
             )

@@ -1,8 +1,9 @@
-"""Lists of links, ``u v`` or ``u v weight`` in each line, as programs write them.
+"""Reader for edge lists, with ``u v`` or ``u v weight`` on each line.
 
-NetworkX, KONECT, SNAP, Gephi, pandas, R and spreadsheets each have their own form:
-comments, names or counts above the links, attributes in braces, both directions of a
-link. What is no link is left out and said; what may be one or not is refused.
+NetworkX, KONECT, SNAP, Gephi, pandas, R and spreadsheets each write their own variant,
+with comments, column names or counts above the edges, attributes in braces, or each
+edge in both directions. Lines that are clearly not edges are skipped with a warning,
+and ambiguous lines are rejected.
 """
 
 import ast
@@ -37,11 +38,10 @@ _NUMPY = re.compile(r"np\.(?:float|int|uint|str_|bool_?)[0-9]*\(([^()]*)\)")
 
 
 def read_edges(text: str, where: str, *, order: str, arcs: bool) -> Links:
-    """Return the links of a text, or of an adjacency matrix in it.
+    """Parse an edge list, or an adjacency matrix in text form.
 
-    - order: ``file`` puts names into their natural order and takes ``1.0`` for 1.
-      ``name`` keeps them as they are written, and a first line ``4 5`` a link, as
-      version 0.1.0 did.
+    ``order="file"`` sorts names naturally and reads ``1.0`` as 1. ``order="name"``
+    keeps names verbatim and reads a first line ``4 5`` as an edge, as 0.1.0 did.
     """
     table = read_table(text, where)
     if not len(table.lines):
@@ -65,8 +65,8 @@ def read_edges(text: str, where: str, *, order: str, arcs: bool) -> Links:
         links = _in_order(links, where, comma=table.separator in ";\t")
     if kind is not None and kind[1] == "bip":
         raise TopologyError(
-            f"{where}: must have one set of vertices, got a bipartite graph, whose two "
-            "sides are numbered apart; give each side its own names"
+            f"{where}: must have one set of vertices, got a bipartite graph, whose "
+            "two sides are numbered separately; give each side its own names"
         )
     kinds = set() if columns.kind is None else set(table.columns[columns.kind])
     directed = {k.lower() for k in kinds} == {"directed"} or (
@@ -79,14 +79,14 @@ def read_edges(text: str, where: str, *, order: str, arcs: bool) -> Links:
 
 
 def _check(table: Table, columns: Columns, where: str, *, timed: bool) -> None:
-    """Refuse rows that are no links; KONECT's may have a time in a fourth column."""
+    """Reject rows that are not edges; KONECT may add a timestamp column."""
     if not columns.named:
         bad = np.flatnonzero((table.widths < 2) | (table.widths > (4 if timed else 3)))
         if bad.size:
             row = int(bad[0])
             hint = "name the columns source, target and weight in the first line"
             if table.separator == BLANKS:
-                hint = "put blanks between names, save lists of neighbours as .adjlist"
+                hint = "separate names with spaces, save adjacency lists as .adjlist"
             refuse(where, table.lines[row], NEEDED, " ".join(table.row(row)), hint)
         if table.separator == "\t" and len(table.columns) == 2:
             _refuse_mixed(table, where)
@@ -97,14 +97,14 @@ def _check(table: Table, columns: Columns, where: str, *, timed: bool) -> None:
             refuse(
                 where,
                 table.lines[row],
-                "a link with two ends",
+                "an edge with two ends",
                 " ".join(table.row(row)),
                 "fill in the missing end or delete the line",
             )
 
 
 def _refuse_mixed(table: Table, where: str) -> None:
-    """Refuse ``a<tab>b 2``: the end may be called b 2, or the link weigh 2."""
+    """Reject ``a<tab>b 2``, which may mean the vertex ``b 2`` or the weight 2."""
     tails, heads = table.columns
     words = [head.split() for head in heads]
     if all(len(w) == 2 and naming.is_number(w[1]) for w in words) and not any(
@@ -168,7 +168,7 @@ def _attributes(table: Table, columns: Columns, where: str) -> list[Attributes] 
 
 
 def _weights(texts: list[str], *, comma: bool) -> list[Attributes]:
-    """Return the attributes of links from a column of weights, which may have gaps."""
+    """Return edge attributes from a weight column, which may have empty cells."""
     letters = "".join(texts)
     if letters.isascii() and "_" not in letters:
         with suppress(ValueError):
@@ -177,7 +177,7 @@ def _weights(texts: list[str], *, comma: bool) -> list[Attributes]:
 
 
 def _number(text: str, *, comma: bool) -> float | str:
-    # Python also reads 1_0 as 10, and the digits of other scripts.
+    # float() would also accept 1_0 and non-ASCII digits.
     plain = text.isascii() and "_" not in text
     try:
         return float(text.replace(",", ".") if comma else text) if plain else text
@@ -186,7 +186,7 @@ def _number(text: str, *, comma: bool) -> float | str:
 
 
 def _braces(text: str, line: int, where: str) -> Attributes:
-    """Return what NetworkX writes after a link, a dictionary of Python or JSON."""
+    """Parse the attribute dictionary (Python or JSON) that follows an edge."""
     if weight := _WEIGHT.fullmatch(text):
         return {"weight": float(weight[1])}
     try:
@@ -203,18 +203,18 @@ def _braces(text: str, line: int, where: str) -> Attributes:
         refuse(
             where,
             line,
-            "a link with attributes as in {'weight': 2.5}",
+            "an edge with attributes as in {'weight': 2.5}",
             text,
             "leave out other attributes: networkx.write_edgelist(..., data=False)",
         )
     return dict(found)
 
 
-# --- the whole --------------------------------------------------------------------
+# --- the file as a whole ----------------------------------------------------------
 
 
 def _metis(table: Table, where: str) -> Links | None:
-    """Return the graph of a METIS file in disguise; refuse what can be both."""
+    """Parse the table as a METIS file if it is one; reject it if it is ambiguous."""
     first = table.row(0)
     if table.separator != BLANKS or not first[0].isdigit() or table.extras:
         return None
@@ -227,7 +227,7 @@ def _metis(table: Table, where: str) -> Links | None:
         refuse(
             where,
             table.lines[0],
-            "the beginning of a METIS file or of a list of links",
+            "the beginning of a METIS file or of an edge list",
             " ".join(first),
             "it can be both: save a METIS file as .graph, or delete this line",
         )
@@ -236,7 +236,7 @@ def _metis(table: Table, where: str) -> Links | None:
 
 
 def _refuse_tagged(table: Table, where: str) -> None:
-    """Refuse lines that begin with their kind: e 1 2."""
+    """Reject lines that begin with a type tag, such as ``e 1 2``."""
     if table.columns[0][0].lower() not in _TAGS:
         return
     tags = {text.lower() for text in set(table.columns[0])}
@@ -247,12 +247,12 @@ def _refuse_tagged(table: Table, where: str) -> None:
             table.lines[0],
             NEEDED,
             " ".join(table.row(0)),
-            "leave out lines without a link and the word before the others",
+            "remove the lines that are not edges, and the first word of the others",
         )
 
 
 def _refuse_neighbours(links: Links, table: Table, where: str) -> None:
-    """Refuse three columns that may be a vertex and its two neighbours."""
+    """Reject three columns that could be a vertex and its two neighbours."""
     if len(table.columns) != 3 or len(links.tails) != links.n or links.n < 3:
         return
     others = table.columns[2][-links.n :]
@@ -266,15 +266,15 @@ def _refuse_neighbours(links: Links, table: Table, where: str) -> None:
         refuse(
             where,
             table.lines[0],
-            "a link and its weight, or a vertex and its neighbours",
+            "an edge and its weight, or a vertex and its neighbours",
             " ".join(table.row(0)),
-            "it can be both: save lists of neighbours as .adjlist, or name the columns "
+            "it can be both: save adjacency lists as .adjlist, or name the columns "
             "in a first line: source target weight",
         )
 
 
 def _in_order(links: Links, where: str, *, comma: bool) -> Links:
-    """Return the links of vertices in the natural order of their names."""
+    """Renumber the vertices in the natural order of their names."""
     written = [naming.as_text(str(name), comma=comma) for name in links.names]
     peers = naming.canonical(list(dict.fromkeys(written)), where)
     place = {peer: k for k, peer in enumerate(dict.fromkeys(peers.values()))}
@@ -285,7 +285,7 @@ def _in_order(links: Links, where: str, *, comma: bool) -> Links:
 
 
 def _with_directions(links: Links, where: str, *, arcs: bool) -> Links:
-    """Tell arcs from links: each link once in both directions is one link."""
+    """Decide if the list is directed; an arc and its reverse later form one edge."""
     keys = links.tails * links.n + links.heads
     reverse = links.heads * links.n + links.tails
     distinct = np.sort(keys)
@@ -296,7 +296,7 @@ def _with_directions(links: Links, where: str, *, arcs: bool) -> Links:
         and np.array_equal(distinct, np.sort(reverse))
     )
     if both:
-        say(f"{where}: read as undirected: each link is given in both directions")
+        say(f"{where}: read as undirected: each edge is given in both directions")
     return replace(links, directed=arcs or both)
 
 

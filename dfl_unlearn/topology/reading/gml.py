@@ -1,4 +1,4 @@
-"""GML files, checked before NetworkX reads them."""
+"""Reader for GML files, which validates them before NetworkX parses them."""
 
 import re
 from typing import NoReturn
@@ -26,11 +26,11 @@ def read_gml(text: str, where: str) -> nx.Graph:
     depth = 0
     for token in _TOKEN.finditer(text):
         depth += {"[": 1, "]": -1}.get(token[0], 0)
-        # NetworkX would take 1e3 for the number 1 and a key e3.
+        # NetworkX would read 1e3 as the number 1 followed by a key e3.
         if token[0][0] not in '"#[]' and not _WORD.fullmatch(token[0]):
             raise InputFileError(
-                f"{where}: must hold keys, numbers and texts with blanks between, got "
-                f"{validate.show(token[0])}; write numbers as 12 or 0.5e3"
+                f"{where}: must hold keys, numbers and strings separated by spaces, "
+                f"got {validate.show(token[0])}; write numbers as 12 or 0.5e3"
             )
         if depth > MAX_DEPTH:
             raise InputTooLargeError(
@@ -61,7 +61,7 @@ def _parsed(text: str) -> nx.Graph:
     except nx.NetworkXError as error:
         if "is duplicated" not in str(error) or "node" in str(error):
             raise
-        # igraph leaves out that a graph has parallel edges.
+        # igraph does not declare that a graph has parallel edges.
         marked = _GRAPH.sub("graph [ multigraph 1", text, count=1)
         return nx.parse_gml(marked.splitlines(), label="id")
 

@@ -1,8 +1,8 @@
-"""The strict reader of graph files from anybody.
+"""Strict reader for untrusted graph files.
 
-Files come from others, so nothing is trusted: size, encoding, depth and count are
-limited, formats that can carry code are refused, and what a library repairs silently is
-an error here. Peers have the order of the file; see ``_order``.
+Size, encoding, nesting depth and element counts are limited. Formats that can contain
+code are rejected, and so are defects that a library would repair silently. Peers follow
+the order of the file; see ``topology.order``.
 """
 
 import re
@@ -34,7 +34,7 @@ from dfl_unlearn.topology.simple import checked_order, simple
 MAX_BYTES = 256 * 2**20
 
 _CODE = {".gpickle", ".joblib", ".npy", ".npz", ".pickle", ".pkl", ".pt", ".pth"}
-# What a text file begins with that is no list of links.
+# Signatures of other formats in a file with an edge-list extension.
 _BEGINNINGS = (
     (re.compile(r"\s*<[\s\S]{0,2000}?\bgraphml\b"), ".graphml"),
     (re.compile(r"\s*<[\s\S]{0,2000}?\bgexf\b"), ".gexf"),
@@ -61,16 +61,15 @@ def read_graph(
       METIS (``.graph``), Matrix Market (``.mtx``), an adjacency list (``.adjlist``), or
       a text file (``.edges``, ``.edgelist``, ``.txt``, ``.csv``, ``.tsv``) with
       ``u v [weight]`` on each line or an adjacency matrix.
-    - directed: Keep the directions of a directed file. An edge list has directions only
-      if this or ``make_undirected`` says so.
+    directed: Keep the directions of a directed file. An edge list is read as directed
+      only if this or ``make_undirected`` is set.
     - make_undirected: Drop the directions of a directed file. Without either, every arc
       of a directed file must have its reverse.
-    - merge_parallel: Join all links between two peers and add their weights; without it
-      parallel links are refused.
-    - order: ``file``: peers in the order of the file's vertices, but ids that are
-      exactly 0 .. N-1 are the peers' numbers; a list of links has the natural order of
-      its names. ``name``: ids that are whole numbers by value, then others as text, as
-      version 0.1.0 did.
+    merge_parallel: Merge parallel edges and add their weights; otherwise they are
+      rejected.
+    order: ``file`` keeps the file's vertex order, except that ids that are exactly 0 ..
+      N-1 become the peer indices, and an edge list is sorted naturally. ``name`` sorts
+      integer ids by value, then the others as strings, as version 0.1.0 did.
     - returns: The graph with the file's attributes, and a label for each peer: the node
       attribute ``label`` where every node has one, else the file's id.
     """
@@ -96,9 +95,9 @@ def read_graph(
         )
     if kind not in _READERS and kind not in _TEXTS:
         raise UnsupportedFormatError(
-            f"{where}: must end in one of {', '.join(sorted([*_READERS, *_TEXTS]))} or "
-            f".toml, got {validate.show(kind)}; save the graph as GraphML, or rename "
-            "a list of links to .edges"
+            f"{where}: must end in one of {', '.join(sorted([*_READERS, *_TEXTS]))} "
+            f"or .toml, got {validate.show(kind)}; save the graph as GraphML, or "
+            "rename an edge list to .edges"
         )
     data = read_bytes(
         path,
@@ -131,7 +130,7 @@ def _read(kind: str, data: bytes, where: str, *, order: str, arcs: bool) -> Link
         if beginning.match(text):
             return _READERS[other](data, where)
     if not text.isascii():
-        text = unicodedata.normalize("NFC", text)  # one name, however it is typed
+        text = unicodedata.normalize("NFC", text)  # unify equivalent spellings
     return read_edges(text, where, order=order, arcs=arcs)
 
 
@@ -152,7 +151,7 @@ _READERS: dict[str, Callable[[bytes, str], Links]] = {
 
 
 def _labels(graph: nx.Graph, where: str) -> tuple[str, ...] | None:
-    """Return the labels of all nodes; None where one has none."""
+    """Return the ``label`` of every node, or None if a node has none."""
     given = [attributes.get("label") for _, attributes in graph.nodes(data=True)]
     for label in given:
         if not isinstance(label, str | int | float | None):
@@ -164,7 +163,7 @@ def _labels(graph: nx.Graph, where: str) -> tuple[str, ...] | None:
 
 
 def _check_names(names: tuple[str, ...], where: str) -> tuple[str, ...]:
-    """Return names in one line each and with one form of every letter."""
+    """Normalise names to single NFC lines and reject control characters."""
     letters = "".join(names)
     if letters.isascii() and letters.isprintable():
         return names

@@ -1,6 +1,7 @@
-"""The links of a graph as arrays, and the simple graph of peers made from them.
+"""Edge arrays, and their conversion to a simple NetworkX graph.
 
-A million links are checked, merged and built here without a Python call for each.
+Validation, merging and construction are vectorised, so a million edges need no Python
+call per edge.
 """
 
 import gc
@@ -26,16 +27,16 @@ Attributes = dict[str, Any]
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Links:
-    """A graph whose vertices are places in a list of names.
+    """A graph as arrays of edges, whose endpoints index a list of vertex names.
 
     Attributes:
         names: Vertices in the order of their source.
-        tails: Where each link begins, shape ``(E,)``.
-        heads: Where it ends, shape ``(E,)``.
-        attributes: What is known of each link; None where there is nothing.
-        vertices: What is known of each vertex; None where there is nothing.
-        lines: Lines of a file that the links are from, shape ``(E,)``, or None.
-        directed: Whether a link has a direction.
+        tails: Source vertex of each edge, shape ``(E,)``.
+        heads: Target vertex of each edge, shape ``(E,)``.
+        attributes: Attributes of each edge, or None if there are none.
+        vertices: Attributes of each vertex, or None if there are none.
+        lines: Line number of each edge in its file, shape ``(E,)``, or None.
+        directed: Whether the edges are directed.
     """
 
     names: Sequence[Hashable]
@@ -52,19 +53,19 @@ class Links:
         return len(self.names)
 
     def text(self, link: int, arrow: str = "\N{EN DASH}") -> str:
-        """Return a link as text for a message."""
+        """Format an edge for a message."""
         tail, head = self.tails[link], self.heads[link]
         return edge_text(self.names[tail], self.names[head], arrow)
 
     def place(self, source: str, *links: int) -> str:
-        """Return what messages call the source of links, with lines if it has some."""
+        """Format the source of some edges for a message, with line numbers if known."""
         if self.lines is None:
             return source
         lines = " and ".join(str(self.lines[link]) for link in links)
         return f"{source}: line{'s' if len(links) > 1 else ''} {lines}"
 
     def taken(self, which: NDArray[Any]) -> "Links":
-        """Return some of the links, chosen by place or by truth values."""
+        """Return the edges selected by an index array or a boolean mask."""
         if which.dtype == bool:
             which = np.flatnonzero(which)
         known = self.attributes
@@ -78,7 +79,7 @@ class Links:
 
 
 def networkx_links(graph: nx.Graph) -> Links:
-    """Return the links of a NetworkX graph, each once."""
+    """Convert a NetworkX graph to edge arrays, listing each edge once."""
     place = {name: k for k, name in enumerate(graph)}
     if graph.is_multigraph():
         edges = list(graph.edges(data=True))
@@ -112,7 +113,7 @@ def networkx_links(graph: nx.Graph) -> Links:
 
 
 def check_weights(links: Links, source: str) -> None:
-    """Refuse an attribute ``weight`` that is not a positive finite number."""
+    """Reject any ``weight`` attribute that is not a positive finite number."""
     for link, attributes in enumerate(links.attributes or ()):
         if "weight" in attributes:
             weight = attributes["weight"]
@@ -121,7 +122,7 @@ def check_weights(links: Links, source: str) -> None:
 
 
 def check_weight(weight: object, edge: str, source: str) -> None:
-    """Refuse a weight that is not a positive finite number."""
+    """Reject a weight that is not a positive finite number."""
     good = isinstance(weight, numbers.Real) and not isinstance(weight, bool)
     value = float(weight) if isinstance(weight, numbers.Real) else math.nan
     if not good or not (math.isfinite(value) and value > 0):
@@ -132,7 +133,7 @@ def check_weight(weight: object, edge: str, source: str) -> None:
 
 
 def without_loops(links: Links, source: str, *, strict: bool) -> Links:
-    """Drop links from a vertex to itself, with a warning, or refuse them."""
+    """Drop self-loops with a warning, or reject them if ``strict``."""
     loops = links.tails == links.heads
     count = int(loops.sum())
     if not count:
@@ -140,17 +141,17 @@ def without_loops(links: Links, source: str, *, strict: bool) -> Links:
     if strict:
         raise TopologyError(f"{source}: must have no self-loops, got {count}")
     say(
-        f"{source}: dropped {count} self-loop{'s' if count > 1 else ''}; "
-        "the mixing rule sets a peer's weight on itself"
+        f"{source}: dropped {count} self-loop{'s' if count > 1 else ''}; the mixing "
+        "rule sets a peer's self-weight"
     )
     return links.taken(~loops)
 
 
 def undirected(links: Links, source: str, *, forced: bool, merge: bool) -> Links:
-    """Drop directions; refuse where that would lose something unasked.
+    """Drop directions; an arc without its reverse is an error unless ``forced``.
 
-    - returns: Undirected links. Two arcs that are each other's reverse are one link of
-      their common weight, unless ``merge`` is set; other parallel ones are left.
+    An arc and its reverse become one edge with their common weight, unless ``merge`` is
+    set. Other parallel edges are left in place.
     """
     keys = links.tails * links.n + links.heads
     reverse = links.heads * links.n + links.tails
@@ -164,7 +165,7 @@ def undirected(links: Links, source: str, *, forced: bool, merge: bool) -> Links
             "make_undirected=True"
         )
     back = np.flatnonzero((links.tails > links.heads) & ~alone)
-    if merge or len(np.unique(keys)) < len(keys):  # no arc has its one partner
+    if merge or len(np.unique(keys)) < len(keys):  # arcs cannot be paired uniquely
         return replace(links, directed=False)
     order = np.argsort(keys)
     partner = order[np.searchsorted(keys, reverse[back], sorter=order)]
@@ -187,7 +188,7 @@ def undirected(links: Links, source: str, *, forced: bool, merge: bool) -> Links
 
 
 def without_parallel(links: Links, source: str, *, merge: bool) -> Links:
-    """Return links in ascending order, each pair of peers once."""
+    """Sort the edges, and merge or reject parallel ones."""
     tails, heads = links.tails, links.heads
     if not links.directed:
         tails, heads = np.minimum(tails, heads), np.maximum(tails, heads)
@@ -222,7 +223,7 @@ def without_parallel(links: Links, source: str, *, merge: bool) -> Links:
 
 
 def largest(links: Links) -> NDArray[np.int64]:
-    """Return the vertices of the largest component, of the first one among equals."""
+    """Return the vertices of the largest component; the first one wins a tie."""
     n = links.n
     matrix = coo_array((np.ones(len(links.tails)), (links.tails, links.heads)), (n, n))
     _, parts = csgraph.connected_components(
@@ -234,7 +235,7 @@ def largest(links: Links) -> NDArray[np.int64]:
 
 
 def arranged(links: Links, order: Sequence[int]) -> Links:
-    """Return the graph of some vertices in a new order."""
+    """Return the subgraph of the listed vertices, renumbered in that order."""
     chosen = np.asarray(order, dtype=np.int64)
     place = np.full(links.n, -1, dtype=np.int64)
     place[chosen] = np.arange(len(chosen))
@@ -251,7 +252,7 @@ def arranged(links: Links, order: Sequence[int]) -> Links:
 
 
 def built(links: Links) -> nx.Graph:
-    """Return the NetworkX graph with nodes ``0 .. N-1`` of links in ascending order."""
+    """Build the NetworkX graph with nodes ``0 .. N-1`` from sorted edges."""
     graph = nx.DiGraph() if links.directed else nx.Graph()
     vertices: Sequence[Attributes] = links.vertices or [{}] * links.n
     with no_collection():
@@ -265,7 +266,7 @@ def built(links: Links) -> nx.Graph:
             ends = links.tails.tolist(), links.heads.tolist()
             graph.add_edges_from(zip(*ends, known, strict=True))
             return graph
-        # Whole rows at once: NetworkX adds a link in several times the time.
+        # Fill adjacency rows directly: adding edges one by one is several times slower.
         rows = np.concatenate([links.tails, links.heads])
         columns = np.concatenate([links.heads, links.tails])
         order = np.argsort(rows * links.n + columns, kind="stable")
@@ -280,19 +281,19 @@ def built(links: Links) -> nx.Graph:
 
 
 def edge_text(u: object, v: object, arrow: str = "\N{EN DASH}") -> str:
-    """Return an edge as text for a message, control characters out."""
+    """Format an edge for a message, without control characters."""
     ends = [validate.clean(str(end))[:80] for end in (u, v)]
     return arrow.join(ends)
 
 
 def say(text: str) -> None:
-    """Tell the user what was made of an input that can be meant otherwise."""
+    """Warn about how an ambiguous input was interpreted."""
     warnings.warn(text, UserWarning, stacklevel=4)
 
 
 @contextmanager
 def no_collection() -> Iterator[None]:
-    """Pause the search for dead cycles, which takes longer than making millions."""
+    """Pause the garbage collector, which is slow while creating millions of objects."""
     running = gc.isenabled()
     gc.disable()
     try:

@@ -1,7 +1,7 @@
-"""Matrix Market files of adjacency matrices.
+"""Reader for adjacency matrices in Matrix Market files.
 
-SciPy's reader writes outside its arrays where a file has more values than it announces,
-so the values are read here.
+The values are parsed here because SciPy's reader writes out of bounds if a file has
+more values than it declares.
 
 References:
     Boisvert, Pozo and Remington (1996), The Matrix Market exchange formats: initial
@@ -28,10 +28,7 @@ _HEAD = re.compile(
 
 
 def read_market(text: str, where: str) -> Links:
-    """Return the graph of a Matrix Market file.
-
-    - returns: The links; vertices are called ``1 .. N``, as in the file.
-    """
+    """Parse a Matrix Market file; vertices are named ``1 .. N``, as in the file."""
     head = _HEAD.match(text)
     lines = [line for line in text.splitlines() if line.strip() and line[0] != "%"]
     sizes = lines[0].split() if lines else []
@@ -62,7 +59,7 @@ def read_market(text: str, where: str) -> Links:
 def _matrix(
     words: list[str], n: int, count: int, form: str, field: str, symmetric: bool
 ) -> coo_array:
-    """Return the matrix of a file's values; a ValueError if they are not as said."""
+    """Build the matrix; raise ``ValueError`` if the values contradict the header."""
     if form == "array":
         columns, rows = np.triu_indices(n) if symmetric else np.indices((n, n))
         rows, columns = rows.reshape(-1), columns.reshape(-1)

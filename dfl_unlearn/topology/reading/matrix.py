@@ -1,7 +1,7 @@
-"""Adjacency matrices as graphs: arrays, and tables of a text file.
+"""Graphs from adjacency matrices, given as arrays or as text tables.
 
-An entry (i, j) other than zero is a link from i to j. A symmetric matrix is an
-undirected graph. Entries other than one are kept as weights of the links.
+A nonzero entry (i, j) is an edge from i to j, and a symmetric matrix is an undirected
+graph. Entries other than one are kept as edge weights.
 """
 
 import itertools
@@ -29,11 +29,7 @@ Matrix: TypeAlias = Any  # a NumPy array or a SciPy sparse array or matrix
 def links_of_matrix(
     matrix: Matrix, where: str, names: Sequence[Hashable] | None = None
 ) -> Links:
-    """Return the links of an adjacency matrix.
-
-    - matrix: Dense or sparse, shape ``(N, N)``.
-    - names: Of the vertices; their numbers unless given.
-    """
+    """Return the edges of a dense or sparse ``(N, N)`` adjacency matrix."""
     if matrix.ndim != 2 or matrix.dtype.kind not in "biuf":
         raise InvalidTypeError(
             f"{where}: must be a square matrix of numbers, one row per peer, got "
@@ -83,15 +79,12 @@ def _is_mixing(entries: csr_array) -> bool:
 
 
 def matrix_of_table(table: Table, where: str) -> Links | None:
-    """Return the graph of an adjacency matrix, with or without names around it.
-
-    - returns: Its links; None where the table is none.
-    """
+    """Parse a table as an adjacency matrix, with optional names; None if not one."""
     width, height = len(table.columns), len(table.lines)
     if width < 3 or height not in (width, width + 1):
         return None
     if table.separator == BLANKS and table.widths[1:].min() < width:
-        return None  # blanks leave no cell empty
+        return None  # a space-separated table has no empty cells
     top = [column[0] for column in table.columns]
     side = table.columns[0][1:]
     cells = [column[1:] for column in table.columns]
@@ -118,21 +111,21 @@ def matrix_of_table(table: Table, where: str) -> Links | None:
     if width == 3 and len(cells) == 3 and (values[:, 2] > 0).all():
         if height == width and np.array_equal(values, values.T):
             raise TopologyError(
-                f"{where}: must be a matrix or a list of links, got 3 rows that are "
-                "both; add a header such as source,target,weight, or names around the "
-                "matrix"
+                f"{where}: must be a matrix or an edge list, got 3 rows that are "
+                "both; add a header such as source,target,weight, or names around "
+                "the matrix"
             )
         return None
     return links_of_matrix(values, where, names)
 
 
 def _names(texts: list[str]) -> bool:
-    """Tell whether texts are different names."""
+    """Return whether the strings are non-empty and distinct."""
     return all(texts) and len(set(texts)) == len(texts)
 
 
 def _refuse_names(table: Table, side: list[str], above: list[str], where: str) -> None:
-    """Refuse a matrix whose names differ; let pass what is no matrix."""
+    """Reject a matrix whose row and column names differ; ignore other tables."""
     cells = [column[1:] for column in table.columns[1:]]
     if _numbers(cells, comma=table.separator in ";\t") is None:
         return
@@ -142,14 +135,14 @@ def _refuse_names(table: Table, side: list[str], above: list[str], where: str) -
     refuse(
         where,
         table.lines[1 + side.index(one)],
-        "a row of a matrix with the same names above and beside it",
+        "a row of a matrix with the same row and column names",
         f"{one} for {two}",
-        "write them alike, or name the columns of a list of links source and target",
+        "make them equal, or name the columns of an edge list source and target",
     )
 
 
 def _numbers(columns: list[list[str]], *, comma: bool) -> NDArray[np.float64] | None:
-    """Return a table of numbers; empty cells are zeros where no other cell is one."""
+    """Parse numeric cells; empty ones are zeros unless explicit zeros also occur."""
     texts = set(itertools.chain.from_iterable(columns))
     values = {"True": 1.0, "False": 0.0}
     for text in texts - {"", *values}:

@@ -1,4 +1,4 @@
-"""Names of vertices in a list of links: which are one, and their natural order."""
+"""Canonicalisation and natural ordering of the vertex names in an edge list."""
 
 import re
 import unicodedata
@@ -16,28 +16,28 @@ _WHOLE = re.compile(r"[+-]?[0-9]+")
 _PLAIN = re.compile(r"0|[1-9][0-9]{0,17}")
 _MISSING = {"nan", "na", "n/a", "null", "none", "<na>", "nat", "inf", "-inf"}
 _COUNTED = {"nodes", "vertices", "edges", "links", "arcs", "total", "sum", "n", "m"}
-# Signs between names, and brackets or colons that belong to several of them.
+# Tokens of other notations: arrows and separators, or a name ending in a colon.
 _MARKS = re.compile(r"[-=<>~:|\u2010-\u2015\u2190-\u21ff]+|[^:]*:")
 
 
 def as_text(name: str, *, comma: bool) -> str:
-    """Return a number with a point instead of a decimal comma, other texts as such."""
+    """Replace a number's decimal comma by a point; leave other strings unchanged."""
     pointed = name.replace(",", ".") if comma and name.count(",") == 1 else name
     return pointed if pointed is not name and is_number(pointed) else name
 
 
 def is_number(text: str) -> bool:
-    """Tell whether a text is a number in digits, with a point or an exponent or not."""
+    """Return whether a string is a decimal number, optionally with an exponent."""
     return _NUMBER.fullmatch(text) is not None
 
 
 def is_count(text: str) -> bool:
-    """Tell whether a text is a whole number that can count vertices or links."""
+    """Return whether a string is a plausible vertex or edge count."""
     return text.isascii() and text.isdigit() and len(text) < 12
 
 
 def check_marks(links: Links, where: str) -> None:
-    """Refuse names with the signs of another notation: 0 -> 1, 0: 1 2, (0 1)."""
+    """Reject names that indicate another notation: 0 -> 1, 0: 1 2, (0 1)."""
     for k, name in enumerate(map(str, links.names)):
         if name.isalnum():
             continue
@@ -48,16 +48,16 @@ def check_marks(links: Links, where: str) -> None:
         link = int(np.flatnonzero((links.tails == k) | (links.heads == k))[0])
         raise TopologyError(
             f"{links.place(where, link)}: must be 'u v' or 'u v weight', got the name "
-            f"{validate.show(name)}; leave out signs around and between names, and "
-            "save lists of neighbours as .adjlist"
+            f"{validate.show(name)}; remove punctuation around and between names, and "
+            "save adjacency lists as .adjlist"
         )
 
 
 def canonical(names: list[str], where: str) -> dict[str, str]:
-    """Return the peer of each name, in the natural order of the peers.
+    """Map each name to its canonical peer name, in natural order.
 
-    Whole numbers written as ``1.0`` or ``1e0`` are those numbers. Names are otherwise
-    kept as they are written, and numbers go by value.
+    Integers written as ``1.0`` or ``1e0`` become those integers. Other names are kept
+    verbatim, and numbers are sorted by value.
     """
     if all(map(_PLAIN.fullmatch, names)):
         return {name: name for name in sorted(names, key=int)}
@@ -66,8 +66,8 @@ def canonical(names: list[str], where: str) -> dict[str, str]:
         words = {name.lower() for name in strange}
         if len(strange) < len(names) and (words <= _MISSING or words <= _COUNTED):
             raise TopologyError(
-                f"{where}: must name both ends of each link, got {strange[0]!r} among "
-                "numbers; fill in a missing value, and delete lines that count"
+                f"{where}: must name both ends of each edge, got {strange[0]!r} among "
+                "numbers; fill in a missing value, and delete lines with counts"
             )
         _tell_alike(names, where)
         return {name: name for name in sorted(names, key=natural)}
@@ -85,7 +85,7 @@ def canonical(names: list[str], where: str) -> dict[str, str]:
         if other != name:
             raise TopologyError(
                 f"{where}: must write a peer's number in one way, got {other!r} and "
-                f"{name!r}; write them alike, or pass order='name' if they are two "
+                f"{name!r}; make them identical, or pass order='name' if they are two "
                 "peers"
             )
     return {
@@ -99,14 +99,14 @@ def _floats(names: list[str], where: str) -> dict[str, Decimal]:
         digits = len(value.normalize().as_tuple().digits)
         if "e" in name.lower() and 5 <= digits <= value.adjusted():
             raise TopologyError(
-                f"{where}: must have whole numbers with all their digits, got {name}, "
+                f"{where}: must have integers with all their digits, got {name}, "
                 "which was rounded; save the numbers as text or integers"
             )
     return values
 
 
 def _tell_alike(names: list[str], where: str) -> None:
-    """Say which names differ only in case, width of letters or a mark at the end."""
+    """Warn about names that differ only in case, width or surrounding punctuation."""
     known: dict[str, str] = {}
     for name in names:
         plain = unicodedata.normalize("NFKC", name).casefold()
@@ -115,6 +115,6 @@ def _tell_alike(names: list[str], where: str) -> None:
         if other != name:
             say(
                 f"{where}: {validate.show(other)} and {validate.show(name)} are two "
-                "peers; write them alike if they are one"
+                "peers; make the names identical if they are one"
             )
             return

@@ -1,4 +1,4 @@
-"""Files that give the neighbours of each vertex in its line: METIS, adjacency lists.
+"""Readers for METIS files and adjacency lists, which have one line per vertex.
 
 References:
     Karypis (2013), METIS, a software package for partitioning unstructured graphs,
@@ -14,7 +14,7 @@ from dfl_unlearn.topology.simple import check_size
 
 
 def read_metis(text: str, where: str) -> Links:
-    """Return the graph of a METIS file, its vertices called ``1 .. N``."""
+    """Parse a METIS file; vertices are named ``1 .. N``."""
     lines = [line for line in text.splitlines() if not line.lstrip().startswith("%")]
     while lines and not lines[-1].strip():
         lines.pop()
@@ -23,14 +23,14 @@ def read_metis(text: str, where: str) -> Links:
     if links is None:
         raise InputFileError(
             f"{where}: must be a METIS file: a line with the numbers of vertices and "
-            "links, then each vertex's neighbours in its line, every link in both; got "
-            "another text; save an edge list as .edges"
+            "edges, then one line of neighbours per vertex, with every edge listed "
+            "at both ends; got something else; save an edge list as .edges"
         )
     return links
 
 
 def parse_metis(rows: list[list[str]], where: str) -> Links | None:
-    """Return the graph of a METIS file's rows; None where they do not agree."""
+    """Parse the rows of a METIS file, or return None if they are inconsistent."""
     head = rows[0] if rows else []
     if not 2 <= len(head) <= 4 or not all(is_count(word) for word in head):
         return None
@@ -70,10 +70,7 @@ def parse_metis(rows: list[list[str]], where: str) -> Links | None:
 
 
 def read_neighbours(text: str, where: str) -> Links:
-    """Return the graph of an adjacency list: a vertex and its neighbours in each line.
-
-    - text: The file's content; ``#`` begins a comment.
-    """
+    """Parse lines of a vertex followed by its neighbours; ``#`` starts a comment."""
     place: dict[str, int] = {}
     found: dict[tuple[int, int], None] = {}
     for line in text.splitlines():

@@ -1,7 +1,7 @@
-"""Pajek's ``.net`` files.
+"""Reader for Pajek ``.net`` files.
 
-NetworkX's reader takes the edges after an ``*Arcs`` section, which Pajek always writes,
-for arcs, and joins vertices of one name; so the sections are read here.
+NetworkX's reader is not used: it treats the edges after an ``*Arcs`` section, which
+Pajek always writes, as arcs, and it merges vertices with the same name.
 
 References:
     de Nooy, Mrvar and Batagelj (2018), Exploratory Social Network Analysis with Pajek,
@@ -29,11 +29,10 @@ _Link = tuple[str, str, Attributes]
 
 
 def read_pajek(text: str, where: str) -> Links:
-    """Return the graph of a Pajek file.
+    """Parse a Pajek file; the graph is directed if it has an arc.
 
-    - text: The file's content: one ``*Vertices`` section and sections of ``*Edges``,
-      ``*Arcs``, ``*Edgeslist``, ``*Arcslist`` or ``*Matrix``.
-    - returns: Its links; directed if there is an arc.
+    The file has one ``*Vertices`` section and any of ``*Edges``, ``*Arcs``,
+    ``*Edgeslist``, ``*Arcslist`` and ``*Matrix``.
     """
     labels: list[str] = []
     links: dict[str, list[_Link]] = {"edge": [], "arc": []}
@@ -87,7 +86,7 @@ def _links_of_row(section: str, row: int, words: list[str]) -> Iterator[_Link]:
 
 def _joined(labels: list[str], links: dict[str, list[_Link]], where: str) -> Links:
     known = [*links["edge"], *links["arc"]]
-    if links["arc"]:  # an edge between arcs carries both ways
+    if links["arc"]:  # in a directed graph, an edge is two arcs
         known += [(v, u, attributes) for u, v, attributes in links["edge"]]
     check_size(len(labels), len(known), source=where)
     place = {str(k + 1): k for k in range(len(labels))}
@@ -106,6 +105,6 @@ def _joined(labels: list[str], links: dict[str, list[_Link]], where: str) -> Lin
 
 def _refuse(where: str, number: int, line: str) -> NoReturn:
     raise InputFileError(
-        f"{where}: line {number}: must be a vertex, a link or the head of such a "
-        f"section, got {validate.show(line)}; save the network alone as .net"
+        f"{where}: line {number}: must be a vertex, an edge or the header of such a "
+        f"section, got {validate.show(line)}; save only the network as .net"
     )

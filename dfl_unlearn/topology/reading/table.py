@@ -1,8 +1,8 @@
-"""Text files of rows and columns, as people and programs write them.
+"""Tokenisation of delimited text files into rows and columns.
 
-Columns are separated by semicolons, tabs, commas or bars, each of which stays the same
-in all rows, or else by blanks. Comments begin with ``#``, ``%`` or ``//``. Whatever can
-be read in two ways is refused with its line.
+Columns are separated by whitespace, or by one of semicolon, tab, comma and bar, used
+consistently in all rows. Comments begin with ``#``, ``%`` or ``//``. Ambiguous input is
+rejected with its line number.
 """
 
 import csv
@@ -22,7 +22,7 @@ _SEPARATORS = (";", "\t", ",", "|")
 _COMMENTS = ("#", "%", "//")
 _MOST_TITLES = 20
 _LONGEST_TEXT = 10  # lines
-# What spreadsheets write where a formula failed or a column is too narrow.
+# Spreadsheet error values, from a failed formula or a column that is too narrow.
 _ERROR = re.compile(
     r"#(?:N/A N/A|N/[A-Z]|NA|NV|DIV/0|[A-Z\u00a1-\u00dd/0-9_]+[!?]|#{3,})!?"
     r"(?=[\s,;|\"]|$)"
@@ -40,15 +40,15 @@ class Table:
     """The fields of a text file.
 
     Attributes:
-        columns: Texts of each column; empty where a row is shorter.
-        lines: The line of each row, shape ``(R,)``.
+        columns: The fields of each column; "" where a row is shorter.
+        lines: Line number of each row, shape ``(R,)``.
         widths: Number of fields of each row, shape ``(R,)``.
-        separator: What stands between columns; a blank for any number of blanks.
-        extras: What stands in braces at the end of a row, by row.
+        separator: The column separator; a space means any whitespace.
+        extras: The trailing text in braces, by row.
         comments: The comments above the first row.
-        gap: Rows above the first empty line.
-        numbers: The fields as numbers, shape ``(R, C)``, where each is a whole number
-            without zeros in front; None where that is not known.
+        gap: Number of rows above the first empty line.
+        numbers: The fields as integers, shape ``(R, C)``, if all are known to be
+            integers without leading zeros; otherwise None.
     """
 
     columns: list[list[str]]
@@ -79,24 +79,24 @@ class Table:
 
 
 def read_table(text: str, where: str) -> Table:
-    """Return the rows of a text."""
+    """Split a text into rows and columns."""
     text = text.replace("\r\n", "\n").replace("\r", "\n").rstrip() + "\n"
     return _plain(text) or _nearly_plain(text) or _any(text, where)
 
 
 def refuse(where: str, line: object, needed: str, got: str, remedy: str) -> NoReturn:
-    """Refuse a line that cannot be read."""
+    """Raise ``TopologyError`` for a line that cannot be parsed."""
     raise TopologyError(
         f"{where}: line {line}: must be {needed}, got {validate.show(got)}"
         + (f"; {remedy}" if remedy else "")
     )
 
 
-# --- large files without surprises ------------------------------------------------
+# --- fast path for regular files --------------------------------------------------
 
 
 def _plain(text: str) -> Table | None:
-    """Read rows of equally many simple fields at once; None where there are others."""
+    """Parse rows with equal numbers of simple fields in bulk, else return None."""
     start, line = 0, 1
     comments = []
     while text.startswith(_COMMENTS, start):
@@ -146,7 +146,7 @@ def _plain(text: str) -> Table | None:
 
 
 def _nearly_plain(text: str) -> Table | None:
-    """Read at once what is plain but for its separator, or braces after every row."""
+    """Extend the fast path to other separators and to braces after every row."""
     if any(mark in text for mark in _COMMENTS):
         return None
     if text.endswith("}\n"):
@@ -172,7 +172,7 @@ def _whole_numbers(
     first: NDArray[np.bool_],
     width: int,
 ) -> NDArray[np.int64] | None:
-    """Return fields as numbers if no text would differ from that of its number."""
+    """Parse the fields as integers, or return None if that would change any."""
     digits = (letters >= ord("0")) & (letters <= ord("9"))
     long = first & (letters == ord("0"))
     long[:-1] &= digits[1:]
@@ -183,7 +183,7 @@ def _whole_numbers(
     return np.fromstring(body, dtype=np.int64, sep=" ").reshape(-1, width)
 
 
-# --- everything else --------------------------------------------------------------
+# --- general path -----------------------------------------------------------------
 
 
 def _any(text: str, where: str) -> Table:
@@ -234,7 +234,7 @@ def _any(text: str, where: str) -> Table:
 
 
 def _whole_lines(text: str, where: str) -> list[tuple[int, str]]:
-    """Return numbered lines; a text in quotes over several lines becomes one."""
+    """Return numbered lines, joining those that a quoted string spans."""
     lines = list(enumerate(text.split("\n"), start=1))
     if '"' not in text:
         return lines
@@ -254,13 +254,13 @@ def _whole_lines(text: str, where: str) -> list[tuple[int, str]]:
     if opened:
         raise InputFileError(
             f"{where}: line {opened}: must have a quotation mark at the end of each "
-            "text in quotes, got none; add or remove one"
+            "quoted string, got none; add or remove one"
         )
     return joined
 
 
 def _without_braces(lines: list[str]) -> tuple[list[str], dict[int, str]]:
-    """Take off what NetworkX writes in braces after an edge."""
+    """Split off the attributes that NetworkX writes in braces after an edge."""
     bodies, extras = list(lines), {}
     for k, line in enumerate(lines):
         start = line.find("{")
@@ -279,7 +279,7 @@ def _separator(lines: list[str]) -> str:
 
 
 def _only_blanks(lines: list[str]) -> bool:
-    """Tell whether tabs do the same as blanks: no field is empty or of many words."""
+    """Return whether the tabs in these lines act as plain whitespace."""
     fields = [[field.strip() for field in line.strip().split("\t")] for line in lines]
     if any(" " in field for row in fields for field in row):
         return not all(len(row) > 1 for row in fields)
@@ -287,7 +287,7 @@ def _only_blanks(lines: list[str]) -> bool:
 
 
 def _words(line: str, where: str, number: int) -> list[str]:
-    """Split at blanks; a ``#`` after one begins a comment."""
+    """Split a line at whitespace; a ``#`` after whitespace begins a comment."""
     if '"' in line:
         found = _TOKEN.findall(line)
         stop = next((k for k, (_, w) in enumerate(found) if w[:1] == "#"), len(found))
@@ -299,7 +299,7 @@ def _words(line: str, where: str, number: int) -> list[str]:
             _refuse_error_value(where, number, error[0])
         before, _, _ = line.partition("#")
         words = before.split()
-        # 1#comment has always been a comment; C# would lose its letter in silence.
+        # Accept 1#comment, but do not silently truncate a name such as C#.
         if before[-1:].strip() and not _HEADS_A_COMMENT.fullmatch(words[-1]):
             _refuse_unclear(where, number, line)
     else:
@@ -321,7 +321,7 @@ def _fields(
         ]
     except csv.Error as error:
         raise InputFileError(
-            f"{where}: must be a table of short texts, got one that cannot be read "
+            f"{where}: must be a table of short fields, got one that cannot be read "
             f"({error}); save it again as CSV"
         ) from error
     titles = True
@@ -345,21 +345,21 @@ def _fields(
 
 
 def _without_comment(line: str) -> str:
-    """Cut a comment from a row of fields; Clinic #2 is a name."""
+    """Strip a trailing comment from a row, but keep names such as ``Clinic #2``."""
     found = _COMMENT.search(line) if '"' not in line else None
     return line[: found.start()] if found else line
 
 
 def _refuse_unclear(where: str, line: int, got: str) -> NoReturn:
     if "#" in got:
-        remedy = "put blanks around the # of a comment, or names with one into quotes"
-        refuse(where, line, "names and a comment apart", got, remedy)
+        remedy = "put spaces around the # of a comment, or quote names that contain one"
+        refuse(where, line, "names clearly separated from a comment", got, remedy)
     refuse(
         where,
         line,
         "'u v' or 'u v weight'",
         got,
-        "separate the columns of all lines by blanks, or all by the same sign",
+        "separate the columns of all lines by spaces, or all by the same character",
     )
 
 

@@ -1,9 +1,9 @@
-"""Graphs in XML, GraphML and GEXF, from anybody.
+"""Readers for untrusted GraphML and GEXF files.
 
-A file is decoded here, by its byte order mark or its declaration, so that the scan and
-NetworkX see the same text. XML that can expand or reach outside is refused before
-NetworkX reads it, and what NetworkX repairs silently (an endpoint that is not declared,
-a weight that is NaN) is an error.
+The file is decoded here, by its byte order mark or XML declaration, so that the safety
+scan and NetworkX see the same text. Entity expansion and external references are
+rejected before NetworkX parses the file. Defects that NetworkX repairs silently, such
+as an undeclared endpoint or a NaN weight, are errors.
 """
 
 import codecs
@@ -38,7 +38,7 @@ _SINGLE_BYTE = re.compile(r"ascii|cp\d+|iso8859-\d+|koi8-\w+|mac-\w+|tis-620|hp-
 _MANY_BYTES = re.compile(
     r"shift_jis\w*|euc_\w+|iso2022_\w+|gb\w+|hz|big5\w*|cp9\d\d|johab"
 )
-# What programs write under an older name of the character set.
+# Supersets that programs commonly write under the name of an older encoding.
 _WIDER = {
     "shift_jis": "cp932",
     "gb2312": "gb18030",
@@ -50,13 +50,10 @@ _WIDER = {
 
 
 def decoded(data: bytes, where: str) -> bytes:
-    """Return an XML text as UTF-8 without a declaration.
-
-    - data: The file's bytes.
-    """
+    """Re-encode an XML document as UTF-8 and strip its declaration."""
     declared = None if marked(data) else _DECLARED.match(data)
     name = declared[1].decode().lower() if declared else "utf-8"
-    # Letters that could be read as ASCII up to here are not in UTF-16.
+    # A declaration that is readable as ASCII is not in UTF-16, whatever it says.
     if re.fullmatch(r"utf-?(8|16|32)([-_]?[lb]e)?|us-ascii|unicode", name):
         text = to_utf8(data, where).decode()
     else:
@@ -72,8 +69,8 @@ def _by_declaration(data: bytes, name: str, where: str) -> str:
     single = _SINGLE_BYTE.fullmatch(codec)
     if not single and not _MANY_BYTES.fullmatch(codec):
         raise InputFileError(
-            f"{where}: must declare the encoding of a text, got "
-            f"{validate.show(name)}; save it as UTF-8"
+            f"{where}: must declare a text encoding, got {validate.show(name)}; save "
+            "it as UTF-8"
         )
     if single and not data.isascii():
         try:
@@ -103,18 +100,12 @@ def _by_declaration(data: bytes, name: str, where: str) -> str:
 
 
 def read_graphml(data: bytes, where: str) -> nx.Graph:
-    """Return the graph of a GraphML file.
-
-    - data: The file's bytes.
-    """
+    """Parse the bytes of a GraphML file."""
     return _read(data, where, "GraphML", nx.read_graphml)
 
 
 def read_gexf(data: bytes, where: str) -> nx.Graph:
-    """Return the graph of a GEXF file; colours and times are left out.
-
-    - data: The file's bytes.
-    """
+    """Parse the bytes of a GEXF file, dropping colours and times."""
     graph = _read(data, where, "GEXF", nx.read_gexf)
     for attributes in graph.nodes.values():
         if "viz" in attributes and (point := node_position(attributes)):
@@ -137,8 +128,8 @@ def _read(
         graph = read(io.BytesIO(text))
     except (
         nx.NetworkXError,
-        SyntaxError,  # the parser on names without their namespace
-        RuntimeError,  # a bare raise on an unknown class of attributes
+        SyntaxError,  # a prefix without a namespace
+        RuntimeError,  # a bare raise on an unknown attribute class
         ArithmeticError,
         AttributeError,
         LookupError,
@@ -149,7 +140,7 @@ def _read(
             f"{where}: cannot be read as {kind} "
             f"({validate.clean(str(error))[:200]}); save the graph again as GraphML"
         ) from error
-    # NetworkX passes over elements of other namespaces without a word.
+    # NetworkX silently skips elements of other namespaces.
     seen = graph.number_of_nodes(), graph.number_of_edges()
     if seen != (len(scan.nodes), scan.edges):
         raise InputFileError(
@@ -161,7 +152,7 @@ def _read(
 
 
 class _Scan:
-    """One pass of expat over an XML file that lets only harmless ones through."""
+    """A single expat pass that rejects unsafe or malformed XML graphs."""
 
     def __init__(self, where: str, kind: str) -> None:
         self.where = where
@@ -172,7 +163,9 @@ class _Scan:
         self.default = ""
         self.edges = 0
         self.nodes: set[str] = set()
-        self.ends: dict[str, tuple[str, str]] = {}  # endpoint: first edge that names it
+        self.ends: dict[
+            str, tuple[str, str]
+        ] = {}  # endpoint -> first edge that uses it
         self.weight_keys: set[str] = set()
         self.edge: tuple[str, str] | None = None
         self.weight: list[str] | None = None
@@ -201,7 +194,7 @@ class _Scan:
         if self.kind == "GraphML" and self.default not in ("directed", "undirected"):
             raise TopologyError(
                 f"{self.where}: edgedefault must be directed or undirected, got "
-                f"{validate.show(self.default)}; say which the edges are"
+                f"{validate.show(self.default)}; set it to one of these"
             )
         check_size(len(self.nodes), self.edges, source=self.where)
         for end, (u, v) in self.ends.items():
@@ -268,8 +261,8 @@ class _Scan:
 
 
 def as_number(text: str) -> float | str:
-    """Return the number that a text is, or the text."""
-    # Python also reads 1_0 as 10, and the digits of other scripts.
+    """Parse a string as a float, or return it unchanged."""
+    # float() would also accept 1_0 and non-ASCII digits.
     plain = text.isascii() and "_" not in text
     try:
         return float(text) if plain else text
@@ -278,7 +271,7 @@ def as_number(text: str) -> float | str:
 
 
 def refuse_undeclared(where: str, edge: str, node: str) -> NoReturn:
-    """Refuse an edge to a vertex that the file does not have."""
+    """Raise ``TopologyError`` for an edge to an undeclared vertex."""
     name = validate.clean(str(node))[:200]
     raise TopologyError(
         f"{where}: edge {edge}: node {name!r} is not declared; declare it as a node "
