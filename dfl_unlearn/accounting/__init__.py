@@ -1,5 +1,5 @@
-"""What was spent and what is guaranteed: mechanisms, curves, ledger, certificate.
+"""Privacy accounting: mechanisms, RDP curves, the ledger and certificates.
 
-This package knows neither peers' models nor the engine: it takes numbers, plain arrays
-and mechanisms, so that it can be read, tested and trusted alone.
+This package depends on neither the peers' models nor the engine. It takes numbers,
+arrays and mechanisms, so it can be read, tested and verified in isolation.
 """

@@ -1,4 +1,4 @@
-"""The noise that many sampled steps need together."""
+"""Noise calibration for a sequence of Poisson-subsampled Gaussian steps."""
 
 import math
 from collections.abc import Callable
@@ -12,7 +12,7 @@ from dfl_unlearn.accounting.sampled import rdp_sampled_gaussian
 from dfl_unlearn.errors import InvalidPrivacyParameterError, NumericalError
 
 _WHOLE = tuple(order for order in DEFAULT_ORDERS if order == int(order))
-_NEAR = 4  # orders on either side of the best one that a refinement looks at
+_NEAR = 4  # orders on either side of the best one that a refinement searches
 _WIDTH = 1e-10
 _LEAST, _MOST = 1e-6, 1e12
 
@@ -22,19 +22,19 @@ def noise_multiplier_for(
 ) -> float:
     """Return the noise multiplier that makes all steps (epsilon, delta)-private.
 
-    What comes out is checked with the accountant itself, so a ledger whose cap is
-    ``epsilon`` at ``delta`` has room for a ``SampledGaussianMechanism`` of this noise.
-    For one plain Gaussian release ``gaussian_noise_std`` needs less noise.
+    The result is verified with the accountant, so a ``SampledGaussianMechanism`` with
+    this noise fits a budget of ``epsilon`` at ``delta``. For a single Gaussian release
+    without subsampling, ``gaussian_noise_std`` gives less noise.
 
     Args:
         epsilon: Above 0.
         delta: In (0, 1).
-        rate: Probability of a record to join a step, in [0, 1].
+        rate: Poisson sampling rate, in [0, 1].
         steps: Number of steps, at least 1.
 
     Returns:
-        Noise std over sensitivity, rounded up, within about 1e-9 of the smallest that
-        the Rényi bound accepts; 0 if nothing ever joins.
+        Noise std over sensitivity, rounded up, within about 1e-9 of the smallest value
+        that the RDP bound accepts; 0 if the rate is 0.
 
     Raises:
         InvalidPrivacyParameterError: If an argument is outside its range.
@@ -56,8 +56,8 @@ def noise_multiplier_for(
         values = steps * rdp_sampled_gaussian(orders, rate, noise)
         return rdp_to_epsilon(orders, values, delta).epsilon <= epsilon
 
-    # Whole orders are cheap and give an upper bound; fractional ones only around the
-    # best order of the present bound. Fewer orders never give less noise.
+    # Integer orders are cheap and give an upper bound; fractional ones are tried only
+    # around the current best order. Fewer orders never give less noise.
     noise = _smallest(partial(enough, _WHOLE), start=1.0)
     for _ in range(10):
         best = _curve(rate, noise, steps).to_epsilon(delta).order
@@ -78,14 +78,14 @@ def _curve(rate: float, noise: float, steps: int) -> RdpCurve:
 
 
 def _smallest(enough: Callable[[float], bool], *, start: float) -> float:
-    """Return the smallest noise found that is enough, by halving the logarithm."""
+    """Return the smallest sufficient noise, by bisection on a log scale."""
     high = start
     while not enough(high):
         high *= 2
         if high > _MOST:
             raise NumericalError(
                 f"noise_multiplier: must be at most {_MOST:g}, got more for this "
-                "claim; ask for a larger epsilon or delta"
+                "guarantee; ask for a larger epsilon or delta"
             )
     low = high / 2
     while low > _LEAST and enough(low):

@@ -1,8 +1,8 @@
-"""A guarantee with every constant it rests on, and what it does not cover.
+"""Unlearning certificates: the guarantee, its assumptions and its limitations.
 
-The status is no opinion: it follows from where the constants come from and whether
-they hold. A certificate is about the algorithm as this program ran it; weights alone
-prove nothing to an outsider.
+The status is derived from the source of each assumption and from whether it held. A
+certificate describes the algorithm as this program ran it; the weights alone prove
+nothing to a third party.
 
 References:
     Bertran et al. (2024), Reconstruction attacks on machine unlearning: simple models
@@ -42,54 +42,54 @@ Bound = Literal["none", "a_priori", "a_posteriori", "capped", "trajectory"]
 Accountant = Literal["exact_gaussian", "rdp", "none"]
 
 CLAIMED: tuple[Status, ...] = ("exact", "certified", "certified_conditional")
-"""Statuses with an epsilon and a delta."""
+"""Statuses that carry an (epsilon, delta) guarantee."""
 
 ADAPTIVE = (
     "request may depend on released models: the guarantee covers requests fixed in "
     "advance only"
 )
 PRIVATE_BEFORE = "releases before an adaptive request"
-"""Name of the assumption that lifts a claim to requests chosen after looking."""
+"""Name of the assumption that extends a guarantee to adaptive requests."""
 KEPT_STATE = "pre-request state is kept at peers"
 WEAK = "weak: ε > 10"
 SEES: dict[Scope, str] = {
-    "release": "those who see only one peer's final model",
-    "joint": "those who see only the peers' final models",
-    "view": "those who see only what one peer is sent after it",
-    "view_joint": "those who see only messages sent after it",
-    "transcript": "those who see only the walk",
+    "release": "observers who see only one peer's final model",
+    "joint": "observers who see only the peers' final models",
+    "view": "observers who see only one peer's incoming messages after the request",
+    "view_joint": "observers who see only the messages sent after the request",
+    "transcript": "observers who see only the transcript of the token walk",
 }
-"""Whom a claim guards against, by its scope."""
+"""The observers that a guarantee protects against, by scope."""
 _NOT_COVERED = (
-    "before/after comparison: who holds a model from before the request and one from "
-    "after it learns about the forgotten data",
+    "before/after comparison: an observer with models from both before and after the "
+    "request learns about the forget set",
     "messages sent before the request are not recalled; peers are assumed to delete "
     "honestly",
 )
-_ADAPTIVE = "adaptive requests: those chosen after seeing released models"
+_ADAPTIVE = "adaptive requests: requests chosen after seeing released models"
 _ARITHMETIC: dict[NoiseMode, str] = {
-    "simulated": "real arithmetic: the proof is about real numbers and ideal noise, "
-    "this is a float64 simulation whose noise can be drawn again from the seed (not "
-    "for deployment)",
-    "secure": "real arithmetic before the noise: the value that is rounded to the "
-    "grid, and the bound on its shift, are float64 computations; nor how long the "
-    "noise takes to draw, and what stays in memory",
+    "simulated": "finite precision: the proof assumes real arithmetic and ideal noise, "
+    "whereas this is a float64 simulation whose noise can be reproduced from the "
+    "seed (not for deployment)",
+    "secure": "finite precision before the noise: the value that is rounded to the "
+    "grid and its sensitivity bound are computed in float64; timing and memory side "
+    "channels of the noise sampler are not covered either",
 }
-_CORRELATED = "correlated data: what others' data still say about the forgotten ones"
+_CORRELATED = "correlated data: what the remaining data reveal about the forget set"
 
 
 def not_covered(
     *modes: NoiseMode, adaptive: bool = True, before: bool = True
 ) -> tuple[str, ...]:
-    """Return what certificates do not cover, as printed on every one.
+    """Return the limitations that are printed on every certificate.
 
     Args:
-        *modes: Modes of the noise; each has its own sentence on arithmetic.
-        adaptive: False where an assumption lifts the sentence on adaptive requests.
-        before: False where what was sent before the request is covered as well.
+        *modes: Noise modes; each adds a sentence on finite precision.
+        adaptive: False if an assumption extends the guarantee to adaptive requests.
+        before: False if messages sent before the request are covered as well.
 
     Returns:
-        Sentences.
+        One sentence per limitation.
     """
     return (
         *(_NOT_COVERED if before else ()),
@@ -106,18 +106,18 @@ def status_of(
     kept_state: bool = False,
     exact: bool = False,
 ) -> Status:
-    """Return the status that follows from what a claim rests on.
+    """Return the certificate status implied by a set of assumptions.
 
     Args:
         assumptions: Every constant and condition.
         adaptive: Whether the request was chosen after seeing released models.
-        kept_state: Whether peers keep pre-request state after an applied outcome.
+        kept_state: Whether peers retain pre-request state after the outcome is applied.
         exact: Whether the outcome equals retraining, with nothing to bound.
 
     Returns:
-        ``heuristic`` with any violated or estimated assumption; else
-        ``certified_conditional`` with any assumed or unknown one, an adaptive request
-        or kept state; else ``exact`` or ``certified``.
+        ``heuristic`` if any assumption is violated or estimated. Otherwise
+        ``certified_conditional`` if any is assumed or unknown, the request is adaptive,
+        or pre-request state is retained. Otherwise ``exact`` or ``certified``.
     """
     if any(a.state == "violated" or a.source == "estimated" for a in assumptions):
         return "heuristic"
@@ -132,40 +132,46 @@ def status_of(
 
 @dataclass(frozen=True, kw_only=True)
 class Certificate:
-    """What is guaranteed about a released outcome; built by ``certify``.
+    """The unlearning guarantee of a released outcome, built by ``certify``.
 
     Attributes:
-        status: See ``status_of``; ``pending`` while some peers are not corrected.
+        status: ``exact``, ``certified``, ``certified_conditional`` or ``heuristic``
+            (see ``status_of``); ``pending`` until all peers have applied the
+            correction. ``heuristic`` and ``pending`` carry no guarantee.
         method: Registered name of the protocol.
         request_id: The forget request.
-        group_size: Forgotten records, or None when not disclosed.
-        scope: What the observer sees: ``release`` is one peer's final model, ``joint``
-            all of them.
-        adjacency: The worlds compared: data unlearned, or never there.
-        epsilon: Upper bound; None unless the status is a claim; 0 when exact.
-        delta: Likewise.
-        nominal_epsilon: What would hold if the reasons did not; None for a claim.
-        nominal_delta: Likewise.
-        sensitivity: Bound on the L2 shift between the worlds, at least 0.
-        bound: How it was got: not at all, from public constants alone, from the
-            measured residual, from it under a public cap, or from the length and the
-            constants of a descent (see ``accounting.bounds.trajectory``).
+        group_size: Size of the forget set, or None if not disclosed.
+        scope: The observer's view: ``release`` is one peer's final model, ``joint`` all
+            final models.
+        adjacency: The neighbouring relation: a run that unlearned the forget set versus
+            a run that never had it.
+        epsilon: Upper bound; 0 if exact, None if the status carries no guarantee.
+        delta: As for ``epsilon``.
+        nominal_epsilon: The epsilon that would hold if the issues in ``reasons`` were
+            resolved. It is not a guarantee, and is None if ``epsilon`` is set.
+        nominal_delta: As for ``nominal_epsilon``.
+        sensitivity: Bound on the L2 distance between the two runs before noise, at
+            least 0.
+        bound: Source of that bound: ``none``, ``a_priori`` (public constants only),
+            ``a_posteriori`` (the measured residual), ``capped`` (the residual, checked
+            against a public bound) or ``trajectory`` (see
+            ``accounting.bounds.trajectory``).
         noise_std: Standard deviation of the noise per coordinate.
-        noise_mode: ``simulated``: drawn from the seed; ``secure``: from the operating
-            system, so that the run cannot be repeated.
-        numerics: ``idealized``: float64 in place of real numbers; ``grid``: what is
-            released lies on a grid, noise and all, exactly.
-        accountant: What epsilon was computed with.
-        rdp_orders: Rényi orders, A of them, with the ``rdp`` accountant.
-        rdp: Rényi bounds at these orders, shape ``(A,)``.
-        order_at_edge: Whether a wider grid of orders might give less.
-        assumptions: Every constant.
-        reasons: Why the status is not higher.
-        observers: Who sees what is released.
-        pending_peers: Peers not corrected yet.
-        exposure: What was seen before the request or is still kept.
-        covers: Parameter groups the claim is about.
-        notes: Fixed sentences.
+        noise_mode: ``simulated`` noise is drawn from the seed; ``secure`` noise comes
+            from the operating system, so the run is not reproducible.
+        numerics: ``idealized`` if float64 stands in for real numbers; ``grid`` if the
+            release, noise included, is exactly on a grid.
+        accountant: The accountant that computed epsilon.
+        rdp_orders: The A Rényi orders, with the ``rdp`` accountant.
+        rdp: RDP bounds at these orders, shape ``(A,)``.
+        order_at_edge: Whether a wider range of orders might give a smaller epsilon.
+        assumptions: Every constant and condition that the guarantee assumes.
+        reasons: Why the status is not ``exact`` or ``certified``.
+        observers: The observers of the release.
+        pending_peers: Peers that have not applied the correction yet.
+        exposure: Information that was seen before the request or is still stored.
+        covers: Parameter groups that the guarantee covers.
+        notes: Additional remarks.
     """
 
     status: Status
@@ -196,7 +202,7 @@ class Certificate:
     notes: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        """Refuse a certificate that says more than its assumptions carry.
+        """Reject a certificate that states more than its assumptions support.
 
         Raises:
             InvalidArgumentError: If status, numbers and reasons contradict each other.
@@ -240,7 +246,7 @@ class Certificate:
             )
         if (self.status in ("exact", "certified")) == bool(self.reasons):
             raise InvalidArgumentError(
-                "reasons: must say why the status is not higher, and be empty for "
+                "reasons: must explain any status below certified, and be empty for "
                 f"exact and certified, got {self.reasons!r} with {self.status!r}"
             )
         if (self.status == "pending") != bool(self.pending_peers):
@@ -262,7 +268,7 @@ class Certificate:
 
     @property
     def summary(self) -> tuple[str, str, str]:
-        """Who is protected from whom, by how much, and what is not covered."""
+        """Three lines: status and observers, guarantee, main limitation."""
         if self.status == "heuristic":
             reasons = "; ".join(self.reasons)
             head = f"HEURISTIC — not a certified (ε,δ) guarantee: {reasons}"
@@ -270,21 +276,26 @@ class Certificate:
             head = f"PENDING — {self.reasons[0]}"
         else:
             status = self.status.upper().replace("_", " ")
-            whom = "all who see messages" if self.covers_before else SEES[self.scope]
+            whom = (
+                "observers who see all messages"
+                if self.covers_before
+                else SEES[self.scope]
+            )
             head = (
-                f"{status} — {self.method} guards the data of request "
+                f"{status} — {self.method} protects the forget set of request "
                 f"{self.request_id} against {whom}"
             )
         left = (
-            "what others' data say about it"
+            "what the remaining data reveal about the forget set"
             if self.covers_before
-            else "whoever also holds a model from before the request, as the peers do"
+            else "observers who also hold a model from before the request, as the "
+            "peers do"
         )
         return head, f"  {self._guarantee()}", f"  not covered: {left}"
 
     @property
     def covers_before(self) -> bool:
-        """Whether what was sent before the request is covered: by noise in training."""
+        """Whether noise in training also protects messages before the request."""
         return self.bound == "a_priori"
 
     def __repr__(self) -> str:
@@ -298,11 +309,11 @@ class Certificate:
         )
 
     def __str__(self) -> str:
-        """Return the certificate as a block of text, limits included."""
+        """Return the full certificate as text, including its limitations."""
         return "\n".join(validate.clean(line) for line in self._text())
 
     def _repr_html_(self) -> str:
-        """Return the same block for notebooks, escaped."""
+        """Return the same text as escaped HTML, for notebooks."""
         return (
             f'<pre class="dfl-certificate dfl-{self.status}">'
             f"{html.escape(str(self))}</pre>"
@@ -314,14 +325,14 @@ class Certificate:
 
     @classmethod
     def from_json(cls, text: str) -> "Certificate":
-        """Read what ``to_json`` wrote.
+        """Parse a certificate written by ``to_json``.
 
         Args:
             text: One JSON object with exactly the fields and ``format``.
 
         Returns:
-            An equal certificate; of format 1 without the measured numbers, which
-            ``Evidence.in_certificate`` gives.
+            The certificate. Measured values in format 1 are dropped; use
+            ``Evidence.in_certificate`` to read them.
 
         Raises:
             StoreCorruptError: If a field is missing, unknown or not allowed.
@@ -339,14 +350,15 @@ class Certificate:
             least = rdp_to_epsilon(self.rdp_orders, self.rdp, self.delta or 0.0).epsilon
             if not least <= (self.epsilon or 0.0):
                 raise InvalidArgumentError(
-                    f"epsilon: must be at least what the curve gives, {least!r}, got "
-                    f"{self.epsilon!r}"
+                    f"epsilon: must be at least what the RDP curve gives, {least!r}, "
+                    f"got {self.epsilon!r}"
                 )
             return
         if self.noise_mode == "secure":
             raise InvalidArgumentError(
                 "accountant: must be 'rdp' with secure noise, got "
-                f"{self.accountant!r}; the exact value is that of real Gaussians"
+                f"{self.accountant!r}; the exact accountant assumes continuous "
+                "Gaussian noise"
             )
         noise = GaussianMechanism(
             noise_std=self.noise_std, sensitivity=self.sensitivity
@@ -354,21 +366,23 @@ class Certificate:
         real = gaussian_delta(noise.mu, self.epsilon or 0.0)
         if real > (self.delta or 0.0):
             raise InvalidArgumentError(
-                f"noise_std: must carry the claim ({self.epsilon!r}, {self.delta!r}), "
-                f"got {self.noise_std!r} for a shift of {self.sensitivity!r}, whose "
-                f"delta is {real:.3g}; use gaussian_noise_std"
+                "noise_std: must be large enough for the guarantee "
+                f"({self.epsilon!r}, {self.delta!r}), got {self.noise_std!r} for a "
+                f"sensitivity of {self.sensitivity!r}, whose delta is {real:.3g}; use "
+                "gaussian_noise_std"
             )
 
     def _text(self) -> list[str]:
-        size = "size not disclosed" if self.group_size is None else self.group_size
+        size = "not disclosed" if self.group_size is None else self.group_size
         noise = _NOISE[self.noise_mode] if self.noise_std else "none"
         lines = [
             *self.summary,
-            f"  method {self.method}   request {self.request_id}   "
-            f"scope {self.scope}   relation {self.adjacency}",
-            f"  forgotten records: {size}   observers: {_brief(self.observers)}",
-            f"  shift bound Δ = {round_up(self.sensitivity):g} ({self.bound})   noise "
-            f"std {-round_up(-self.noise_std):g}   accountant: {self.accountant}",
+            f"  method: {self.method}   request: {self.request_id}   scope: "
+            f"{self.scope}   adjacency: {self.adjacency}",
+            f"  forget set size: {size}   observers: {_brief(self.observers)}",
+            f"  L2 sensitivity: Δ = {round_up(self.sensitivity):g} (bound: "
+            f"{self.bound})   noise std: {-round_up(-self.noise_std):g}   accountant: "
+            f"{self.accountant}",
             f"  noise: {noise}   numerics: {_NUMERICS[self.numerics]}",
         ]
         if self.covers != ("all",):
@@ -378,7 +392,7 @@ class Certificate:
             lines.append(f"  not corrected yet: {waiting}")
         lines += _section("assumptions", [_line(a) for a in self.assumptions])
         if self.status != "heuristic":
-            lines += _section("not higher because", self.reasons)
+            lines += _section("status limited by", self.reasons)
         lines += _section("exposure", self.exposure)
         lines += _section("notes", self.notes)
         lifted = any(a.name == PRIVATE_BEFORE for a in self.assumptions)
@@ -392,12 +406,18 @@ class Certificate:
         epsilon = self.epsilon if claimed else self.nominal_epsilon
         delta = self.delta if claimed else self.nominal_delta
         if epsilon is None or delta is None:
-            return "by how much: nothing; no (ε, δ) would follow either"
+            return "no guarantee, and no nominal (ε, δ) either"
         pair = f"(ε, δ) = ({round_up(epsilon):g}, {round_up(delta):g})"
         if not claimed:
-            return f"by how much: nominal {pair}: would hold if the reasons did not"
+            return (
+                f"no guarantee: nominal {pair} would hold only if the listed issues "
+                "were resolved"
+            )
         edge = "; order grid exhausted: bound may be loose" * self.order_at_edge
-        return f"by how much: {pair} apart from a network that never had it{edge}"
+        return (
+            f"guarantee: {pair} indistinguishability from a run that never had the "
+            f"forget set{edge}"
+        )
 
 
 def certify(
@@ -424,35 +444,35 @@ def certify(
     exact: bool = False,
     noise_mode: NoiseMode = "simulated",
 ) -> Certificate:
-    """Return the certificate whose status and reasons follow from its assumptions.
+    """Build a certificate, deriving its status and reasons from the assumptions.
 
     Args:
         method: Registered name of the protocol.
         request_id: The forget request.
-        group_size: Forgotten records, or None when not disclosed.
-        scope: What the observer sees.
-        epsilon: What holds if every assumption does, 0 when exact; None if nothing
-            would follow. Becomes nominal when the status is no claim.
-        delta: Likewise.
-        sensitivity: Bound on the L2 shift.
-        bound: How it was got.
+        group_size: Size of the forget set, or None if not disclosed.
+        scope: The observer's view.
+        epsilon: The value that holds if all assumptions do; 0 if exact, None if there
+            is none. It becomes ``nominal_epsilon`` if the status carries no guarantee.
+        delta: As for ``epsilon``.
+        sensitivity: Bound on the L2 sensitivity.
+        bound: Source of that bound.
         noise_std: Standard deviation of the noise.
-        accountant: What epsilon was computed with.
+        accountant: The accountant that computed epsilon.
         assumptions: Every constant and condition.
-        observers: Who sees what is released.
-        curve: The Rényi curve, with the ``rdp`` accountant.
-        pending_peers: Peers not corrected yet.
-        exposure: What was seen before the request or is still kept.
-        covers: Parameter groups the claim is about.
-        notes: Fixed sentences.
+        observers: The observers of the release.
+        curve: The RDP curve, with the ``rdp`` accountant.
+        pending_peers: Peers that have not applied the correction yet.
+        exposure: Information that was seen before the request or is still stored.
+        covers: Parameter groups that the guarantee covers.
+        notes: Additional remarks.
         adaptive: Whether the request was chosen after seeing released models.
-        kept_state: Whether peers keep pre-request state after an applied outcome.
+        kept_state: Whether peers retain pre-request state after the outcome is applied.
         exact: Whether the outcome equals retraining.
-        noise_mode: Where the noise came from; secure noise lies on a grid.
+        noise_mode: Source of the noise; secure noise is on a grid.
 
     Returns:
-        The certificate; a note says so when epsilon is above 10. Of what was measured
-        it says whether it held, see ``accounting.evidence`` for the numbers.
+        The certificate, with a note if epsilon exceeds 10. For a measured assumption it
+        records only whether it held; see ``accounting.evidence`` for the values.
     """
     assumptions = [public(each) for each in assumptions]
     status = status_of(
@@ -504,16 +524,16 @@ def certify(
 def incomplete(
     certificate: Certificate, peers: Sequence[int], text: str
 ) -> Certificate:
-    """Return a certificate that some peers keep from holding.
+    """Downgrade a certificate to ``pending`` because some peers are not corrected.
 
     Args:
-        certificate: The claim about the peers that were corrected.
-        peers: Those that were not.
-        text: Who holds what; the first of the reasons.
+        certificate: The certificate for the corrected peers.
+        peers: The peers that are not corrected.
+        text: Description of their state; becomes the first reason.
 
     Returns:
-        A ``pending`` one: no epsilon but the nominal one, for observers who do not see
-        those peers. What kept the claim from being certified stays among the reasons.
+        A ``pending`` certificate. It has only a nominal epsilon, which refers to
+        observers who do not see those peers. The earlier reasons are retained.
     """
     claimed = certificate.status in CLAIMED
     reasons = list(certificate.reasons)
@@ -542,11 +562,11 @@ _CHOICES: dict[str, tuple[str, ...]] = {
 }
 _NOISE: dict[str, str] = {
     "simulated": "simulated, not for deployment",
-    "secure": "secure, from the operating system, not repeatable",
+    "secure": "secure, from the operating system, not reproducible",
 }
 _NUMERICS: dict[str, str] = {
     "idealized": "idealized (float64 simulation)",
-    "grid": "grid (what is released is exact)",
+    "grid": "grid (the release is exact)",
 }
 _RANK: dict[str, int] = {
     "heuristic": 0,
@@ -581,7 +601,8 @@ def _check_assumption(assumption: Any) -> None:
     value = assumption.value
     if not isinstance(value, str) and not math.isfinite(value):
         raise InvalidArgumentError(
-            f"assumptions: {assumption.name} must be finite or a word, got {value!r}"
+            f"assumptions: {assumption.name} must be a finite number or a string, got "
+            f"{value!r}"
         )
 
 

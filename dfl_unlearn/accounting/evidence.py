@@ -1,9 +1,9 @@
-"""The numbers behind a certificate that must not leave the owner of the data.
+"""The measured values behind a certificate, which must stay with the data owner.
 
-A certificate is a function of public values and of the noised release: it says that a
-distance was within its cap, not how long it was. How long it was is measured on the
-forgotten rows without noise, and whoever reads it learns about them. Whoever runs the
-simulation, or owns the data, finds it here.
+A certificate depends only on public values and the noisy release: it states that a
+distance was within its public bound, but not the distance itself. The distance is
+measured on the forget set without noise and so leaks information about it. It is
+available here to the data owner or the person who runs the simulation.
 """
 
 import html
@@ -19,24 +19,24 @@ from dfl_unlearn._files.json_text import from_json
 from dfl_unlearn.errors import StoreCorruptError
 
 HEADING = (
-    "EVIDENCE — must not leave the owner of the forgotten data: these numbers were "
+    "EVIDENCE — must not leave the owner of the forget set: these values were "
     "measured on it and carry no noise"
 )
 
 
-# How notes of a certificate of format 1 begin that hold measured numbers.
+# Prefixes of the notes that hold measured values in a certificate of format 1.
 _MEASURED_NOTES = ("bound before the correction", "|grad F-| / lambda was")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Evidence:
-    """What was measured on the forgotten rows, behind one certificate.
+    """The values measured on the forget set for one certificate.
 
     Attributes:
         method: Registered name of the protocol.
         request_id: The forget request.
-        measured: Constants with the numbers that the certificate leaves out.
-        notes: Sentences with other such numbers.
+        measured: The assumptions whose values the certificate omits.
+        notes: Remarks that contain other measured values.
     """
 
     method: str
@@ -52,13 +52,16 @@ class Evidence:
         assumptions: Sequence[Assumption],
         notes: Sequence[str] = (),
     ) -> "Evidence":
-        """Return the evidence among the constants of a claim.
+        """Collect the measured values among the assumptions of a certificate.
 
         Args:
             method: Registered name of the protocol.
             request_id: The forget request.
-            assumptions: All constants, with their numbers.
-            notes: Sentences with numbers that were measured.
+            assumptions: All assumptions, with their values.
+            notes: Remarks that contain measured values.
+
+        Returns:
+            The evidence.
         """
         found = tuple(a for a in assumptions if public(a) != a)
         return cls(
@@ -67,13 +70,13 @@ class Evidence:
 
     @classmethod
     def in_certificate(cls, text: str) -> "Evidence | None":
-        """Return what a certificate of format 1 held of it.
+        """Extract the evidence from a certificate of format 1.
 
         Args:
-            text: Of ``certificate.json``.
+            text: Content of ``certificate.json``.
 
         Returns:
-            None where it held none, as later formats do not.
+            The evidence, or None if there is none, as in all later formats.
         """
         record = from_json(text)
         if record["format"] != 1:
@@ -89,7 +92,7 @@ class Evidence:
 
     def __str__(self) -> str:
         """Return the evidence as a block of text."""
-        lines = [HEADING, f"  method {self.method}   request {self.request_id}"]
+        lines = [HEADING, f"  method: {self.method}   request: {self.request_id}"]
         for a in self.measured:
             value = a.value if isinstance(a.value, str) else f"{a.value:.6g}"
             note = f" ({a.note})" if a.note else ""
@@ -98,7 +101,7 @@ class Evidence:
         return "\n".join(validate.clean(line) for line in lines)
 
     def _repr_html_(self) -> str:
-        """Return the same block for notebooks, folded away."""
+        """Return the same text as a collapsed HTML block, for notebooks."""
         return (
             f"<details><summary>{html.escape(HEADING)}</summary>"
             f"<pre>{html.escape(str(self))}</pre></details>"
@@ -111,16 +114,16 @@ class Evidence:
 
     @classmethod
     def from_json(cls, text: str) -> "Evidence":
-        """Read what ``to_json`` wrote.
+        """Parse evidence written by ``to_json``.
 
         Args:
             text: One JSON object.
 
         Returns:
-            Equal evidence.
+            The evidence.
 
         Raises:
-            StoreCorruptError: If it is none.
+            StoreCorruptError: If the text is not valid evidence.
         """
         try:
             record = from_json(text)
@@ -139,14 +142,14 @@ class Evidence:
 
 
 def public(assumption: Assumption) -> Assumption:
-    """Return a constant as a certificate may show it.
+    """Redact the measured value of an assumption for use in a certificate.
 
     Args:
-        assumption: A constant of a claim.
+        assumption: Any assumption.
 
     Returns:
-        It; where its value was measured, ``held`` or ``missed`` in place of the number,
-        and ``set`` as its source: what is left is a public cap that was checked.
+        The assumption. A measured value is replaced by ``held`` or ``missed`` and its
+        source by ``set``, since only the check against a public bound remains.
     """
     if assumption.source != "measured" or isinstance(assumption.value, str):
         return assumption
@@ -155,13 +158,13 @@ def public(assumption: Assumption) -> Assumption:
 
 
 def without_evidence(record: dict[str, Any]) -> dict[str, Any]:
-    """Return a certificate's fields of format 1 as later formats have them.
+    """Remove the measured values from the fields of a format-1 certificate.
 
     Args:
-        record: JSON values; assumptions are objects already.
+        record: JSON values, with the assumptions already parsed.
 
     Returns:
-        The fields, without numbers that were measured.
+        The fields as later formats store them.
     """
     return {
         **record,

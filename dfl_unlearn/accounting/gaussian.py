@@ -1,10 +1,10 @@
-r"""Exact privacy of Gaussian noise: epsilon, delta and the scale they need.
+r"""Exact privacy of the Gaussian mechanism: epsilon, delta and noise calibration.
 
-Two releases whose means differ by :math:`\Delta` under noise :math:`\sigma` are told
-apart exactly as well as :math:`N(0, 1)` and :math:`N(\mu, 1)` with
-:math:`\mu = \Delta/\sigma`; K such releases, also adaptive ones, are one with
-:math:`\mu = \sqrt{\sum_k \mu_k^2}`. This is exact composition, not the central-limit
-estimate of the same name, which is never used. Every number errs upwards.
+Two releases whose means differ by :math:`\Delta` under noise :math:`\sigma` are exactly
+as distinguishable as :math:`N(0, 1)` and :math:`N(\mu, 1)` with :math:`\mu =
+\Delta/\sigma`. K such releases, even adaptive ones, compose to :math:`\mu =
+\sqrt{\sum_k \mu_k^2}`. This is exact Gaussian-DP composition; its central-limit
+approximation is never used. All results are rounded up.
 
 References:
     Balle and Wang (2018), Improving the Gaussian mechanism for differential privacy,
@@ -44,7 +44,7 @@ def gaussian_delta(mu: float, epsilon: float) -> float:
         - e^{\varepsilon}\,\Phi(-\mu/2 - \varepsilon/\mu)
 
     Args:
-        mu: Shift over noise std, at least 0; may be infinite.
+        mu: Sensitivity over noise std, at least 0; may be infinite.
         epsilon: At least 0.
 
     Returns:
@@ -66,10 +66,10 @@ def gaussian_delta(mu: float, epsilon: float) -> float:
         return 1.0
     first = float(log_ndtr(mu / 2 - epsilon / mu))
     second = float(log_ndtr(-mu / 2 - epsilon / mu))
-    if math.isinf(first):  # below 1e-300 by far: the smallest number is above it
+    if math.isinf(first):  # far below 1e-300: the smallest float bounds it
         return _TINY
-    # exp(first) - exp(epsilon + second), as a product that loses no digits; the
-    # errors of the two logarithms are a few units in the last place of themselves.
+    # exp(first) - exp(epsilon + second), as a product that avoids cancellation; each
+    # logarithm has an error of a few units in the last place.
     slack = _ULP * (1 + epsilon - first - second)
     gap = min(0.0, epsilon + second - first) - slack
     delta = math.exp(min(0.0, first + slack)) * -math.expm1(gap)
@@ -80,7 +80,7 @@ def gaussian_epsilon(mu: float, delta: float) -> float:
     """Return the exact epsilon of a Gaussian release at delta.
 
     Args:
-        mu: Shift over noise std, at least 0; may be infinite.
+        mu: Sensitivity over noise std, at least 0; may be infinite.
         delta: In [0, 1); at 0 the result is infinite unless ``mu`` is 0.
 
     Returns:
@@ -128,7 +128,7 @@ def gaussian_noise_std(
     Args:
         epsilon: Above 0.
         delta: In (0, 1).
-        sensitivity: L2 shift between neighbours, at least 0; 0 needs no noise.
+        sensitivity: L2 sensitivity, at least 0; 0 needs no noise.
         method: ``analytic`` is exact; ``rdp`` goes through the Rényi bound and is
             larger; ``classic`` is :math:`\Delta\sqrt{2\ln(1.25/\delta)}/\varepsilon`,
             proven for epsilon < 1 only: at epsilon 10 and delta 1e-5 its real delta is
@@ -179,10 +179,10 @@ def gaussian_noise_std(
 
 
 def compose_gaussians(mus: Iterable[float]) -> float:
-    r"""Return the one Gaussian that equals several seen together.
+    r"""Return the Gaussian-DP parameter mu of composed Gaussian releases.
 
     Args:
-        mus: Shift over noise std of each release, at least 0.
+        mus: Sensitivity over noise std of each release, at least 0.
 
     Returns:
         :math:`\sqrt{\sum_k \mu_k^2}`, rounded up; 0 for no release.
@@ -218,7 +218,7 @@ def _analytic_scale(epsilon: float, delta: float) -> float:
 
 
 def _smallest_scale(enough: Callable[[float], bool]) -> float:
-    """Return the smallest noise over shift that is enough, by bisection, rounded up."""
+    """Return the smallest sufficient noise multiplier by bisection, rounded up."""
     low = high = 1.0
     while high < math.inf and not enough(high):
         low, high = high, high * 2
@@ -232,7 +232,7 @@ def _smallest_scale(enough: Callable[[float], bool]) -> float:
 def _bisect(
     holds: Callable[[float], bool], low: float, high: float, *, width: float = 0.0
 ) -> float:
-    """Return the smallest point found where ``holds``; it does at ``high``.
+    """Return the smallest point found where ``holds``, which is true at ``high``.
 
     Halves the interval until it is ``width`` wide relative to its upper end, or until
     no number lies between its ends.

@@ -1,28 +1,28 @@
-r"""Several records at once: what noisy steps on Poisson samples cost for a group.
+r"""Group privacy of the Poisson-subsampled Gaussian mechanism.
 
-With one record's cost :math:`V_1` of all steps, two bounds hold for a group of m
-records, in both directions, and the smaller one is taken at every order.
+Let :math:`V_1` be the RDP of all steps for one sample. Two bounds hold for a group of m
+samples, in both directions, and the smaller one is taken at every order.
 
-*One coin for all*: a step moves by at most m clipping norms, and moves at all with
-probability :math:`1 - (1 - q)^m` only:
+*Joint sampling*: the group changes a step by at most m clipping norms, and changes it
+at all only with probability :math:`1 - (1 - q)^m`:
 
 .. math:: T\,v\bigl(1 - (1 - q)^m,\; \nu / m\bigr).
 
-Which of the group joined is a mixture, and the moments
+The output is a mixture over the sampled subsets of the group. The moments
 :math:`\mathbb{E}[r^\alpha]` and :math:`\mathbb{E}[r^{1 - \alpha}]` are convex in the
-density ratio r, so a mixture costs at most its worst part; they grow with the shift,
-since the ratio of a Gaussian and its shifted copy is a martingale in the square of the
-shift. For :math:`q = 1` it is exact.
+density ratio r, so a mixture costs at most its worst component. They grow with the
+shift, since the ratio of a Gaussian and its shifted copy is a martingale in the squared
+shift. The bound is exact for :math:`q = 1`.
 
-*Halving*: the worlds with all records and with none have one with half of them between,
-and by the weak triangle inequality (``docs/derivations.md`` D3)
+*Halving*: the dataset with half of the group is intermediate between those with all and
+none of it, so by the weak triangle inequality (``docs/derivations.md`` D3)
 
 .. math:: V_m(\alpha) \le \frac{\alpha - 1/2}{\alpha - 1}\,
     V_{\lceil m/2 \rceil}(2\alpha) + V_{\lfloor m/2 \rfloor}(2\alpha - 1)
 
-For small rates this is far smaller: at rate 0.05, noise 4, 100 steps and 8 records
-epsilon is 5.5 instead of 100. The rule :math:`\alpha\varepsilon / m`, sometimes met for
-groups, is no bound and is not used.
+For small sampling rates this is far smaller: at rate 0.05, noise 4, 100 steps and 8
+samples, epsilon is 5.5 instead of 100. The rule :math:`\alpha\varepsilon / m`,
+sometimes quoted for groups, is not a valid bound and is not used.
 
 References:
     Mironov (2017), Rényi differential privacy (groups and the weak triangle
@@ -41,7 +41,7 @@ from dfl_unlearn.accounting.rdp import RdpCurve, curve_of
 from dfl_unlearn.accounting.renyi import DEFAULT_ORDERS
 from dfl_unlearn.accounting.sampled import rdp_sampled_gaussian
 
-_HIGHEST = 2.0**20  # higher orders of one record are not computed: infinity is a bound
+_HIGHEST = 2.0**20  # higher orders are not computed; infinity is a valid bound
 _WHOLE_ABOVE = 11.0  # fractional orders above are raised to the next integer
 _ULPS = 1 + 32 * float(np.finfo(np.float64).eps)
 
@@ -53,13 +53,13 @@ def group_curve(
     size: int,
     orders: Sequence[float] = DEFAULT_ORDERS,
 ) -> RdpCurve:
-    """Return what all steps of a mechanism cost for several records at once.
+    """Return the RDP curve of all steps of a mechanism for a group of samples.
 
     Args:
-        mechanism: Private for one record, whose coins are independent.
-        size: Records m that are added or removed together, at least 1. All must lie
-            where this mechanism sums them: records of other peers, whose noise is
-            another one, have curves of their own, which add up.
+        mechanism: The mechanism for one sample; samples are drawn independently.
+        size: Number m of samples added or removed together, at least 1. All must enter
+            this mechanism's sum; samples of other peers have separate noise and
+            separate curves, which add up.
         orders: Rényi orders, A of them.
 
     Returns:
@@ -89,7 +89,7 @@ def group_curve(
 
 
 def _together(mechanism: SampledGaussianMechanism, size: int, alpha: Values) -> Values:
-    """Return the bound with one coin for all."""
+    """Return the joint-sampling bound."""
     joins = -math.expm1(size * math.log1p(-mechanism.rate)) * (1 + 1e-14)
     noise = mechanism.noise_multiplier / size * (1 - 1e-15)
     step = rdp_sampled_gaussian(alpha, min(1.0, joins), noise)
@@ -97,7 +97,7 @@ def _together(mechanism: SampledGaussianMechanism, size: int, alpha: Values) -> 
 
 
 def _halved(mechanism: SampledGaussianMechanism, size: int, alpha: Values) -> Values:
-    """Return the bound by halving; orders only grow on the way, which is allowed."""
+    """Return the halving bound; orders are only rounded up, which is valid."""
     known: dict[tuple[int, int], Values] = {}
 
     def at(m: int, level: int) -> Values:
@@ -115,7 +115,7 @@ def _halved(mechanism: SampledGaussianMechanism, size: int, alpha: Values) -> Va
 
 
 def _one(mechanism: SampledGaussianMechanism, order: Values) -> Values:
-    """Return one record's cost of all steps at any orders."""
+    """Return the RDP of all steps for one sample, at arbitrary orders."""
     order = np.where(order > _WHOLE_ABOVE, np.ceil(order), order)
     values = np.full_like(order, np.inf)
     fits = order <= _HIGHEST

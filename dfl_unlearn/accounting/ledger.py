@@ -1,13 +1,12 @@
-"""One privacy account per owner, request and observer, written before any release.
+"""The privacy ledger: one account per owner, request and observer.
 
-An *owner* is the peer whose data are forgotten, an *observer* whoever sees releases: a
-peer, peers that put together what they saw, or the public. Fresh noise is a new
-release and a new charge; forwarding or averaging what was released is free. A charge
-that was written is never taken back by a crash: an entry that stayed ``reserved``
-counts as spent.
+An *owner* is the peer whose data are unlearned. An *observer* is whoever sees releases:
+a peer, a colluding set of peers, or the public. Fresh noise makes a new release and
+spends budget; forwarding or averaging earlier releases is free. An entry is written
+before its release and survives a crash: one that stays ``reserved`` counts as spent.
 
-Which releases a request's account has is said in ``accounts``: those that hide its
-rows. What an owner has spent is the largest of its requests' accounts.
+The account of a request holds the releases that protect its forget set (see
+``accounts``). An owner's total is the maximum over the accounts of its requests.
 """
 
 import logging
@@ -76,16 +75,16 @@ _log = logging.getLogger(__name__)
 
 
 class PrivacyLedger:
-    """Accounts of what each observer could learn about each owner.
+    """Privacy accountant that tracks the loss of each owner to each observer.
 
-    In memory, or bound to a file whose lines are durable before a charge returns. The
-    file is chained by hashes and only ever grows.
+    The ledger is held in memory, or bound to an append-only, hash-chained file whose
+    lines are durable before ``charge`` returns.
 
     Attributes:
-        budget: What charges are checked against.
-        filter_order: The one Rényi order that counts with adaptive costs, else None.
-        outbox: Notes what is released before it is sent, or None.
-        attempt: What the releases to come have in common; None outside an attempt.
+        budget: The budget that new entries are checked against.
+        filter_order: The fixed Rényi order used with adaptive costs, else None.
+        outbox: Records each release before it is sent, or None.
+        attempt: The unlearning attempt that new entries belong to, or None.
 
     Example:
         >>> ledger = PrivacyLedger(PrivacyBudget(epsilon_max=1.0))
@@ -103,26 +102,26 @@ class PrivacyLedger:
         adaptive_costs: bool = False,
         filter_order: float | None = None,
     ) -> None:
-        """Open an empty ledger.
+        """Create an empty ledger.
 
         Args:
-            budget: None is no cap, at delta 1e-5.
+            budget: The privacy budget; None means no limit, at delta 1e-5.
             path: A new file to bind it to, or None to keep it in memory.
-            adaptive_costs: Whether the noise or rate of a release may be chosen after
-                earlier outputs were seen. Then only a filter at one Rényi order is
-                valid, and the budget must have ``epsilon_max``.
-            filter_order: That order, one of ``DEFAULT_ORDERS``; None for the best one
-                for the budget under a Gaussian.
+            adaptive_costs: Whether the noise or sampling rate of a release may be
+                chosen after seeing earlier outputs. Then only a privacy filter at one
+                Rényi order is valid, and the budget must have ``epsilon_max``.
+            filter_order: That order, one of ``DEFAULT_ORDERS``; None picks the optimal
+                order for a Gaussian mechanism that spends the budget.
 
         Raises:
-            InvalidArgumentError: If a filter has no cap, or its order is not known.
+            InvalidArgumentError: If a filter has no limit, or its order is unknown.
         """
         self.budget = PrivacyBudget() if budget is None else budget
         self.filter_order = filter_order_for(self.budget, adaptive_costs, filter_order)
         self._lines: list[bytes] = []
         self._book = EntryBook()
-        self._open: set[int] = set()  # places reserved here, not yet settled
-        self._ahead: list[bytes] = []  # written by an attempt that was interrupted
+        self._open: set[int] = set()  # entries reserved here, not yet settled
+        self._ahead: list[bytes] = []  # lines of an interrupted attempt
         self._journal = None if path is None else Journal.create(Path(path), b"")
         self.outbox: Outbox | None = None
         self.attempt: Attempt | None = None
@@ -134,7 +133,7 @@ class PrivacyLedger:
 
     @property
     def entries(self) -> tuple[LedgerEntry, ...]:
-        """All charges with their present state, oldest first."""
+        """All entries in their current state, oldest first."""
         return tuple(self._book.entries)
 
     @property
@@ -159,25 +158,25 @@ class PrivacyLedger:
         round: int = 0,
         noise_purpose: NoisePurpose = "unlearn-noise",
     ) -> LedgerEntry:
-        """Reserve one release for one owner; durable when this returns.
+        """Reserve budget for one release of one owner; durable on return.
 
         Args:
-            request_id: The forget request it serves.
-            owner: Whose forgetting is claimed, ``"peer:<i>"``; ``"*"`` for a release
-                that is private for any one record.
+            request_id: The forget request it belongs to.
+            owner: The peer whose data are unlearned, ``"peer:<i>"``; ``"*"`` for a
+                release that is differentially private for every sample.
             observers: Who will receive or can derive it.
-            mechanism: The noise that is about to be drawn; of several sampled steps all
-                of it.
-            release_id: Names the released bytes; None for a new release. A known one
-                is charged only to observers that did not have it.
-            group_size: Forgotten records, or None if not disclosed.
-            scope: Under ``joint`` and ``view_joint`` the budget also holds for all
-                observers together.
-            status: Status of the certificate that goes with it.
-            assumptions: What the sensitivity rests on.
+            mechanism: The mechanism whose noise is about to be drawn, including all of
+                its steps.
+            release_id: Identifies the released bytes; None for a new release. A known
+                release spends budget only for observers that have not seen it.
+            group_size: Size of the forget set, or None if not disclosed.
+            scope: Under ``joint`` and ``view_joint`` the budget also applies to all
+                observers colluding.
+            status: Status of the associated certificate.
+            assumptions: Assumptions of the sensitivity bound.
             round: Training round.
-            noise_purpose: First field of the noise key; ``train-noise`` for training
-                that is private by itself.
+            noise_purpose: First field of the noise key; ``train-noise`` for
+                differentially private training.
 
         Returns:
             The entry; ``entry.draw`` is the last field of its noise key.
@@ -211,13 +210,14 @@ class PrivacyLedger:
         round: int = 0,
         noise_purpose: NoisePurpose = "unlearn-noise",
     ) -> tuple[LedgerEntry, ...]:
-        """Reserve one release that depends on several owners' data: all or nothing.
+        """Atomically reserve budget for a release that depends on several owners.
 
         Args:
             request_id: As in ``charge``.
-            owners: Whose forgetting is claimed; the first names the noise stream.
+            owners: The peers whose data are unlearned; the first names the noise
+                stream.
             observers: As in ``charge``.
-            mechanism: As in ``charge``; the one noise they share.
+            mechanism: As in ``charge``; all owners share the same noise.
             release_id: As in ``charge``.
             group_size: As in ``charge``.
             scope: As in ``charge``.
@@ -227,15 +227,16 @@ class PrivacyLedger:
             noise_purpose: As in ``charge``.
 
         Returns:
-            One entry per owner; then one per owner of an earlier request whose rows the
-            attempt can still tell of.
+            One entry per owner, then one per owner of an earlier request whose samples
+            the attempt may still leak.
 
         Raises:
-            PrivacyBudgetExceededError: If an account would pass its cap; nothing was
-                written then.
-            AdjacencyMismatchError: If an owner was charged under another relation.
-            InvalidArgumentError: If an id is malformed, or a known release is charged
-                with other noise.
+            PrivacyBudgetExceededError: If an account would exceed its limit; nothing is
+                written in that case.
+            AdjacencyMismatchError: If an owner has entries under another neighbouring
+                relation.
+            InvalidArgumentError: If an id is malformed, or a known release has a
+                different mechanism.
         """
         if not owners or len(set(owners)) != len(owners):
             raise InvalidArgumentError(
@@ -257,7 +258,7 @@ class PrivacyLedger:
         charged: dict[str, tuple[str, ...] | None] = dict.fromkeys(owners)
         if attempt is not None:
             charged = {one: attempt.about(one, request_id) for one in owners}
-            for one, _ in attempt.again:  # whose rows it can still tell of
+            for one, _ in attempt.again:  # earlier requests that may still leak
                 charged.setdefault(one, attempt.about(one, None))
         entries: list[LedgerEntry] = []
         new: list[LedgerEntry] = []
@@ -302,14 +303,14 @@ class PrivacyLedger:
     def commit(
         self, request_id: str, *, status: str | None = None
     ) -> tuple[LedgerEntry, ...]:
-        """Note that the last message of a request left.
+        """Record that the last message of a request was sent.
 
-        Settles the reservations that this object made for the request; those of an
-        attempt that crashed before it was loaded stay reserved.
+        This settles the reservations that this object made for the request. Those of an
+        attempt that crashed before the ledger was loaded stay reserved.
 
         Args:
             request_id: The forget request.
-            status: Of the certificate now that all was sent; None is what it was.
+            status: The final certificate status; None leaves it unchanged.
 
         Returns:
             The entries in their new state.
@@ -321,12 +322,12 @@ class PrivacyLedger:
     def abort(
         self, request_id: str, *, noise_drawn: bool = True, note: str = ""
     ) -> tuple[LedgerEntry, ...]:
-        """Note that provably nothing of a request left the peer.
+        """Record that provably nothing was sent for a request.
 
         Args:
             request_id: The forget request.
-            noise_drawn: Only if False is the charge not counted any more.
-            note: Why.
+            noise_drawn: If False, the entries do not count as spent.
+            note: The reason for aborting.
 
         Returns:
             The entries in their new state.
@@ -336,16 +337,16 @@ class PrivacyLedger:
     def spent(
         self, owner: str, observer: Observer, *, request: str | None = None
     ) -> RdpCurve:
-        """Return the Rényi curve of what an observer has seen about an owner's request.
+        """Return the RDP curve of an observer's view of an owner's request.
 
         Args:
             owner: ``"peer:<i>"`` or ``"*"``.
             observer: A peer, a colluding set (the union of what its members saw, each
                 release once), or ``"public"``.
-            request: The request whose rows are meant; None is the worst of all.
+            request: A request id; None takes the worst case over all requests.
 
         Returns:
-            The sum over the distinct releases; of several requests the largest value at
+            The sum over the distinct releases; for several requests, the maximum at
             every order.
         """
         all_own = self._book.owned(owner)
@@ -367,10 +368,10 @@ class PrivacyLedger:
     ) -> float:
         """Return the total epsilon of an account, rounded up.
 
-        Plain Gaussian releases compose exactly; the Rényi bound holds too, and the
-        smaller of both is returned. With any sampled or discrete release in the account
-        it is the Rényi bound of all. With adaptive costs it is what the filter has
-        counted at its order, see ``filter_order_for`` for what that says.
+        Plain Gaussian releases compose exactly, and the smaller of that value and the
+        RDP bound is returned. If any release is subsampled or discrete, the result is
+        the RDP bound. With adaptive costs it is the running total of the filter; see
+        ``filter_order_for`` for its meaning.
 
         Args:
             owner: ``"peer:<i>"`` or ``"*"``.
@@ -389,19 +390,20 @@ class PrivacyLedger:
     def public_epsilon(
         self, observer: Observer, delta: float, *, group_size: int = 1
     ) -> float | None:
-        """Return what an observer could learn from account ``"*"`` of any few records.
+        """Return the epsilon of account ``"*"`` for an arbitrary group of samples.
 
-        A request that was chosen after seeing released models is covered by the sum of
-        this and its own epsilon, if *everything* released before was charged here.
+        A request chosen after seeing released models is covered by the sum of this
+        epsilon and its own, provided that *every* earlier release is recorded in this
+        account.
 
         Args:
             observer: As in ``spent``.
             delta: Total delta, in [0, 1).
-            group_size: Records of one peer that are forgotten together.
+            group_size: Number of samples of one peer that are unlearned together.
 
         Returns:
-            Epsilon at ``delta`` for the group, infinite where nothing is proven; None
-            if nothing was ever charged to ``"*"``.
+            Epsilon at ``delta`` for the group; infinite if nothing is proven, None if
+            account ``"*"`` has no entries.
         """
         if not self._book.owned(EVERYONE):
             return None
@@ -409,14 +411,14 @@ class PrivacyLedger:
         return group_epsilon(seen, delta, group_size, order=self.filter_order)
 
     def remaining(self, owner: str, observer: Observer) -> float | None:
-        """Return what is left of the epsilon budget, None without a cap.
+        """Return the remaining epsilon budget, or None if there is no limit.
 
         Args:
             owner: ``"peer:<i>"`` or ``"*"``.
             observer: As in ``spent``.
 
         Returns:
-            The cap minus the total at the budget's delta, at least 0.
+            The limit minus the total at the budget's delta, at least 0.
         """
         cap = self.budget.cap(owner, observer)
         if cap is None:
@@ -431,18 +433,18 @@ class PrivacyLedger:
         delta: float | None = None,
         sent: Mapping[str, Mapping[int, int]] | None = None,
     ) -> tuple[LedgerRow, ...]:
-        """Return every account: per owner each observer, all together, the public.
+        """Return one row per account, including colluding peers and the public.
 
         Args:
-            owner: Only this one's; None for all that were charged.
-            observer: Only this one, a colluding set too; None for all.
-            delta: Give epsilon at this total delta; None is the budget's.
+            owner: Restrict to this owner; None for all owners with entries.
+            observer: Restrict to this observer or colluding set; None for all.
+            delta: Total delta at which to report epsilon; None uses the budget's.
             sent: Owner -> peer -> messages sent before any request, see
                 ``engine.messages.exposure.sent_before``; None leaves them out.
 
         Returns:
-            Rows by owner and observer; observers together only where they have more
-            than each alone.
+            Rows ordered by owner and observer. The set of all observers gets a row only
+            if it sees more than each member alone.
         """
         if owner is not None:
             check_owner(owner=owner)
@@ -474,7 +476,7 @@ class PrivacyLedger:
         return format_rows(self.table(), self.budget.delta_max)
 
     def fork(self, path: Path | str | None = None) -> "PrivacyLedger":
-        """Return an independent copy; neither sees later charges of the other.
+        """Return an independent copy that does not share later entries.
 
         Args:
             path: A new file for the copy, which then starts with the chain so far.
@@ -495,19 +497,19 @@ class PrivacyLedger:
         return copy
 
     def again(self, path: Path | str) -> "PrivacyLedger":
-        """Return a fork that goes through the charges of an earlier attempt again.
+        """Return a fork that replays the entries of an interrupted attempt.
 
-        Its file already holds them: whoever makes the same charges finds them there,
-        line by line, and nothing is charged twice; others are refused.
+        The file already holds those entries. Repeated charges are matched against it
+        line by line, so no budget is spent twice; different charges are rejected.
 
         Args:
             path: The file of the earlier attempt, a fork of this ledger.
 
         Returns:
-            The copy; ``ahead`` says how many lines are still to come.
+            The fork; its ``ahead`` is the number of lines still to be replayed.
 
         Raises:
-            LedgerCorruptError: If the file was changed, or is of another ledger.
+            LedgerCorruptError: If the file was modified or belongs to another ledger.
         """
         path = Path(path)
         content = read_journal(path)
@@ -517,10 +519,11 @@ class PrivacyLedger:
         if lines[:own] != self._lines[: len(lines)]:
             raise LedgerCorruptError(
                 f"{path.name}: must begin with the {own} lines of the run's ledger, "
-                "got others; the attempt is of another run or was made before a commit"
+                "got others; the attempt belongs to another run or was made before a "
+                "commit"
             )
         if len(lines) < own:
-            path.unlink()  # killed while it was made, nothing was charged in it
+            path.unlink()  # killed during creation; it has no new entries
             return self.fork(path)
         copy = self.fork()
         copy._ahead = lines[own:]
@@ -529,14 +532,14 @@ class PrivacyLedger:
         return copy
 
     def rewound(self, lines: int) -> "PrivacyLedger":
-        """Return a copy in memory that goes through the last charges again.
+        """Return an in-memory copy that replays the last entries.
 
         Args:
-            lines: How many of the first lines it begins with.
+            lines: Number of leading lines that the copy starts with.
 
         Returns:
-            The copy; the lines after them are ``ahead``: whoever makes the same charges
-            finds them, others are refused.
+            The copy. The remaining lines are ``ahead``: identical charges are matched
+            against them, and different ones are rejected.
         """
         copy = PrivacyLedger(
             self.budget,
@@ -549,11 +552,11 @@ class PrivacyLedger:
 
     @property
     def ahead(self) -> int:
-        """Lines of an earlier attempt that were not charged again yet."""
+        """Number of lines of an earlier attempt that are not yet replayed."""
         return len(self._ahead)
 
     def save(self, path: Path | str) -> None:
-        """Write the chain to a new file; this ledger stays bound to where it was.
+        """Write the ledger to a new file, without binding it to that file.
 
         Args:
             path: Must not exist yet.
@@ -561,23 +564,24 @@ class PrivacyLedger:
         Journal.create(Path(path), self._text())
 
     def merge(self, other: "PrivacyLedger") -> "PrivacyLedger":
-        """Return the charges of two ledgers as one, each release once.
+        """Return the union of two ledgers, counting each release once.
 
-        What both have under one name, stream and mechanism is taken for the same
-        released bytes. The budget is this ledger's and is not checked: what was
-        released is written down.
+        Entries with the same release id, stream and mechanism are treated as the same
+        release. The result has this ledger's budget, which is not checked, because the
+        releases have already been made.
 
         Args:
             other: A fork of the same ledger, or one of other requests.
 
         Returns:
-            A copy of this ledger in memory, with what only the other had after it; in
-            doubt a release counts.
+            An in-memory copy of this ledger, followed by the entries that only the
+            other has. In case of doubt a release counts.
 
         Raises:
-            InvalidArgumentError: If a release has another mechanism or stream in the
-                other ledger, or a noise stream serves another release there.
-            AdjacencyMismatchError: If an owner was charged under another relation.
+            InvalidArgumentError: If the other ledger has a different mechanism or
+                stream for a release, or uses a noise stream for a different release.
+            AdjacencyMismatchError: If an owner has entries under another neighbouring
+                relation.
         """
         both = self.fork()
         for entry in other.entries:
@@ -587,7 +591,7 @@ class PrivacyLedger:
             if any(old.curve != entry.curve for old in own):
                 raise InvalidArgumentError(
                     f"other: must have the same curve for release {entry.release_id}, "
-                    "got another one; one of the ledgers is about another run"
+                    "got another one; the ledgers belong to different runs"
                 )
             counted = [old for old in own if old.noise_drawn or not entry.noise_drawn]
             had = {one for old in counted for one in old.observers}
@@ -610,17 +614,17 @@ class PrivacyLedger:
         adaptive_costs: bool = False,
         filter_order: float | None = None,
     ) -> "PrivacyLedger":
-        """Read and check a ledger file, and continue it.
+        """Load and verify a ledger file; new entries are appended to it.
 
-        A last line that was cut short is left out and removed by the next charge: its
-        write never returned, so no noise was drawn for it.
+        A truncated last line is ignored, and removed by the next charge: its write
+        never returned, so no noise was drawn for it.
 
         Args:
             path: Written by a bound ledger, ``fork`` or ``save``.
             budget: As in the constructor; the file does not hold it.
-            expected_head: ``head`` as it was noted elsewhere at an earlier time; the
-                file must hold that line and may go on after it. None if nothing is
-                known: whole lines missing at the end are not noticed then.
+            expected_head: A ``head`` recorded earlier; the file must contain that line
+                and may continue after it. With None, complete lines missing at the end
+                go undetected.
             adaptive_costs: As in the constructor.
             filter_order: As in the constructor.
 
@@ -628,8 +632,8 @@ class PrivacyLedger:
             The ledger, bound to the file.
 
         Raises:
-            LedgerCorruptError: If a line was changed, removed from the middle or
-                moved, or the expected one is not there; names the line.
+            LedgerCorruptError: If a line was changed, removed from the middle or moved,
+                or the expected head is missing; the message names the line.
             LedgerFormatError: If an intact line is not of format 1.
         """
         path = Path(path)
@@ -646,8 +650,8 @@ class PrivacyLedger:
             )
         if tail:
             _log.warning(
-                "%s: the last line was cut short while it was written (%d bytes); it "
-                "is left out, nothing was released for it",
+                "%s: the last line was truncated while it was written (%d bytes); it "
+                "is ignored, and nothing was released for it",
                 path.name,
                 len(tail),
             )
@@ -656,7 +660,7 @@ class PrivacyLedger:
         return ledger
 
     def verify(self) -> tuple[int, str]:
-        """Check the whole chain again, and the file against memory if there is one.
+        """Verify the hash chain, and that the file, if any, matches memory.
 
         Returns:
             The head.
@@ -679,7 +683,7 @@ class PrivacyLedger:
     def _accounts(
         self, owner: str, observer: Observer, request: str | None
     ) -> list[list[LedgerEntry]]:
-        """Return what an observer has seen, by the owner's request; never empty."""
+        """Return the entries an observer has seen, per request; never empty."""
         check_owner(owner=owner)
         members(observer)
         known = accounts(self._book.owned(owner))
@@ -688,10 +692,10 @@ class PrivacyLedger:
         return [seen_by(some, observer) for some in known.values()] or [[]]
 
     def _check_budget(self, new: LedgerEntry) -> None:
-        """Check that every account the new entry touches stays within its cap.
+        """Check that every account affected by a new entry stays within its limit.
 
-        That is also the account of who was named before, or has a cap of its own, and
-        sees the release without being named now, as everybody sees a public one.
+        This includes observers that were named earlier or have their own limit, and
+        that see the release without being named in it, as with a public release.
         """
         if self.budget.cap(new.owner) is None and not self.budget.per_observer:
             return
@@ -716,8 +720,8 @@ class PrivacyLedger:
             if cap is None or (id(seen), cap) in checked:
                 continue
             checked.add((id(seen), cap))
-            # The cap itself is tested, not a rounded-up epsilon against it: a release
-            # calibrated to exactly the cap must fit.
+            # Test delta at the limit instead of comparing a rounded-up epsilon with it,
+            # so that a release calibrated to exactly the limit fits.
             mu = total_mu(seen) if self.filter_order is None else None
             if mu is not None and gaussian_delta(mu, cap) <= delta:
                 continue
@@ -780,9 +784,10 @@ class PrivacyLedger:
         if known != lines[: len(known)]:
             name = "ledger" if self.path is None else self.path.name
             raise ReplayDivergedError(
-                f"{name} line {len(self._lines) + 1}: must be charged as in the "
-                "attempt before, got another charge; nothing was sent: use the version "
-                "that began it, or ask again under another request_id"
+                f"{name} line {len(self._lines) + 1}: must match the entry of the "
+                "previous attempt, got a different one; nothing was sent: use the "
+                "version that began the attempt, or submit it again under another "
+                "request_id"
             )
         new = lines[len(known) :]
         if self._journal is not None and new:

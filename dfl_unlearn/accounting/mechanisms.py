@@ -1,16 +1,17 @@
-"""What happened: noisy releases, and the neighbouring relation they are about.
+"""Noise mechanisms and their neighbouring relations.
 
-Mechanisms say what was done; what it costs is computed from them in ``rdp`` and
-``gaussian``. Costs of different relations never add up, so every mechanism names its
-own:
+A mechanism describes a noisy release; ``rdp`` and ``gaussian`` compute its privacy
+cost. Costs under different relations cannot be added, so every mechanism names its
+relation:
 
 ==============  ==================================================  =================
-relation        neighbours                                          shift of a sum of
-                                                                    rows clipped to C
+relation        neighbours                                          sensitivity of a
+                                                                    sum of samples
+                                                                    clipped to C
 ==============  ==================================================  =================
-``unlearn``     D with S unlearned; a world that never had S        the bound Delta(S)
-``add_remove``  one record, or one peer's data, more or less        C
-``replace_one`` one record exchanged                                2 C
+``unlearn``     D with S unlearned; a run that never had S          the bound Delta(S)
+``add_remove``  one sample, or one peer's data, added or removed    C
+``replace_one`` one sample replaced                                 2 C
 ==============  ==================================================  =================
 """
 
@@ -32,8 +33,8 @@ class GaussianMechanism:
     Attributes:
         noise_std: Standard deviation of the noise per coordinate, in the value's units;
             0 gives no privacy at all unless the sensitivity is 0 too.
-        sensitivity: Largest L2 distance of the value between neighbours.
-        adjacency: The neighbouring relation that the sensitivity is about.
+        sensitivity: Largest L2 distance of the value between neighbouring datasets.
+        adjacency: The neighbouring relation of the sensitivity.
     """
 
     noise_std: float
@@ -41,12 +42,12 @@ class GaussianMechanism:
     adjacency: Adjacency = "unlearn"
 
     def __post_init__(self) -> None:
-        """Refuse what is not a finite, non-negative scale.
+        """Check that the scales are finite and non-negative.
 
         Raises:
             NumericalError: If a number is NaN or infinite.
             InvalidPrivacyParameterError: If a number is negative.
-            InvalidTypeError: If it is no number.
+            InvalidTypeError: If a value is not a number.
             InvalidArgumentError: If the relation is unknown.
         """
         check_scale(noise_std=self.noise_std, sensitivity=self.sensitivity)
@@ -56,33 +57,32 @@ class GaussianMechanism:
 
     @property
     def mu(self) -> float:
-        """Shift over noise, Delta / sigma; 0 without shift, infinite without noise."""
+        """Delta / sigma; 0 if the sensitivity is 0, else infinite without noise."""
         if self.sensitivity == 0:
             return 0.0
         return self.sensitivity / self.noise_std if self.noise_std else math.inf
 
     @property
     def noise_multiplier(self) -> float:
-        """Noise over shift, sigma / Delta; infinite without shift."""
+        """Noise std over sensitivity; infinite if the sensitivity is 0."""
         return self.noise_std / self.sensitivity if self.sensitivity else math.inf
 
 
 @dataclass(frozen=True, kw_only=True)
 class SampledGaussianMechanism:
-    """Gaussian noise in every one of some steps that a record joins by a hidden coin.
+    """One or more steps of the Poisson-subsampled Gaussian mechanism.
 
-    Whoever builds one says that every record joined every step independently with the
-    same probability (Poisson sampling), that nobody saw which, and that noise was added
-    in every step, also in those that nothing joined.
-    ``subsampling.sampled_gaussian`` asks for these facts and refuses without them.
+    The caller asserts that every sample entered every step independently with the same
+    probability, that no observer saw the batches, and that noise was added in every
+    step, including empty ones. ``subsampling.sampled_gaussian`` asks for these
+    conditions and raises if one is not met.
 
     Attributes:
-        rate: Probability of joining a step, in [0, 1].
+        rate: Poisson sampling rate, in [0, 1].
         noise_multiplier: Noise std over sensitivity, at least 0; 0 gives no privacy.
         steps: Number of steps, at least 1, all with the same rate and noise.
-        adjacency: The neighbouring relation that the sensitivity is about; never
-            ``replace_one``, for which the bound is not proven: use
-            ``RdpCurve.to_adjacency``.
+        adjacency: The neighbouring relation of the sensitivity. The bound is not proven
+            for ``replace_one``; use ``RdpCurve.to_adjacency`` for that.
     """
 
     rate: float
@@ -96,7 +96,7 @@ class SampledGaussianMechanism:
         Raises:
             NumericalError: If the multiplier is NaN or infinite.
             InvalidPrivacyParameterError: If a number is outside its range.
-            InvalidTypeError: If it is no number.
+            InvalidTypeError: If a value is not a number.
             InvalidArgumentError: If the relation is unknown or ``replace_one``.
         """
         wrong = InvalidPrivacyParameterError
@@ -110,7 +110,7 @@ class SampledGaussianMechanism:
 
     @property
     def mu(self) -> float | None:
-        """The one Gaussian that equals all steps; None if coins hide who joined."""
+        """Gaussian-DP parameter of all steps; None if the rate is in (0, 1)."""
         if self.rate == 0:
             return 0.0
         if self.rate < 1:
@@ -128,14 +128,14 @@ class DiscreteGaussianMechanism:
     """A value on a grid, released with discrete Gaussian noise on the same grid.
 
     Attributes:
-        noise_std: Parameter of the noise in the value's units: on the grid's integers
-            it is ``noise_std / grid``. The noise's own standard deviation is a little
-            below it.
-        grid: Distance of the grid's points, a power of two.
-        sensitivity: Largest L2 distance *between the values on the grid* of neighbours:
-            that of the real values, plus ``grid * sqrt(P)`` for P coordinates that were
-            rounded to the grid. Nothing is added to it here.
-        adjacency: The neighbouring relation that the sensitivity is about.
+        noise_std: Scale parameter of the noise in the value's units, which is
+            ``noise_std / grid`` in grid steps. The actual standard deviation is
+            slightly smaller.
+        grid: Grid spacing, a power of two.
+        sensitivity: Largest L2 distance *between the rounded values* of neighbouring
+            datasets: that of the real values plus ``grid * sqrt(P)`` for P rounded
+            coordinates. The caller must include this term.
+        adjacency: The neighbouring relation of the sensitivity.
     """
 
     noise_std: float
@@ -150,7 +150,7 @@ class DiscreteGaussianMechanism:
             NumericalError: If a number is NaN or infinite.
             InvalidPrivacyParameterError: If a scale is negative, or the grid is no
                 power of two.
-            InvalidTypeError: If it is no number.
+            InvalidTypeError: If a value is not a number.
             InvalidArgumentError: If the relation is unknown.
         """
         check_scale(
@@ -167,12 +167,12 @@ class DiscreteGaussianMechanism:
 
     @property
     def rho(self) -> float:
-        """Cost as zero-concentrated privacy, Delta^2 / (2 sigma^2)."""
+        """The zCDP parameter, Delta^2 / (2 sigma^2)."""
         return 0.5 / self.noise_multiplier**2 if self.noise_multiplier else math.inf
 
     @property
     def noise_multiplier(self) -> float:
-        """Noise over shift, sigma / Delta; infinite without shift."""
+        """Noise std over sensitivity; infinite if the sensitivity is 0."""
         return self.noise_std / self.sensitivity if self.sensitivity else math.inf
 
 
@@ -194,7 +194,7 @@ def check_scale(**named: Any) -> None:
         validate.of_type((int, float), **{name: value})
         if not math.isfinite(value):
             raise NumericalError(
-                f"{name}: must be finite, got {value!r}; nothing was sent, find out "
-                "where the computation before it diverged"
+                f"{name}: must be finite, got {value!r}; nothing was sent, check "
+                "where the preceding computation diverged"
             )
         validate.number(error=InvalidPrivacyParameterError, at_least=0, **{name: value})

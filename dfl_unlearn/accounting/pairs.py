@@ -1,6 +1,6 @@
-r"""Rules for claims of which only the pair (epsilon, delta) is known.
+r"""Group privacy and the triangle inequality for plain (epsilon, delta) guarantees.
 
-They lose much: deriving the sensitivity of a whole forget set, or adding Rényi curves,
+Both are loose: deriving the sensitivity of the entire forget set, or adding RDP curves,
 is tighter wherever it is possible. Both follow from applying the definition
 :math:`P(E) \le e^{\varepsilon} Q(E) + \delta` repeatedly.
 """
@@ -12,15 +12,15 @@ from dfl_unlearn.errors import InvalidPrivacyParameterError
 
 
 def group_privacy(epsilon: float, delta: float, k: int) -> tuple[float, float]:
-    r"""Return the claim for k records from the claim for one.
+    r"""Return the guarantee for k samples from the guarantee for one.
 
     The fallback when nothing but (epsilon, delta) is known; deriving the sensitivity
     for the whole set is far tighter.
 
     Args:
-        epsilon: Claim for one record, at least 0.
+        epsilon: Guarantee for one sample, at least 0.
         delta: In [0, 1].
-        k: Records, at least 1.
+        k: Number of samples, at least 1.
 
     Returns:
         :math:`(k\varepsilon,\ \delta\sum_{j<k} e^{j\varepsilon})`.
@@ -35,11 +35,11 @@ def group_privacy(epsilon: float, delta: float, k: int) -> tuple[float, float]:
 def triangle(
     first: tuple[float, float], second: tuple[float, float]
 ) -> tuple[float, float]:
-    r"""Return the claim on two worlds that are both close to a third.
+    r"""Return the guarantee between two distributions that are close to a third.
 
     Args:
-        first: (epsilon, delta) of the first world and the third, both directions.
-        second: (epsilon, delta) of the third world and the second, both directions.
+        first: (epsilon, delta) between the first and the third, in both directions.
+        second: (epsilon, delta) between the third and the second, in both directions.
 
     Returns:
         :math:`(\varepsilon_1 + \varepsilon_2,\ \max(\delta_1 + e^{\varepsilon_1}

@@ -1,9 +1,8 @@
-r"""What a mechanism costs: Rényi curves, and what they say as epsilon and delta.
+r"""Rényi differential privacy (RDP) curves and their conversion to (epsilon, delta).
 
 A curve holds upper bounds :math:`\varepsilon(\alpha)` on the Rényi divergence of order
-:math:`\alpha` between what two neighbours release. Curves of releases that are seen
-together add. Every number here errs upwards: formulas are followed by a step of a few
-units in the last place.
+:math:`\alpha` between the outputs on neighbouring datasets. Curves add under
+composition. All results are rounded up by a few units in the last place.
 
 References:
     Mironov (2017), Rényi differential privacy (the weak triangle inequality).
@@ -69,8 +68,8 @@ class RdpCurve:
         orders: Strictly increasing, all above 1, A of them.
         values: Bounds, float64, shape ``(A,)``, at least 0 or infinite, not decreasing.
         adjacency: The neighbouring relation; curves of different ones never combine.
-        description: For readers.
-        assumptions: What the bounds rest on, for readers.
+        description: Human-readable description.
+        assumptions: Human-readable assumptions of the bounds.
         gaussian_like: Whether the bound is :math:`\alpha\rho` at *every* order, not
             only on the grid; only then does the group rule hold.
         normalize: Only when constructing: replace each value by the smallest one at
@@ -143,7 +142,7 @@ class RdpCurve:
 
         Args:
             orders: Rényi orders.
-            adjacency: The neighbouring relation of what it will be added to.
+            adjacency: The neighbouring relation of the curves it will be added to.
 
         Returns:
             A curve of zeros.
@@ -169,7 +168,7 @@ class RdpCurve:
         Args:
             rho: At least 0; infinite proves nothing.
             orders: Rényi orders.
-            adjacency: The neighbouring relation that rho is about.
+            adjacency: The neighbouring relation of rho.
 
         Returns:
             The curve, rounded up.
@@ -190,14 +189,14 @@ class RdpCurve:
         )
 
     def __add__(self, other: "RdpCurve") -> "RdpCurve":
-        """Return the curve of both releases seen together (adaptive composition)."""
+        """Return the curve of the adaptive composition of both releases."""
         if not isinstance(other, RdpCurve):
             return NotImplemented
         self._check_fits(other, "compose")
         return self._join(other, self.values + other.values, "+")
 
     def __mul__(self, times: int) -> "RdpCurve":
-        """Return the curve of ``times`` such releases seen together."""
+        """Return the curve of the ``times``-fold composition."""
         if isinstance(times, bool) or not isinstance(times, int | np.integer):
             return NotImplemented
         validate.integer(at_least=0, times=times)
@@ -248,17 +247,17 @@ class RdpCurve:
         )
 
     def group(self, k: int) -> "RdpCurve":
-        r"""Return the curve for k records instead of one: :math:`\rho \to k^2\rho`.
+        r"""Return the curve for a group of k samples: :math:`\rho \to k^2\rho`.
 
         Args:
-            k: Records that differ, at least 1.
+            k: Number of samples that differ, at least 1.
 
         Returns:
             The curve of the group.
 
         Raises:
-            GroupPrivacyError: If the curve is not Gaussian-like; the general group
-                rule loses too much.
+            GroupPrivacyError: If the curve is not Gaussian-like; the general group rule
+                is too loose.
         """
         validate.integer(at_least=1, k=k)
         if not self.gaussian_like:
@@ -270,32 +269,32 @@ class RdpCurve:
         return self._with(k * k * self.values, f"group of {k}: {self.description}")
 
     def to_adjacency(self, adjacency: Adjacency, *, group_size: int = 1) -> "RdpCurve":
-        r"""Return a bound for another relation, where this one implies it.
+        r"""Convert the curve to another neighbouring relation that it implies.
 
-        Exchanging a record is removing one and adding another. For a Gaussian-like
-        curve that is the group rule for two, :math:`4\rho`; for any other the weak
-        triangle inequality with Hölder exponents 2 and 2,
+        Replacing a sample is removing one and adding another. For a Gaussian-like curve
+        that is group privacy for two, :math:`4\rho`; for any other, the weak triangle
+        inequality with Hölder exponents 2 and 2,
 
         .. math:: v'(\alpha) = \frac{\alpha - 1/2}{\alpha - 1}\, v(2\alpha)
             + v(2\alpha - 1),
 
-        with the next order of the grid where these are not on it. What is private for
-        any record says, with nothing unlearned, how far the model is from one that
-        never had the records of a forget set: ``unlearn``.
+        using the next higher order where these are not on the grid. An ``add_remove``
+        guarantee also bounds, without any unlearning, the divergence from a model that
+        never saw the forget set, which gives ``unlearn``.
 
         Args:
-            adjacency: The relation that is needed.
-            group_size: Records, or peers, in the forget set; for ``unlearn`` only.
+            adjacency: The target relation.
+            group_size: Samples or peers in the forget set; for ``unlearn`` only.
 
         Returns:
             A curve under ``adjacency``.
 
         Raises:
-            AdjacencyMismatchError: If this relation says nothing about that one.
+            AdjacencyMismatchError: If this relation does not imply the target.
             GroupPrivacyError: If ``group_size`` is above 1 and the curve is not
                 Gaussian-like.
-            InvalidArgumentError: If the relation is unknown, or a group is asked of
-                another one than ``unlearn``.
+            InvalidArgumentError: If the relation is unknown, or ``group_size`` is above
+                1 for any conversion but ``add_remove`` to ``unlearn``.
         """
         validate.one_of(ADJACENCIES, adjacency=adjacency)
         validate.integer(at_least=1, group_size=group_size)
@@ -339,7 +338,7 @@ class RdpCurve:
         return rdp_to_delta(self.orders, self.values, epsilon)
 
     def __eq__(self, other: object) -> bool:
-        """Tell whether orders, values (bit for bit) and relation are the same."""
+        """Return whether orders, values (bitwise) and relation are identical."""
         return isinstance(other, RdpCurve) and self._key() == other._key()
 
     def __hash__(self) -> int:
@@ -398,10 +397,10 @@ class RdpCurve:
 def curve_of(
     mechanism: Mechanism, orders: Sequence[float] = DEFAULT_ORDERS
 ) -> RdpCurve:
-    """Return what a mechanism costs: all its steps, if it has several.
+    """Return the RDP curve of a mechanism, composed over all its steps.
 
     Args:
-        mechanism: What happened.
+        mechanism: The noise mechanism.
         orders: Rényi orders, A of them.
 
     Returns:

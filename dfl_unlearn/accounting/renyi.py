@@ -1,7 +1,6 @@
-r"""Rényi bounds as numbers: what a Gaussian costs, and what bounds say as epsilon.
+r"""RDP of the Gaussian mechanism, and conversion of RDP arrays to (epsilon, delta).
 
-Every number here errs upwards: formulas are followed by a step of a few units in the
-last place.
+All results are rounded up by a few units in the last place.
 
 References:
     Mironov (2017), Rényi differential privacy.
@@ -39,7 +38,8 @@ class EpsilonResult:
         epsilon: Upper bound, at least 0; infinite when the curve proves nothing.
         order: The Rényi order of the smallest bound.
         order_at_edge: Whether that order is the first or last of the grid, so that a
-            wider grid might give less. Never set for an epsilon of 0 or infinity.
+            wider grid might give a smaller epsilon. Never set for an epsilon of 0 or
+            infinity.
     """
 
     epsilon: float
@@ -47,7 +47,7 @@ class EpsilonResult:
     order_at_edge: bool
 
     def __str__(self) -> str:
-        """Return the number with what a reader must know about it."""
+        """Return epsilon, with a caveat where one applies."""
         if self.epsilon == 0:
             return "0 (total variation ≤ δ)"
         edge = " (order grid exhausted: bound may be loose)"
@@ -59,8 +59,8 @@ def rdp_gaussian(orders: ArrayLike, noise_multiplier: float) -> NDArray[np.float
 
     Args:
         orders: Rényi orders, each above 1, shape ``(A,)``.
-        noise_multiplier: Noise std over sensitivity, at least 0; 0 costs infinity at
-            every order, infinity (a shift of 0) costs nothing.
+        noise_multiplier: Noise std over sensitivity, at least 0; 0 gives an infinite
+            cost at every order, and infinity (sensitivity 0) gives 0.
 
     Returns:
         The divergences rounded up, shape ``(A,)``.
@@ -95,7 +95,7 @@ def rdp_to_epsilon(
         orders: Rényi orders, each above 1, shape ``(A,)``.
         values: Bounds at these orders, shape ``(A,)``; infinite ones are skipped.
         delta: In [0, 1); at 0 the result is infinite unless all values are 0.
-        variation: Whether the bound on the total variation counts too.
+        variation: Whether to also use the total-variation bound.
 
     Returns:
         Epsilon rounded up, with its order.

@@ -1,19 +1,19 @@
-r"""What Gaussian noise costs when the data took part with a hidden probability only.
+r"""RDP of the Poisson-subsampled Gaussian mechanism.
 
-A record (or, in a token walk, the whole forget set) takes part in a step with
-probability q, by a coin that nobody sees, and noise is added whether it did or not:
+A sample (or, in a token walk, the entire forget set) enters a step with probability q.
+The choice is secret, and noise is added either way:
 
 .. math:: v(\alpha) = \frac{\ln A_\alpha}{\alpha - 1}, \quad
     A_\alpha = \mathbb{E}_{x \sim N(0, \nu^2)}\bigl[r(x)^\alpha\bigr], \quad
     r(x) = 1 - q + q\, e^{(2x - 1)/(2\nu^2)}.
 
-This bounds both directions of the divergence under ``add_remove`` (and under
-``unlearn`` where the step without the data is the reference's), by
-``docs/derivations.md`` D2; the tests integrate both. It is no bound when the sampled
-set is visible or has a fixed size, or when noise is added only in the steps that use
-the data.
+This bounds both directions of the divergence under ``add_remove``, and under
+``unlearn`` if the step without the data equals the reference's step
+(``docs/derivations.md`` D2; the tests integrate both directions). The bound does not
+hold if the batch is visible or has a fixed size, or if noise is added only in the steps
+that use the data.
 
-The formulas are those of Mironov, Talwar and Zhang, in forms that lose no digits:
+The formulas are those of Mironov, Talwar and Zhang, in numerically stable form:
 :math:`\mathbb{E}[r] = 1`, so that
 :math:`A_\alpha - 1 = \mathbb{E}[r^\alpha - 1 - \alpha(r - 1)]` has a non-negative
 integrand, and for integer orders only positive terms. Their alternating series for
@@ -37,8 +37,8 @@ from dfl_unlearn._base import validate
 from dfl_unlearn.accounting.renyi import rdp_gaussian
 from dfl_unlearn.errors import InvalidArgumentError, InvalidPrivacyParameterError
 
-_SAFETY = 1e-8  # over the errors measured against 30 digits: 1e-12, fractional 4e-9
-_LOWEST = 1.0001  # below it the integrand has too few digits; values grow with order
+_SAFETY = 1e-8  # exceeds the errors against 30 digits: 1e-12, fractional 4e-9
+_LOWEST = 1.0001  # the integrand is imprecise below this; values grow with the order
 _POINTS = 8001
 _MOST_POINTS = 200_001
 
@@ -50,10 +50,9 @@ def rdp_sampled_gaussian(
 
     Args:
         orders: Rényi orders, each finite and above 1, shape ``(A,)``.
-        rate: Probability q that the data takes part, in [0, 1]; 0 costs nothing, 1 is
-            the Gaussian mechanism.
-        noise_multiplier: Noise std over sensitivity, at least 0; 0 costs infinity,
-            infinity (a shift of 0) costs nothing.
+        rate: Sampling rate q, in [0, 1]; 0 costs nothing, 1 is the Gaussian mechanism.
+        noise_multiplier: Noise std over sensitivity, at least 0; 0 gives an infinite
+            cost, and infinity (sensitivity 0) gives 0.
 
     Returns:
         Upper bounds of both directions, shape ``(A,)``: above the exact divergence by
@@ -108,7 +107,7 @@ def _values(orders: tuple[float, ...], rate: float, noise: float) -> tuple[float
             log_moment = _fenced(order, at, rate, noise)
         value = max(log_moment, 0.0) / (max(order, _LOWEST) - 1) * (1 + _SAFETY)
         values.append(math.nextafter(value, math.inf))
-    # Rounding may not make a higher order cheaper.
+    # Keep the values non-decreasing in the order despite rounding.
     return tuple(np.maximum.accumulate(values).tolist())
 
 
@@ -141,11 +140,11 @@ def _fenced(
 
 
 def _log_moment_fractional(order: float, rate: float, noise: float) -> float:
-    """Return ln A by the trapezoid rule, NaN where its points would not suffice.
+    """Return ln A by the trapezoid rule, or NaN if it needs too many points.
 
-    The integrand is analytic in a strip of half-width pi nu^2 around the real line (the
-    zeros of r bound it) and has Gaussian tails, so the error falls exponentially in
-    both over the distance of the points.
+    The integrand is analytic in a strip of half-width pi nu^2 around the real line
+    (bounded by the zeros of r) and has Gaussian tails, so the error decays
+    exponentially in the ratio of both widths to the step size.
     """
     low, high = -14 * noise, 14 * noise + order
     with np.errstate(over="ignore"):

@@ -1,8 +1,8 @@
-"""When a random batch hides who was in it, and when it does not.
+"""Conditions for privacy amplification by subsampling.
 
-Sampling lowers the price of noise only under conditions that a program cannot see in
-the numbers. They are asked for here, and a missing one is refused: a shuffled epoch, a
-batch of fixed size or a weighted draw costs what noise without sampling does.
+Subsampling reduces the privacy cost only under conditions that cannot be inferred from
+the parameters. The caller must state them, and an error is raised if one is not met:
+shuffled, fixed-size and weighted batches are accounted without amplification.
 """
 
 from typing import Literal, get_args
@@ -16,12 +16,12 @@ SAMPLINGS: tuple[Sampling, ...] = get_args(Sampling)
 
 _WHY = {
     "shuffled": "batches of a shuffled epoch depend on each other",
-    "fixed_size": "in a batch of fixed size one record's place depends on the others",
-    "weighted": "records with large weights join far more often than the rate says",
+    "fixed_size": "in a batch of fixed size, samples are not drawn independently",
+    "weighted": "samples with large weights are drawn far more often than the rate says",
 }
-_SEEN = "whoever sees a batch knows whether the record joined it"
-_SILENT = "steps without noise show that nothing joined"
-_TOGETHER = "a record that joins once joins everywhere, so costs do not add up"
+_SEEN = "an observer of a batch knows whether the sample is in it"
+_SILENT = "steps without noise reveal that the batch was empty"
+_TOGETHER = "a sample in a shared batch is in all of its uses, so costs do not add up"
 
 
 def sampled_gaussian(
@@ -35,21 +35,23 @@ def sampled_gaussian(
     batches_shared: bool = False,
     adjacency: Adjacency = "add_remove",
 ) -> SampledGaussianMechanism:
-    """Return noisy steps on Poisson samples, if they are what the bound needs.
+    """Return a Poisson-subsampled Gaussian mechanism if its conditions are met.
 
-    An empty batch is a legal step: it adds noise and is charged as any other. What the
-    caller says of sampling and noise is believed; nothing here can check it.
+    An empty batch is a valid step: it adds noise and spends budget like any other. The
+    caller's statements about sampling and noise are trusted; they cannot be checked
+    here.
 
     Args:
-        rate: Probability of every record to join a step, in [0, 1].
+        rate: Probability that a sample enters a step, in [0, 1].
         noise_multiplier: Noise std over sensitivity, at least 0.
         steps: Number of steps, at least 1, empty ones included.
-        sampling: How a step's batch is drawn: ``poisson`` is a coin of its own for
-            every record in every step.
-        batches_hidden: Whether no observer learns who was in a batch.
-        noise_every_step: Whether noise is added in every step that a record might have
-            joined, also in those that none did.
-        batches_shared: Whether one batch, or one coin, serves several peers or steps.
+        sampling: How a batch is drawn; ``poisson`` includes every sample independently
+            in every step.
+        batches_hidden: Whether the batches are hidden from all observers.
+        noise_every_step: Whether noise is added in every step that a sample could have
+            entered, including empty ones.
+        batches_shared: Whether several peers or steps share one batch or one sampling
+            decision.
         adjacency: ``add_remove``, or ``unlearn`` where the reference is the same steps
             without the data.
 
@@ -82,9 +84,9 @@ def sampled_gaussian(
     ):
         if got != needed:
             raise SubsamplingAssumptionError(
-                f"{name}: must be {needed!r} to charge less for sampling, got {got!r}; "
-                f"{why}. Charge the steps with rate=1, or draw every record by a "
-                "hidden coin of its own"
+                f"{name}: must be {needed!r} for amplification by subsampling, got "
+                f"{got!r}; {why}. Account for the steps with rate=1, or use Poisson "
+                "sampling with hidden batches"
             )
     return SampledGaussianMechanism(
         rate=rate, noise_multiplier=noise_multiplier, steps=steps, adjacency=adjacency

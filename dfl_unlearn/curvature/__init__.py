@@ -1,1 +1,1 @@
-"""Second-order information as linear operators, and solvers over them."""
+"""Hessian and Fisher information operators, and solvers that use them."""

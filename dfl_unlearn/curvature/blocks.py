@@ -1,9 +1,9 @@
-r"""Fisher information as dense blocks: one per layer, or one for the whole model.
+r"""Block-diagonal Fisher information: a dense block per layer, or one for the model.
 
-:math:`\hat H_l = \sum_r w_r E[g_{rl} g_{rl}^\top] + (\lambda + \gamma) I`, with
-:math:`g_{rl}` the part of a row's gradient that belongs to layer l and labels of the
-model or of the data (``curvature.samples``). What lies between layers is left out; one
-block over all of a linear model, with the model's labels, is its Hessian.
+:math:`\hat H_l = \sum_r w_r E[g_{rl} g_{rl}^\top] + (\lambda + \gamma) I`, where
+:math:`g_{rl}` is the part of sample r's gradient in layer l, with labels from the model
+or from the data (``curvature.samples``). Terms between layers are dropped. For a linear
+model, a single block with the model's labels equals the Hessian.
 """
 
 from dataclasses import dataclass
@@ -18,16 +18,16 @@ from dfl_unlearn.errors import NonPositiveCurvatureError, UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 
 MAX_DENSE = 4096
-"""Largest side of a dense block: 128 MB, and as much for its factor."""
+"""Largest dimension of a dense block: 128 MB, and as much for its Cholesky factor."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Block:
-    """A run of parameters that share a dense block.
+    """A contiguous range of parameters that share a dense block.
 
     Attributes:
-        name: Of the layer; empty for the module itself or the whole model.
-        begin: First of its entries in the flat vector.
+        name: Name of the layer; empty for the root module or the entire model.
+        begin: Index of its first entry in the flat vector.
         end: One after its last entry.
     """
 
@@ -42,13 +42,13 @@ class Block:
 
 
 def layer_blocks(model: FlatModel) -> tuple[Block, ...]:
-    """Return the parameters of every layer: weight and bias of one module together.
+    """Return one block per layer, with the weight and bias of a module together.
 
     Args:
         model: The model.
 
     Returns:
-        Blocks in the order of the flat vector; they cover it.
+        Blocks that cover the flat vector, in its order.
     """
     found = []
     for name, group in groupby(model.segments, key=lambda key: key.rpartition(".")[0]):
@@ -66,11 +66,11 @@ def whole_block(model: FlatModel) -> tuple[Block, ...]:
 
 
 def check_blocks(blocks: tuple[Block, ...], max_dense: int = MAX_DENSE) -> None:
-    """Refuse blocks that are too large to be dense.
+    """Reject blocks that are too large to store densely.
 
     Args:
         blocks: The blocks.
-        max_dense: Largest side.
+        max_dense: Largest block dimension.
 
     Raises:
         UnsupportedModelError: Naming the first block that is larger.
@@ -90,8 +90,8 @@ def positive_factor(matrix: Tensor, what: str, damping: float) -> Tensor:
 
     Args:
         matrix: Symmetric, shape ``(n, n)`` float64.
-        what: Its name in the error.
-        damping: As the caller set it, for the error.
+        what: Name of the matrix, for the error message.
+        damping: The user's damping, for the error message.
 
     Returns:
         The lower factor.
@@ -117,10 +117,10 @@ class BlockFisher:
     """Dense blocks of the Fisher information, plus l2 and damping.
 
     Attributes:
-        blocks: Where they lie.
+        blocks: The parameter ranges.
         matrices: One per block, damped, shape ``(n, n)`` float64.
         factors: Their Cholesky factors.
-        rows: Per-sample gradients that it took.
+        rows: Number of per-sample gradients computed.
     """
 
     blocks: tuple[Block, ...]
@@ -142,13 +142,13 @@ class BlockFisher:
         """Compute the blocks at a point.
 
         Args:
-            objective: Whose rows and weights to use.
+            objective: Provides the samples and their weights.
             theta: The point, shape ``(P,)``.
             damping: Added to the diagonal, >= 0.
             labels: ``model`` for the true Fisher information, ``data`` for the
                 empirical one.
             blocks: Which parameters share a block; None is one block per layer.
-            max_dense: Largest side of a block.
+            max_dense: Largest block dimension.
 
         Returns:
             The operator.
@@ -182,7 +182,7 @@ class BlockFisher:
 
     @property
     def floats(self) -> int:
-        """Numbers that peers must add up to have it: the sum of squared sides."""
+        """Number of floats to all-reduce: the total size of the blocks."""
         return sum(block.size**2 for block in self.blocks)
 
     def __matmul__(self, vector: Tensor) -> Tensor:

@@ -1,12 +1,12 @@
-r"""Smoothness and gradient bounds: proven, or estimated by looking.
+r"""Proven and estimated smoothness constants and gradient bounds.
 
-An estimate is what was seen at some points along some directions; the constant of a
-theorem holds everywhere. Both estimates of published code are far too small for a
-network: a random direction sees about :math:`\|H\|_F / \sqrt P`, not the largest
-eigenvalue, and the gradient of a minibatch averages out what one row does; on a small
-network they were 18 times too small. A bound on a trajectory grows like
-:math:`e^{\eta L T}`, so that the error of L is exponential in it. Whatever comes from
-here is marked ``estimated``, which makes every certificate that uses it ``heuristic``.
+An estimate covers some points and directions, whereas the constant of a theorem must
+hold everywhere. Both estimators in published code are far too small for a neural
+network: a random direction gives about :math:`\|H\|_F / \sqrt P` instead of the largest
+eigenvalue, and a minibatch gradient averages out single samples. On a small network
+they were 18 times too small. A trajectory bound grows like :math:`e^{\eta L T}`, so an
+error in L enters exponentially. Estimates are marked ``estimated``, which makes every
+certificate that uses them ``heuristic``.
 """
 
 from collections.abc import Callable
@@ -29,7 +29,7 @@ from dfl_unlearn.rng import RngTree
 SmoothnessMethod = Literal["power", "secant"]
 
 Count = Callable[[int], None]
-"""Told how many gradients of single samples (or products with them) were taken."""
+"""Callback that receives a count of per-sample gradients or products."""
 
 
 def largest_eigenvalue(
@@ -37,14 +37,14 @@ def largest_eigenvalue(
 ) -> float:
     """Estimate the largest eigenvalue by power iteration.
 
-    The estimate approaches the eigenvalue **from below**: it is no proven bound, and a
-    step size taken from it needs some slack.
+    The estimate converges **from below**, so it is not a proven bound, and a step size
+    derived from it needs a margin.
 
     Args:
         operator: A symmetric positive semi-definite operator.
         size: Its dimension P.
-        rng: Draws the start, purpose ``method``.
-        iterations: Products to take.
+        rng: Draws the initial vector, purpose ``method``.
+        iterations: Number of matrix-vector products.
 
     Returns:
         The Rayleigh quotient of the last iterate.
@@ -60,10 +60,10 @@ def largest_eigenvalue(
 
 
 def proven_smoothness(objective: Objective) -> float | None:
-    """Return a bound on the Hessian's eigenvalues, for any of the rows as well.
+    """Return a proven bound on the Hessian's eigenvalues, valid for any batch.
 
     Args:
-        objective: Its rows, weights and l2.
+        objective: Provides the samples, their weights and l2.
 
     Returns:
         At least the largest eigenvalue of the Hessian at every point, of the objective
@@ -101,27 +101,26 @@ def estimate_smoothness(
 ) -> Assumption:
     r"""Estimate L of the mean loss, l2 term included, at the given points.
 
-    ``power``: the eigenvalue of the Hessian that is largest in size, by power
-    iteration; approached from below. ``secant``: the largest
-    :math:`\|\nabla f(\theta + \xi) - \nabla f(\theta)\| / \|\xi\|` over random
-    :math:`\xi`, as published code has it at the final parameters alone;
-    far below the eigenvalue for a network.
+    ``power`` finds the Hessian eigenvalue of largest magnitude by power iteration, from
+    below. ``secant`` takes the largest :math:`\|\nabla f(\theta + \xi) - \nabla
+    f(\theta)\| / \|\xi\|` over random :math:`\xi`, as published code does at the final
+    parameters only; for a neural network this is far below the eigenvalue.
 
     Args:
         model: The model.
-        params: Points of a trajectory, ``(S, P)``, or one, ``(P,)``; the largest value
-            counts.
-        data: Rows of the mean.
+        params: Points of a trajectory, ``(S, P)``, or one point, ``(P,)``; the maximum
+            over them is used.
+        data: The samples of the mean loss.
         rng: Draws directions, purpose ``method``.
-        method: How to look.
+        method: The estimator.
         iterations: Products per point, with ``power``.
         draws: Directions per point, with ``secant``.
-        radius: Standard deviation of each number of xi, with ``secant``.
+        radius: Standard deviation of each entry of xi, with ``secant``.
         safety: Factor >= 1 on the result.
-        count: Told what was computed, so that the caller's cost has it.
+        count: Callback for the caller's cost accounting.
 
     Returns:
-        The constant, source ``estimated``; nothing certified rests on it.
+        The constant, with source ``estimated``, which cannot support a guarantee.
     """
     validate.one_of(get_args(SmoothnessMethod), method=method)
     validate.integer(at_least=1, iterations=iterations, draws=draws)
@@ -137,7 +136,7 @@ def estimate_smoothness(
                 told(operator.rows)
                 size = float(torch.linalg.vector_norm(v))
                 largest = max(largest, size)
-                if size == 0:  # the start lies where the Hessian is 0
+                if size == 0:  # the vector is in the Hessian's null space
                     break
             continue
         base = objective.gradient(theta)
@@ -158,7 +157,7 @@ def estimate_smoothness(
         value=safety * largest,
         source="estimated",
         note=f"{how} at each of {len(points)} states of the mean loss of "
-        f"{objective.rows} rows, times {safety:g}; no bound elsewhere",
+        f"{objective.rows} samples, times {safety:g}; not a bound at other points",
     )
 
 
@@ -176,18 +175,18 @@ def estimate_gradient_bound(
 
     Args:
         model: The model.
-        params: Points of a trajectory, ``(S, P)``, or one, ``(P,)``; the largest value
-            counts.
-        data: Rows whose gradients are taken.
-        per_sample: Look at every row's gradient, as theorems need; False looks at means
-            over minibatches, as published code does, and misses what one
-            row may do.
-        batch_size: Rows per minibatch, in the order of the data.
+        params: Points of a trajectory, ``(S, P)``, or one point, ``(P,)``; the maximum
+            over them is used.
+        data: The samples.
+        per_sample: Use per-sample gradients, as the theorems require. False uses
+            minibatch means, as published code does, which underestimates single
+            samples.
+        batch_size: Samples per minibatch, in the order of the data.
         safety: Factor >= 1 on the result.
-        count: Told what was computed, so that the caller's cost has it.
+        count: Callback for the caller's cost accounting.
 
     Returns:
-        The constant, source ``estimated``; nothing certified rests on it.
+        The constant, with source ``estimated``, which cannot support a guarantee.
     """
     validate.of_type(bool, per_sample=per_sample)
     validate.integer(at_least=1, batch_size=batch_size)
@@ -205,13 +204,13 @@ def estimate_gradient_bound(
                 mean = _mean_of(model, part).gradient(theta) - model.l2 * theta
                 largest = max(largest, float(mean.norm()))
         told(objective.rows)
-    what = "single rows" if per_sample else f"minibatches of {batch_size} rows"
+    what = "single samples" if per_sample else f"minibatches of {batch_size} samples"
     return Assumption(
         name="gradient bound (L)",
         value=safety * largest,
         source="estimated",
         note=f"largest gradient of {what} at {len(points)} states, {objective.rows} "
-        f"rows in all, times {safety:g}; no bound elsewhere",
+        f"samples in total, times {safety:g}; not a bound at other points",
     )
 
 
@@ -229,7 +228,7 @@ def _looking(
     safety: float,
     count: Count | None,
 ) -> tuple[Objective, Tensor, Count]:
-    """Check what both estimates take; return objective, points ``(S, P)``, counter."""
+    """Validate the arguments; return objective, points ``(S, P)`` and callback."""
     validate.number(at_least=1, safety=safety)
     points = params.detach().double()
     points = points[None] if points.ndim == 1 else points
@@ -240,6 +239,6 @@ def _looking(
         )
     if not len(data):
         raise InvalidArgumentError(
-            "data: must have at least one row, got none; look at the training rows"
+            "data: must have at least one sample, got none; pass the training samples"
         )
     return _mean_of(model, data), points, count or (lambda _: None)

@@ -7,26 +7,26 @@ matrix for convolution layers* (2016).
 ======================  ==========================================================
 symbol                  name here
 ======================  ==========================================================
-:math:`\bar a`          what a layer's matrix is applied to, a 1 appended for a bias
-:math:`g`               derivative of a row's loss in what the matrix gives
+:math:`\bar a`          input of a layer's matrix, with a 1 appended for a bias
+:math:`g`               gradient of a sample's loss in the layer's output
 :math:`A`, :math:`G`    ``inputs`` and ``outputs`` of ``KroneckerBlock``
 :math:`\pi`             ``balance``
 :math:`\lambda+\eta`    l2 and damping
 ======================  ==========================================================
 
-With row weights w, their sum S and T positions per row (1 for a linear layer on
-vectors, the pixels of its output for a convolution):
+With sample weights w, their sum S and T positions per sample (1 for a linear layer on
+vectors, the output pixels for a convolution):
 
 .. math::
    A = \sum_r \tfrac{w_r}{S} \sum_t \bar a_{rt} \bar a_{rt}^\top, \qquad
    G = \sum_r w_r \tfrac1T \sum_t E[g_{rt} g_{rt}^\top], \qquad
    \hat H_l = (A + \pi \sqrt{d}\, I) \otimes (G + \sqrt{d} / \pi\, I),
 
-d being l2 plus damping and :math:`\pi^2` the mean eigenvalue of A over that of G. The
-product stands for the layer's block of the Fisher information: exact for one row with
-one position, else it takes inputs and derivatives as independent; nothing bounds the
-error. Labels are the model's own, in exact expectation (``curvature.samples``); the
-source draws one.
+Here d is l2 plus damping, and :math:`\pi^2` is the mean eigenvalue of A over that of G.
+The product approximates the layer's block of the Fisher information. It is exact for
+one sample with one position; otherwise it treats inputs and gradients as independent,
+and the error is unbounded. The expectation over the model's labels is exact
+(``curvature.samples``), whereas the paper samples one label.
 """
 
 from dataclasses import dataclass
@@ -66,14 +66,14 @@ class KroneckerBlock:
     def of(
         cls, layer: MatrixLayer, a: Tensor, g: Tensor, *, l2: float, damping: float
     ) -> "KroneckerBlock":
-        """Damp and factor what a layer's rows gave.
+        """Add damping to a layer's Kronecker factors and factorize them.
 
         Args:
             layer: Its parameters.
             a: A, shape ``(a, a)``.
             g: G, shape ``(b, b)``.
-            l2: Of the objective.
-            damping: As the caller set it.
+            l2: The objective's l2 coefficient.
+            damping: The user's damping.
 
         Returns:
             The block.
@@ -98,7 +98,7 @@ class KfacFisher:
     Attributes:
         blocks: One per layer; together they cover the model.
         size: P.
-        rows: Per-sample gradients that it took.
+        rows: Number of per-sample gradients computed.
     """
 
     blocks: tuple[KroneckerBlock, ...]
@@ -110,7 +110,7 @@ class KfacFisher:
         """Compute the factors at a point.
 
         Args:
-            objective: Whose rows and weights to use.
+            objective: Provides the samples and their weights.
             theta: The point, shape ``(P,)``.
             damping: Added to l2, >= 0.
 
@@ -152,7 +152,7 @@ class KfacFisher:
 
     @property
     def floats(self) -> int:
-        """Numbers that peers must add up to have it: the factors' squared sides."""
+        """Number of floats to all-reduce: the total size of the factors."""
         return sum(len(b.inputs) ** 2 + len(b.outputs) ** 2 for b in self.blocks)
 
     def __matmul__(self, vector: Tensor) -> Tensor:
@@ -175,7 +175,7 @@ class KfacFisher:
 
 
 def check_kfac(model: FlatModel) -> tuple[MatrixLayer, ...]:
-    """Refuse a model that Kronecker factors are not defined for here.
+    """Check that a model supports K-FAC, and return its layers.
 
     Args:
         model: The model.
@@ -205,16 +205,16 @@ def balance(a: Tensor, g: Tensor) -> float:
 
 
 def factor_shape(layer: MatrixLayer) -> tuple[int, int]:
-    """Return the sides of A and of G."""
+    """Return the dimensions of A and G."""
     outputs = layer.weight.shape[0]
     return layer.weight.size // outputs + (layer.bias is not None), outputs
 
 
 def total_loss(outputs: Tensor, labels: Tensor) -> Tensor:
-    """Return the sum of the losses of what ``predict`` gave.
+    """Return the summed loss of the outputs of ``predict``.
 
-    Rows do not influence each other, so its gradient in a layer's outputs is that of
-    each row's own loss.
+    Samples are independent, so the gradient in a layer's outputs is the per-sample
+    gradient.
     """
     if labels.is_floating_point():
         return 0.5 * (outputs - labels).square().sum()

@@ -1,13 +1,13 @@
-r"""A linear model's Hessian as one Kronecker product, to precondition with.
+r"""Kronecker approximation of a linear model's Hessian, used as a preconditioner.
 
-The Hessian is :math:`\sum_r w_r S_r \otimes x_r x_r^\top + \lambda I`, with :math:`S_r`
-the curvature of row r's loss in the C outputs. It is replaced by
+The Hessian is :math:`\sum_r w_r S_r \otimes x_r x_r^\top + \lambda I`, where
+:math:`S_r` is the Hessian of sample r's loss in the C outputs. It is replaced by
 :math:`G \otimes A + \lambda I`, where :math:`G = \sum_r w_r S_r` and A is the mean of
 :math:`x_r x_r^\top` under the weights :math:`w_r \operatorname{tr} S_r`. With one
-output that is the Hessian itself. With several it takes about :math:`C^2` times less
-work and bytes, and a few rows per input are as good as all.
+output this is exact. With several it needs about :math:`C^2` times less computation and
+memory, and a few samples per input dimension suffice.
 
-Work is told in per-sample gradients, each of which takes 2 P multiplications.
+Costs are measured in per-sample gradients of 2 P multiplications each.
 """
 
 from dataclasses import replace
@@ -21,23 +21,24 @@ from torch.nn import functional
 from dfl_unlearn.curvature.operators import Objective
 
 EIGH_PRODUCTS = 4
-"""Multiplications that eigenvectors take, over the cube of the matrix's side."""
+"""Multiplications of an n x n eigendecomposition, divided by n^3."""
 
 _ROWS_PER_INPUT = 5
 _LEAST_ROWS = 256
 
 
 class KroneckerHessian:
-    """The product for the objective of a linear model; call ``update`` first.
+    """Kronecker preconditioner for a linear model; call ``update`` first.
 
     Attributes:
-        floats: Numbers that peers add up for one update: a triangle of each factor.
-        update_cost: Work of forming and decomposing both, in per-sample gradients.
-        solve_cost: Work of one ``solve``, likewise.
+        floats: Floats to all-reduce per update: a triangle of each factor.
+        update_cost: Cost of forming and decomposing both factors, in per-sample
+            gradients.
+        solve_cost: Cost of one ``solve``, in the same unit.
     """
 
     def __init__(self, objective: Objective) -> None:
-        """Choose the rows and tell the cost; nothing is computed yet."""
+        """Select the samples and set the costs; no factor is computed yet."""
         assert objective._linear is not None
         self._layer = objective._linear
         outputs, size = self._layer.weight.shape[0], objective.model.size
@@ -50,7 +51,7 @@ class KroneckerHessian:
         products += EIGH_PRODUCTS * (inputs**3 + outputs**3)
         self.update_cost = ceil(products / (2 * size))
         self.solve_cost = inputs + outputs
-        # Where the entries of the matrix [weight, bias] lie in a flat vector, and back.
+        # Index maps between the matrix [weight, bias] and the flat vector.
         flat, slots = torch.arange(size), (self._layer.weight, self._layer.bias)
         self._places = np.column_stack([s.view(flat) for s in slots if s is not None])
         self._back = self._places.flatten().argsort()
@@ -87,7 +88,7 @@ class KroneckerHessian:
 
 
 def _thinned(objective: Objective, rows: int) -> Objective:
-    """Return at most so many rows, evenly spaced by weight and as heavy as all."""
+    """Subsample to at most ``rows`` samples, evenly by weight, keeping the total."""
     if objective.rows <= rows:
         return objective
     ends = objective.weights.cumsum()

@@ -1,8 +1,8 @@
-"""Closed forms of linear models: two products with the inputs per gradient.
+"""Closed-form gradients and Hessian products of linear models.
 
-Products and single operations are NumPy's: the first are about twice as fast as torch's
-on some CPUs, the others cost a fifth for the few rows of a token's visit. All numbers
-are float64.
+A gradient takes two matrix products with the inputs. NumPy is used because its products
+are about twice as fast as torch's on some CPUs, and its elementwise operations cost a
+fifth on the small batches of a token visit. All values are float64.
 """
 
 from collections.abc import Iterable, Iterator
@@ -17,14 +17,14 @@ from dfl_unlearn.models.stacks.linear import LinearLayer, LossName
 
 Floats = NDArray[np.float64]
 Chunks = Iterable[tuple[Tensor, Tensor, Tensor]]
-"""Inputs, labels and weights of some rows at a time; it can be read again."""
+"""A re-iterable of (inputs, labels, weights) chunks."""
 
 
 class LinearForms:
-    """A model that is one linear layer. Inputs are ``(B, ...)``, vectors ``(P,)``."""
+    """Closed forms for one linear layer; inputs are ``(B, ...)``, vectors ``(P,)``."""
 
     def __init__(self, layer: LinearLayer, loss: LossName) -> None:
-        """Find where weights and bias lie in a vector."""
+        """Locate the weight and bias in the flat vector."""
         w, b = layer.weight, layer.bias
         self.loss, self._shape = loss, w.shape
         self._weight = slice(w.offset, w.offset + w.size)
@@ -46,7 +46,7 @@ class LinearForms:
     ) -> Floats:
         """Return ``gradient`` for cross-entropy, up to rounding, in half the time.
 
-        Each class's outputs lie together, so that the softmax fills whole vectors.
+        Outputs are stored class by class, so that the softmax vectorizes well.
         """
         total, weight = np.zeros(len(theta)), theta[self._weight].reshape(self._shape)
         for x, y, w in chunks:
@@ -72,7 +72,7 @@ class LinearForms:
         return z
 
     def probabilities(self, x: Floats, theta: Floats) -> Floats:
-        """Return those of the classes, or of label 1; of numbers the predictions."""
+        """Return class probabilities, P(label 1), or regression predictions."""
         z = self.outputs(x, theta)
         if self.loss == "cross-entropy":
             return torch.from_numpy(z).softmax(1).numpy()
@@ -81,7 +81,7 @@ class LinearForms:
         return z
 
     def to_slope(self, p: Floats, y: NDArray[Any]) -> Floats:
-        """Turn probabilities into the losses' derivatives in the outputs, in place."""
+        """Convert probabilities to loss gradients in the outputs, in place."""
         if self.loss == "cross-entropy":
             p[np.arange(len(y)), y] -= 1
         else:
@@ -97,7 +97,7 @@ class LinearForms:
 
 
 class LinearCurvature:
-    """A linear model at one point: everything that its curvature reuses."""
+    """Curvature of a linear model at one point, with cached probabilities."""
 
     @np.errstate(all="ignore")
     def __init__(self, forms: LinearForms, chunks: Chunks, theta: Tensor) -> None:
@@ -148,7 +148,7 @@ class LinearCurvature:
 
     @np.errstate(all="ignore")
     def _summed(self, terms: Chunks) -> Tensor:
-        """Return the sum over rows of weight times factor times input."""
+        """Return the sum over samples of weight times factor times input."""
         total = torch.zeros(self._size, dtype=torch.float64)
         for x, factors, w in terms:
             outer = factors.mul_(w[:, None])

@@ -1,19 +1,21 @@
-r"""Refit a network to the rows that stay, by damped Fisher steps; nothing is proven.
+r"""Heuristic refit of a neural network to the retain set by natural-gradient steps.
 
-A network's Hessian has negative eigenvalues, and the retained loss is flat in just the
-directions that only forgotten rows have taught: minimizing it leaves a planted trigger
-in place. Training without those rows would not have left its start :math:`\theta_0`
-in such directions. So the model goes part of the way back, and then takes steps
+A neural network's Hessian has negative eigenvalues, and the retain loss is flat in
+exactly the directions learned only from the forget set, so minimizing it leaves a
+backdoor trigger in place. Training without the forget set would not have moved from the
+initial parameters :math:`\theta_0` in those directions. So the model is first moved
+part of the way back to :math:`\theta_0`, and then takes steps
 
 .. math:: -(F + (\lambda + \mu + \gamma) I)^{-1} (g + \gamma (\theta - \theta_0))
 
-with the gradient g of a batch and the Fisher information F of ``curvature.running``.
-What retained rows hold in place stays, and the rest decays. The pull :math:`\gamma`
-ends half way, and pauses while it costs too much of the fit. The damping :math:`\mu`
-rises where a step gains less than was predicted and falls where it gains as much: the
-rule of Levenberg and Marquardt, as in Martens and Grosse (2015). In the second half the
-learning rate decays to 0 and the damping can only rise: short steps always gain what
-was predicted, so the rule would cancel the decay and leave the noise of the batches in.
+with the batch gradient g and the Fisher information F of ``curvature.running``.
+Directions that the retain set constrains are preserved, and the others decay. The
+proximal term :math:`\gamma` ends halfway through, and is paused while the loss is too
+high. The damping :math:`\mu` follows the Levenberg-Marquardt rule, as in Martens and
+Grosse (2015): it rises if a step gains less than predicted and falls otherwise. In the
+second half the learning rate decays to 0 and the damping can only rise. Short steps
+always gain what was predicted, so the rule would otherwise cancel the decay and leave
+the minibatch noise in the result.
 
 The constants were chosen on digits, MNIST and Fashion-MNIST; see ``docs/newton.md``.
 """
@@ -30,7 +32,7 @@ from dfl_unlearn.curvature.quasi_newton import Spend
 from dfl_unlearn.curvature.running import RunningFisher
 from dfl_unlearn.errors import SolverDivergedError
 
-# Steps are as many as so many passes take, at least _STEPS; a budget may end them.
+# The run has _PASSES epochs, at least _STEPS steps; the budget may end it earlier.
 _STEPS = 100
 _PASSES = 5
 _BATCH_ROWS = (16, 128)
@@ -38,21 +40,21 @@ _UPDATE_EVERY = 10
 _RATE = 0.03
 _MOMENTUM = 0.7
 _FIRST_DAMPING = 0.03
-_LEAST_DAMPING = 5e-3  # below it, one rare sample can throw a fitted model far off
+_LEAST_DAMPING = 5e-3  # below this, one rare sample can derail a fitted model
 _WAY_BACK = 0.5
 _PULL = 0.3  # gamma over mu
-_TOLERATED = 0.15  # share of training's gain in loss that the pull may cost
+_TOLERATED = 0.15  # tolerated loss increase, as a fraction of training's decrease
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Refit:
-    """Where the steps led.
+    """The result of ``refit``.
 
     Attributes:
         theta: The last point, shape ``(P,)``.
         residuals: Norm of every step's gradient, on its batch.
-        losses: Of one batch of retained rows, before and after.
-        fits: Whether the loss rose by no more than is tolerated.
+        losses: Loss on one batch of the retain set, before and after.
+        fits: Whether the loss increase is within the tolerance.
     """
 
     theta: Tensor
@@ -70,15 +72,15 @@ def refit(
     generator: np.random.Generator,
     spend: Spend,
 ) -> Refit:
-    """Return a model that keeps of ``theta`` what the objective's rows support.
+    """Refit ``theta`` so that it keeps only what the objective's samples support.
 
     Args:
-        objective: The retained rows.
-        theta: The trained model, shape ``(P,)``; arithmetic is in its type.
-        origin: What training started from, shape ``(P,)``.
+        objective: The objective on the retain set.
+        theta: The trained model, shape ``(P,)``; its dtype is used throughout.
+        origin: The initial parameters of training, shape ``(P,)``.
         budget: Per-sample gradients after which no step begins; may be inf.
-        generator: Draws batches and the slopes of the Fisher information.
-        spend: Told of all work and of all sums.
+        generator: Draws the batches and the random probes of the Fisher information.
+        spend: Callback for computation and communication costs.
 
     Returns:
         The last point and how well it fits.
@@ -121,7 +123,7 @@ def refit(
 
 
 def _adapted(damping: float, gained: float, predicted: float) -> float:
-    """Return the next damping; a gain that is not a number is the worst."""
+    """Return the next Levenberg-Marquardt damping; a NaN gain counts as worst."""
     if gained >= 0.6 * predicted:
         return damping / 1.3
     if gained >= 0.25 * predicted:
@@ -130,7 +132,7 @@ def _adapted(damping: float, gained: float, predicted: float) -> float:
 
 
 class _Work:
-    """Mean losses and gradients of batches, l2 included, with their cost."""
+    """Computes batch losses and gradients (l2 included) and records their cost."""
 
     def __init__(self, spend: Spend) -> None:
         self._spend = spend
@@ -154,8 +156,8 @@ class _Work:
         (gradient,) = torch.autograd.grad(loss, leaf)
         if not gradient.isfinite().all():
             raise SolverDivergedError(
-                "model: must have finite gradients between its start and its trained "
-                f"weights, got others at a loss of {loss.item():g}; scale the inputs, "
-                "or use the protocol 'retrain'"
+                "model: must have finite gradients between its initial and trained "
+                f"weights, got non-finite ones at a loss of {loss.item():g}; scale "
+                "the inputs, or use the protocol 'retrain'"
             )
         return loss.item(), gradient

@@ -1,4 +1,4 @@
-r"""Newton's method on a weighted objective, with residuals that are bounds.
+r"""Newton's method on a weighted objective, with residuals that bound the error.
 
 For a :math:`\lambda`-strongly convex F any point satisfies
 :math:`\|\theta - \theta^*\| \le \|\nabla F(\theta)\| / \lambda`, however it was
@@ -18,14 +18,14 @@ from dfl_unlearn.curvature.solve import conjugate_gradient
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class NewtonPath:
-    """Where Newton's method went.
+    """The final point and the history of a run of Newton's method.
 
     Attributes:
         theta: The last point, shape ``(P,)`` float64.
         residuals: Gradient norm at the start and after every step.
-        gradients: Gradient evaluations over all rows; the preconditioner counts as
-            one per step.
-        solver_iterations: Hessian-vector products over all rows.
+        gradients: Full-batch gradient evaluations; the preconditioner counts as one per
+            step.
+        solver_iterations: Full-batch Hessian-vector products.
         solver_residuals: Relative residuals of all inner iterations.
     """
 
@@ -49,11 +49,11 @@ def newton_step(
 
     Args:
         objective: Gives the Hessian H.
-        theta: Where, shape ``(P,)``.
-        gradient: What is to be removed, shape ``(P,)``.
+        theta: The point, shape ``(P,)``.
+        gradient: The right-hand side, shape ``(P,)``.
         damping: Added to the diagonal, >= 0.
         tolerance: Relative residual of the linear solve.
-        max_iterations: Hessian-vector products allowed.
+        max_iterations: Maximum number of Hessian-vector products.
 
     Returns:
         The step, shape ``(P,)`` float64, and one residual per product.
@@ -82,18 +82,18 @@ def newton_minimize(
 ) -> NewtonPath:
     """Take Newton steps until the gradient norm is at most ``target``.
 
-    The linear solves are only as exact as the next step can use: a relative residual of
-    ``min(0.1, sqrt(|g|/|g0|))``, but never below what reaching the target needs. A step
-    that would raise the gradient norm is halved (up to 30 times).
+    The linear solves are inexact, with a relative residual of ``min(0.1,
+    sqrt(|g|/|g0|))`` but never tighter than the target requires. A step that would
+    raise the gradient norm is halved (up to 30 times).
 
     Args:
-        objective: What to minimize; strongly convex.
-        theta: Start, shape ``(P,)``.
+        objective: The strongly convex objective.
+        theta: Initial point, shape ``(P,)``.
         target: Gradient norm to reach.
-        least_steps: Steps taken even where the target is met before.
-        most_steps: Steps allowed; the caller compares the last residual to the target.
+        least_steps: Minimum number of steps, even if the target is already met.
+        most_steps: Maximum number of steps.
         damping: Added to the Hessian's diagonal.
-        max_iterations: Products allowed per linear solve.
+        max_iterations: Maximum number of products per linear solve.
 
     Returns:
         The path; its last residual may be above the target.
@@ -151,24 +151,23 @@ def descend(
 ) -> NewtonPath:
     """Take steps of an approximate Newton method until the gradient norm is small.
 
-    A step is halved (up to 30 times) until the slope along it is at most half as
-    steep upwards as it was downwards at the start: on a quadratic, at most half again
-    as far as the lowest point of the line, so F falls also where a surrogate
-    underestimates the curvature. The gradient's norm itself may grow on the way. Only
-    gradients are compared: values of F differ by less than rounding long before the
-    target is met.
+    A step is halved (up to 30 times) until the directional derivative at its end is at
+    most half the magnitude of that at its start. On a quadratic it then overshoots the
+    line minimum by at most 50 %, so F decreases even if a surrogate underestimates the
+    curvature. The gradient norm may grow along the way. Only gradients are compared,
+    because differences in F fall below rounding error long before the target is met.
 
     Args:
-        objective: What to minimize; strongly convex.
-        theta: Start, shape ``(P,)``.
-        direction: Gives the step for (theta, gradient, number of the step).
+        objective: The strongly convex objective.
+        theta: Initial point, shape ``(P,)``.
+        direction: Maps (theta, gradient, step index) to the step.
         target: Gradient norm to reach.
-        least_steps: Steps taken even where the target is met before.
-        most_steps: Steps allowed; the caller compares the last residual to the target.
+        least_steps: Minimum number of steps, even if the target is already met.
+        most_steps: Maximum number of steps; the caller checks the last residual.
 
     Returns:
-        The path, with the gradients of the line search alone; it ends early where a
-        direction does not lead down.
+        The path, counting only the gradients of the line search. It ends early if a
+        direction is not a descent direction.
     """
     theta = theta.double().clone()
     gradient = objective.gradient(theta)

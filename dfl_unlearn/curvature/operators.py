@@ -1,12 +1,12 @@
-r"""Objectives over weighted rows, their gradients, and curvature as linear operators.
+r"""Weighted objectives, their gradients, and curvature as linear operators.
 
-Everything here is a **sum with given row weights**:
-:math:`F(\theta) = \sum_r w_r \ell(\theta; z_r) + \frac{\lambda}{2}\|\theta\|^2`. A mean
-over peers of means over rows is the weights :math:`w_r = p_i / n_i`. Arithmetic is
-float64, whatever the model was trained in, and the sum runs in row order.
+Every objective is a **sum with given sample weights**: :math:`F(\theta) = \sum_r w_r
+\ell(\theta; z_r) + \frac{\lambda}{2}\|\theta\|^2`. A mean over peers of local means
+corresponds to :math:`w_r = p_i / n_i`. Arithmetic is float64 regardless of the training
+dtype, and the sum runs in sample order.
 
-Linear models have closed forms (``curvature.linear``). Other models go through
-automatic differentiation in chunks of rows.
+Linear models use closed forms (``curvature.linear``). Other models use automatic
+differentiation on chunks of samples.
 """
 
 import math
@@ -28,14 +28,12 @@ from dfl_unlearn.models.flat import FlatModel, LinearLayer
 from dfl_unlearn.models.modules.jacobian_products import plain_operations
 from dfl_unlearn.rng import RngTree
 
-_CACHE_BYTES = 2**29  # inputs are kept as float64 where they fit into this
+_CACHE_BYTES = 2**29  # inputs are cached as float64 up to this size
 _LARGEST_DIAGONAL = 4096
-
-Floats = NDArray[np.float64]
 
 
 class LinearOperator(Protocol):
-    """A symmetric matrix that is only ever multiplied."""
+    """A symmetric matrix that is accessed only through matrix-vector products."""
 
     @property
     def rows(self) -> int:
@@ -53,10 +51,10 @@ class Objective:
 
     Attributes:
         model: Gives the loss and l2.
-        inputs: All rows, shape ``(R, ...)``.
+        inputs: All samples, shape ``(R, ...)``.
         labels: Their labels, shape ``(R,)``.
-        weights: What each row counts, shape ``(R,)`` float64, >= 0; rows with weight 0
-            are left out.
+        weights: Sample weights, shape ``(R,)`` float64, >= 0; samples with weight 0 are
+            skipped.
     """
 
     model: FlatModel
@@ -66,7 +64,7 @@ class Objective:
 
     @cached_property
     def rows(self) -> int:
-        """Number of rows that count."""
+        """Number of samples with a positive weight."""
         return int((self.weights > 0).sum())
 
     def value(self, theta: Tensor) -> float:
@@ -91,7 +89,7 @@ class Objective:
         return total + self.model.l2 * theta
 
     def fast_gradient(self, theta: Tensor) -> Tensor:
-        """Return ``gradient`` up to rounding, where no stored run needs its bits."""
+        """Return ``gradient`` faster, but not bitwise identical to stored runs."""
         if self._forms is None or self._forms.loss != "cross-entropy":
             return self.gradient(theta)
         at = theta.double().numpy()
@@ -100,14 +98,14 @@ class Objective:
         return torch.from_numpy(total).add_(theta, alpha=self.model.l2)
 
     def gradient_on(self, theta: Tensor, rows: NDArray[np.int64]) -> Tensor:
-        """Return the gradient with the mean loss of some rows in place of the sum.
+        """Return the gradient of the mean loss of some samples, plus the l2 term.
 
         Args:
-            theta: Where, shape ``(P,)``.
-            rows: Numbers of at least one row; their weights here do not count.
+            theta: The point, shape ``(P,)``.
+            rows: Indices of at least one sample; their weights are ignored.
 
         Returns:
-            Shape ``(P,)``, float64; it includes the l2 term.
+            Shape ``(P,)``, float64.
         """
         weights = np.full(len(rows), 1.0 / len(rows))
         if self._forms is None or len(rows) > self.model.rows_at_a_time:
@@ -122,14 +120,14 @@ class Objective:
         return self._linear_gradient(self._forms, theta.double(), [chunk])
 
     def batch(self, generator: np.random.Generator, rows: int) -> "Objective":
-        """Return the objective of rows drawn at random; its mean is this one.
+        """Return a random minibatch objective, an unbiased estimate of this one.
 
         Args:
-            generator: Draws with replacement, each row as often as its weight says.
-            rows: How many.
+            generator: Draws samples with replacement, in proportion to their weights.
+            rows: The batch size.
 
         Returns:
-            Every drawn row weighs the same, and together as much as all rows here.
+            An objective with equal weights and the same total weight.
         """
         total = float(self.weights.sum())
         drawn = generator.choice(len(self.weights), rows, p=self.weights / total)
@@ -184,10 +182,10 @@ class Objective:
 
 @dataclass(frozen=True)
 class _Chunks:
-    """Rows that count, converted to float64 piece by piece.
+    """The samples with positive weight, converted to float64 chunk by chunk.
 
-    Pieces that are ``passing`` hold until the next one and share its memory: with new
-    memory for each, the allocator ends up with as much as all rows take.
+    If ``passing``, all chunks share one buffer and each is valid until the next. With a
+    new buffer per chunk, the allocator would end up holding memory for all samples.
     """
 
     inputs: Tensor
@@ -223,8 +221,8 @@ class HessianOperator:
     """The Hessian of an objective at a point, plus damping on the diagonal.
 
     Attributes:
-        objective: What is differentiated.
-        theta: Where, shape ``(P,)`` float64.
+        objective: The objective.
+        theta: The point, shape ``(P,)`` float64.
         damping: Added to the diagonal, >= 0.
     """
 
@@ -253,7 +251,7 @@ class HessianOperator:
         return total + shift * vector
 
     def _gradients(self) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield every chunk's gradient and the point that it can be derived by."""
+        """Yield each chunk's differentiable gradient and its leaf tensor."""
         for x, y, w in self.objective._chunks:
             leaf = self.theta.detach().requires_grad_()
             with plain_operations():
@@ -262,7 +260,7 @@ class HessianOperator:
 
     @cached_property
     def _kept(self) -> list[tuple[Tensor, Tensor]]:
-        """The gradient for all products, where one chunk is all there is."""
+        """The gradient graph, cached if there is only one chunk."""
         one = self.objective.rows <= self.objective.model.rows_at_a_time
         return list(self._gradients()) if one else []
 
@@ -292,13 +290,14 @@ class HessianOperator:
 class EmpiricalFisher:
     r"""The empirical Fisher information of an objective, plus l2 and damping.
 
-    :math:`\sum_r w_r g_r g_r^\top + (\lambda + \gamma) I`, multiplied without holding
-    single gradients: :math:`J^\top u`, one row of J per sample, is linear in u, so that
-    its product with v has the derivatives :math:`g_r^\top v`; a second pass sums.
+    :math:`\sum_r w_r g_r g_r^\top + (\lambda + \gamma) I`, multiplied without storing
+    per-sample gradients. With one row of J per sample, :math:`J^\top u` is linear in u,
+    so its product with v has the derivatives :math:`g_r^\top v`; a second pass sums
+    them.
 
     Attributes:
-        objective: Its rows and weights; labels are those of the data.
-        theta: Where, shape ``(P,)`` float64.
+        objective: Provides the samples, their labels and their weights.
+        theta: The point, shape ``(P,)`` float64.
         damping: Added to the diagonal, >= 0.
     """
 
@@ -331,12 +330,13 @@ class DiagonalFisher:
     r"""Diagonal of the Fisher information, plus l2 and damping.
 
     The entries are :math:`\sum_r w_r E_{y \sim p_\theta}[g_r(y)^2] + \lambda + \gamma`
-    with labels drawn from the **model**; linear models take the expectation exactly,
-    others draw one label per row. The labels of the **data** give the empirical Fisher.
+    with labels drawn from the **model**. The expectation is exact for linear models;
+    others draw one label per sample. The labels of the **data** give the empirical
+    Fisher.
 
     Attributes:
         values: The diagonal, shape ``(P,)`` float64.
-        rows: Per-sample gradients that it took.
+        rows: Number of per-sample gradients computed.
     """
 
     values: Tensor
@@ -357,13 +357,13 @@ class DiagonalFisher:
         """Compute the diagonal at a point.
 
         Args:
-            objective: Whose rows and weights to use.
+            objective: Provides the samples and their weights.
             theta: The point, shape ``(P,)``.
             damping: Added to every entry, >= 0.
             rng: Draws the labels, purpose ``method``.
             request: Request id that names the draw.
-            sparsify: Share in (0, 1] of the entries that are kept, the largest ones;
-                the others become ``damping``. None keeps all.
+            sparsify: Fraction in (0, 1] of the largest entries to keep; the others
+                become ``damping``. None keeps all.
             labels: ``model`` for the true Fisher information, ``data`` for the
                 empirical one.
 

@@ -1,14 +1,15 @@
-"""Minimize a strongly convex objective at one gradient a step: preconditioned L-BFGS.
+"""Preconditioned L-BFGS for strongly convex objectives, at one gradient per step.
 
 The difference of two gradients is the exact product of the step between them with the
-Hessian averaged along it. So every gradient also does what a Hessian product does for
-conjugate gradients, at half the work, and bounds the distance to the minimizer
-(``curvature.newton``): the search ends at the first point that is near enough. Nothing
-but gradients is asked of the model. A linear one also gets ``curvature.kronecker``.
+Hessian averaged along it. So each gradient does the job of a Hessian-vector product in
+conjugate gradients, at half the cost, and also bounds the distance to the minimizer
+(``curvature.newton``): the search stops at the first point that is close enough. Only
+gradients of the model are needed. Linear models are preconditioned by
+``curvature.kronecker``.
 
 Source: Nocedal (1980), *Updating quasi-Newton matrices with limited storage*. SciPy's
-version takes no preconditioner and compares values, which rounding hides near a tight
-target.
+version takes no preconditioner and compares function values, whose differences are lost
+to rounding near a tight target.
 """
 
 import math
@@ -24,17 +25,17 @@ from dfl_unlearn.curvature.kronecker import KroneckerHessian
 from dfl_unlearn.curvature.operators import Objective
 
 Spend = Callable[[str, int, int], None]
-"""Told of a sum over all peers: what, how many numbers, and the work that went with it
-in per-sample gradients."""
+"""Callback for each all-reduce: (kind, floats sent, per-sample gradients computed)."""
 
 _MOST_PAIRS = 100
 _MEMORY_FLOATS = 2**25  # for all pairs: 256 MB
-_MOST_TRIALS = 30  # of one step's length
-# In passes over the rows: factors this cheap are formed at once, dearer ones when the
-# search has taken as much itself; and they last at least so long.
+_MOST_TRIALS = 30  # per line search
+# In epochs: factors this cheap are formed at once, costlier ones once the search has
+# cost as much; and they are reused for at least this long.
 _CHEAP_FACTORS = 10
 _FACTORS_LAST = 20
-# A start within the target is still corrected: to this share, or for so many steps.
+# An initial point within the target is still improved, until its gradient norm falls to
+# this fraction or for this many steps.
 _LEAST_FALL = 0.1
 _ENOUGH_STEPS = 10
 
@@ -45,15 +46,15 @@ def quasi_newton_minimize(
     """Take steps until the gradient norm is at most ``target``.
 
     Args:
-        objective: What to minimize; strongly convex.
-        theta: Start, shape ``(P,)``.
+        objective: The strongly convex objective.
+        theta: Initial point, shape ``(P,)``.
         target: Gradient norm to reach.
-        most_steps: Steps allowed.
-        spend: Told of all work and of all sums.
+        most_steps: Maximum number of steps.
+        spend: Callback for computation and communication costs.
 
     Returns:
-        The last point, ``(P,)`` float64, and the norms of the gradient over all rows at
-        the start and after every step; the last may be above the target.
+        The last point, ``(P,)`` float64, and the full-batch gradient norms at the start
+        and after every step; the last may be above the target.
     """
     solving = 0
 
@@ -98,9 +99,10 @@ def _search(
     gradient: Tensor,
     move: Tensor,
 ) -> tuple[Tensor, Tensor] | None:
-    """Return a point along ``move`` that is not far past the lowest, and its gradient.
+    """Search along ``move`` for a point that is not far past the minimum.
 
-    - returns: None where rounding leaves no way down.
+    Returns:
+        The point and its gradient, or None if rounding leaves no descent.
     """
     down, length = -float(move @ gradient), 1.0
     for _ in range(_MOST_TRIALS if down > 0 else 0):
@@ -114,7 +116,7 @@ def _search(
 
 
 class _Inverse:
-    """An inverse Hessian: a first guess, scaled and mended by the last steps.
+    """The L-BFGS inverse Hessian: a scaled initial estimate plus recent updates.
 
     Both loops over the pairs are products with the inverse of the triangle that holds
     ``step[i] @ change[j]`` for i no later than j (Byrd, Nocedal and Schnabel 1994,
@@ -130,7 +132,7 @@ class _Inverse:
 
     @np.errstate(all="ignore")
     def learn(self, step: Tensor, change: Tensor) -> None:
-        """Take a pair in, in the place of the oldest one if all are taken."""
+        """Add a (step, gradient change) pair, replacing the oldest if full."""
         if not (curvature := float(step @ change)) > 0:
             return
         new = self._learnt % len(self._steps)

@@ -1,10 +1,10 @@
-r"""Fisher information of any network, averaged over the batches that were seen last.
+r"""Running average of the Fisher information of any neural network.
 
-Linear layers and plain convolutions get the Kronecker product of ``curvature.kfac``,
-with wide sides cut into diagonal blocks. It is kept in its eigenbasis, so that the
-damping may change at no cost. Every other parameter gets a diagonal: slopes drawn from
-the model's own law are independent and have mean 0, so the square of their sum over a
-batch estimates the sum of their squares.
+Linear layers and plain convolutions use the Kronecker product of ``curvature.kfac``,
+with large factors cut into diagonal blocks. It is stored in its eigenbasis, so the
+damping can change at no cost. Every other parameter gets a diagonal: gradients drawn
+from the model's predictive distribution are independent with mean 0, so the square of
+their sum over a batch estimates the sum of their squares.
 """
 
 from collections.abc import Iterator
@@ -23,8 +23,8 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.layers import MatrixLayer
 
 _WIDEST_BLOCK = 80
-_MOST_POSITIONS = 1024  # of one batch that go into a factor
-_NEWEST_SHARE = 0.5  # of the last batch in the average
+_MOST_POSITIONS = 1024  # per batch and factor
+_NEWEST_SHARE = 0.5  # weight of the latest batch in the average
 
 _Call = tuple[MatrixLayer, Tensor, Tensor]
 
@@ -33,9 +33,9 @@ class RunningFisher:
     """An approximate Fisher information of the mean loss; call ``update`` first.
 
     Attributes:
-        floats: Numbers that peers add up for one update.
-        update_cost: Work of the last update, in per-sample gradients.
-        solve_cost: Work of one ``solve``, likewise.
+        floats: Floats to all-reduce per update.
+        update_cost: Cost of the last update, in per-sample gradients.
+        solve_cost: Cost of one ``solve``, in the same unit.
     """
 
     def __init__(self, model: FlatModel) -> None:
@@ -52,7 +52,7 @@ class RunningFisher:
         batch: tuple[Tensor, Tensor],
         generator: np.random.Generator,
     ) -> None:
-        """Take a batch into the average, at the point ``theta`` of shape ``(P,)``."""
+        """Add a batch to the average, at the point ``theta`` of shape ``(P,)``."""
         rows, leaf = len(batch[1]), theta.detach().requires_grad_()
         with _first_calls(self._layers) as calls:
             drawn = _drawn_loss(self._model, leaf, batch, generator)
@@ -74,7 +74,7 @@ class RunningFisher:
             forward += len(written) * size
             solving += 2 * size * (a.width + g.width)
             self.floats += a.floats + g.floats - size
-        gradient = 3 * max(forward / rows, len(theta))  # its multiplications
+        gradient = 3 * max(forward / rows, len(theta))  # multiplications per gradient
         self.update_cost = rows + ceil(forming / gradient)
         self.solve_cost = ceil(solving / gradient)
 
@@ -99,7 +99,7 @@ class _Factor:
         self.width = self.floats = 0
 
     def update(self, rows: Tensor, scale: float, generator: np.random.Generator) -> int:
-        """Take in ``scale`` times the mean outer product; return multiplications."""
+        """Add ``scale`` times the mean outer product; return multiplications."""
         if len(rows) > _MOST_POSITIONS:
             rows = rows[generator.choice(len(rows), _MOST_POSITIONS, replace=False)]
         parts = rows.double().tensor_split(ceil(rows.shape[1] / _WIDEST_BLOCK), dim=1)
@@ -114,7 +114,7 @@ class _Factor:
         return len(rows) * self.floats + EIGH_PRODUCTS * len(parts) * self.width**3
 
     def turn(self, rows: Tensor, *, back: bool = False) -> Tensor:
-        """Return rows in the eigenbasis, or ``back`` from it."""
+        """Rotate rows into the eigenbasis, or ``back`` from it."""
         pairs = zip(rows.tensor_split(len(self._bases), 1), self._bases, strict=True)
         return torch.cat([part @ (u.T if back else u) for part, u in pairs], dim=1)
 
@@ -129,9 +129,9 @@ def _drawn_loss(
     batch: tuple[Tensor, Tensor],
     generator: np.random.Generator,
 ) -> Tensor:
-    """Return a sum over rows whose gradients have the Fisher information as variance.
+    """Return a random sum whose gradient's covariance is the Fisher information.
 
-    A loss of the user's has no law of labels; it gets the empirical information.
+    A custom loss has no label distribution, so it gets the empirical Fisher.
     """
     custom = model.loss_name == "custom"
     out = (
@@ -146,7 +146,7 @@ def _drawn_loss(
 
 
 def _factored_layers(model: FlatModel) -> list[MatrixLayer]:
-    """Return the layers that apply one matrix of their own."""
+    """Return the linear and ungrouped convolutional layers with unshared weights."""
     found = []
     for name, module in model.modules():
         prefix = f"{name}." if name else ""
@@ -163,14 +163,14 @@ def _factored_layers(model: FlatModel) -> list[MatrixLayer]:
 
 @contextmanager
 def _first_calls(layers: list[MatrixLayer]) -> Iterator[list[_Call]]:
-    """Note what layers read and write; they may be called often, or never."""
+    """Record the input and output of the first call, if any, of each layer."""
     calls: list[_Call] = []
 
     def note(layer: MatrixLayer, _: nn.Module, args: Any, output: Tensor) -> Tensor:
         first = all(layer is not seen for seen, _, _ in calls)
         if first and args and output.requires_grad and output.numel():
             calls.append((layer, args[0].detach().clone(), output))
-        return output.clone()  # an activation in place must leave ours as it is
+        return output.clone()  # protects ours from in-place activations
 
     with ExitStack() as hooks:
         for layer in layers:
@@ -181,7 +181,7 @@ def _first_calls(layers: list[MatrixLayer]) -> Iterator[list[_Call]]:
 
 
 def _read(layer: MatrixLayer, inputs: Tensor) -> Tensor:
-    """Return what the matrix is applied to, one row for each sample and position."""
+    """Return a layer's inputs, one row per sample and position."""
     module = layer.module
     if isinstance(module, nn.Conv2d):
         kernel, dilation, padding = module.kernel_size, module.dilation, module.padding
@@ -194,7 +194,7 @@ def _read(layer: MatrixLayer, inputs: Tensor) -> Tensor:
 
 
 def _written(layer: MatrixLayer, slopes: Tensor) -> Tensor:
-    """Return slopes in what the matrix gives, one row for each sample and position."""
+    """Return a layer's output gradients, one row per sample and position."""
     if isinstance(layer.module, nn.Conv2d):
         slopes = slopes.movedim(-3, -1)
     return slopes.reshape(-1, slopes.shape[-1])

@@ -1,12 +1,12 @@
-r"""Gradients of single samples, with the labels of the data or with the model's own.
+r"""Per-sample gradients, with labels from the data or from the model.
 
-The empirical Fisher information takes each row's gradient at its label in the data; the
-true one takes the expectation over labels drawn from the model,
-:math:`E_{y \sim p_\theta}[g(y) g(y)^\top]`. Here that expectation is exact: a row
-comes once for every class, weighted by the class's probability; a regression has unit
-variance, so one pseudo-label at distance 1 from the prediction gives the same outer
-product. For the known losses the true Fisher information is the Gauss-Newton matrix
-(Martens, *New insights and perspectives on the natural gradient method*, 2020).
+The empirical Fisher information takes each sample's gradient at its true label; the
+true Fisher takes the expectation over labels drawn from the model, :math:`E_{y \sim
+p_\theta}[g(y) g(y)^\top]`. Here that expectation is exact: a sample appears once per
+class, weighted by the class probability. A regression has unit variance, so one
+pseudo-label at distance 1 from the prediction gives the same outer product. For the
+built-in losses the true Fisher information is the Gauss-Newton matrix (Martens, *New
+insights and perspectives on the natural gradient method*, 2020).
 """
 
 from collections.abc import Iterator
@@ -24,19 +24,18 @@ if TYPE_CHECKING:
 
 Labels = Literal["data", "model"]
 
-PART_ROWS = 64  # rows whose gradients are held at once
+PART_ROWS = 64  # samples whose gradients are in memory at once
 
 
 def check_labels(model: FlatModel, labels: Labels) -> None:
-    """Refuse to take the expectation over labels of a model that has no such law.
+    """Reject model-drawn labels for a loss without a label distribution.
 
     Args:
         model: The model.
-        labels: Whose labels are asked for.
+        labels: Source of the labels.
 
     Raises:
-        UnsupportedModelError: If the loss is one of your own and labels are the
-            model's.
+        UnsupportedModelError: If the loss is custom and ``labels`` is ``model``.
     """
     if labels == "model" and model.loss_name == "custom":
         raise UnsupportedModelError(
@@ -47,14 +46,14 @@ def check_labels(model: FlatModel, labels: Labels) -> None:
 
 
 def label_law(model: FlatModel, outputs: Tensor) -> list[tuple[Tensor, Tensor]]:
-    """Return every label that the model's own law gives rows, and its probability.
+    """Return each label of the predictive distribution with its probability.
 
     Args:
         model: The model, see ``check_labels``.
-        outputs: What ``predict`` gave, ``(B, C)``, or ``(B,)`` for a regression.
+        outputs: Result of ``predict``, ``(B, C)``, or ``(B,)`` for a regression.
 
     Returns:
-        Pairs of labels and probabilities, both ``(B,)``; the probabilities of a row
+        Pairs of labels and probabilities, both ``(B,)``; the probabilities of a sample
         sum to 1.
     """
     outputs = outputs.detach()
@@ -66,16 +65,16 @@ def label_law(model: FlatModel, outputs: Tensor) -> list[tuple[Tensor, Tensor]]:
 
 
 class PerSample:
-    """Gradients of single samples at a point, the data term only.
+    """Per-sample gradients of the data term at one point.
 
-    A model of linear layers and plain convolutions is differentiated once for all
-    samples, in what its layers write: a sample's gradient in a layer's matrix is the
-    sum over positions of outer products of that with what the layer reads. Other
-    models go one sample at a time, batched by ``vmap``.
+    A model of linear layers and plain convolutions needs one backward pass to its layer
+    outputs: a sample's weight gradient is the sum over positions of the outer products
+    of output gradient and input. Other models are differentiated per sample with
+    ``vmap``.
     """
 
     def __init__(self, model: FlatModel, theta: Tensor) -> None:
-        """Take the model and the point, shape ``(P,)`` float64."""
+        """Store the model and the point, shape ``(P,)`` float64."""
         self._model = model
         self._theta = theta.detach()
         try:
@@ -117,7 +116,7 @@ class PerSample:
             return weights @ self._one_by_one(x, y).square_()
         total = torch.empty_like(self._theta)
         for layer, read, slope in found:
-            if read.shape[1] == 1:  # the square of a product is that of its factors
+            if read.shape[1] == 1:  # the square of an outer product factorizes
                 outer = slope[:, 0].square() * weights[:, None]
                 square = outer.T @ read[:, 0].square()
             else:
@@ -129,14 +128,14 @@ class PerSample:
     def _layer_values(
         self, x: Tensor, y: Tensor
     ) -> list[tuple[MatrixLayer, Tensor, Tensor]]:
-        """Return what each layer reads and its outputs' derivatives, or nothing."""
+        """Return each layer's inputs and output gradients; empty if unsupported."""
         if not self._layers:
             return []
         leaf = self._theta.detach().requires_grad_()
         try:
             with traced(self._layers) as calls:
                 losses = self._model.sample_losses(leaf, (x, y))
-        except UnsupportedModelError:  # a layer that is not used once
+        except UnsupportedModelError:  # a layer is not called exactly once
             self._layers = ()
             return []
         slopes = torch.autograd.grad(
@@ -150,7 +149,7 @@ class PerSample:
         ]
 
     def _one_by_one(self, x: Tensor, y: Tensor) -> Tensor:
-        if self._model.reads_texts:  # networks of transformers refuse vmap
+        if self._model.reads_texts:  # transformers models do not support vmap
             return torch.stack(
                 [self._alone(x[k, None], y[k, None]) for k in range(len(x))]
             )
@@ -172,12 +171,12 @@ class PerSample:
 def sample_gradients(
     objective: "Objective", theta: Tensor, labels: Labels
 ) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield the gradients of single samples, a few rows at a time.
+    """Yield per-sample gradients, a few samples at a time.
 
     Args:
-        objective: Its rows; the l2 term is left out.
-        theta: Where, shape ``(P,)`` float64.
-        labels: Whose labels.
+        objective: Provides the samples; the l2 term is omitted.
+        theta: The point, shape ``(P,)`` float64.
+        labels: Source of the labels.
 
     Yields:
         Gradients ``(B, P)`` and weights ``(B,)``, float64; the sum of weighted outer
@@ -196,7 +195,7 @@ def sample_gradients(
 
 
 def row_parts(objective: "Objective") -> Iterator[tuple[Tensor, Tensor, Tensor]]:
-    """Yield float64 inputs, labels and weights of at most 64 rows at a time."""
+    """Yield float64 inputs, labels and weights of at most 64 samples at a time."""
     for x, y, w in objective._chunks:
         for part in torch.arange(len(x)).split(PART_ROWS):
             yield x[part], y[part], w[part]

@@ -1,4 +1,4 @@
-"""Inverse-vector products with their residual and their count."""
+"""Inverse-Hessian-vector products: conjugate gradients, LiSSA and Woodbury."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -43,7 +43,7 @@ def conjugate_gradient(
         operator: A, multiplied from the left.
         b: Right-hand side, shape ``(P,)`` float64.
         tolerance: Stop at ``|b - A x| <= tolerance * |b|``.
-        max_iterations: Products allowed.
+        max_iterations: Maximum number of products.
         preconditioner: Positive diagonal close to A's, shape ``(P,)``, or None.
 
     Returns:
@@ -94,16 +94,16 @@ def lissa(
     steps: int,
     runs: int = 1,
 ) -> Solution:
-    r"""Solve A x = b from random parts of A alone, by its Neumann series.
+    r"""Solve A x = b by a Neumann series over stochastic estimates of A (LiSSA).
 
-    Every run repeats :math:`v \leftarrow b + (I - A_k / s)\, v` from v = b and gives
-    :math:`v / s`; the solution is the mean of the runs. With A_k = A it falls short by
-    the factor :math:`(I - A / s)^{k + 1}`; parts whose mean is A add noise.
+    Each run iterates :math:`v \leftarrow b + (I - A_k / s)\, v` from v = b and yields
+    :math:`v / s`; the solution is the mean over runs. With A_k = A the relative error
+    is :math:`(I - A / s)^{k + 1}`; unbiased estimates of A add noise.
 
     Args:
-        batches: Gives A_k for (run, step), the parts of A; symmetric.
+        batches: Maps (run, step) to A_k, a symmetric estimate of A.
         b: Right-hand side, shape ``(P,)`` float64.
-        scale: s, at least the largest eigenvalue of every part.
+        scale: s, at least the largest eigenvalue of every A_k.
         steps: Products in a run.
         runs: How many runs to average.
 
@@ -111,8 +111,8 @@ def lissa(
         The solution, without residuals: they would need products with A itself.
 
     Raises:
-        SolverDivergedError: If a run grows faster than any parts with eigenvalues in
-            [0, 2 s] let it, :math:`|v_k| \le (k + 1) |b|`.
+        SolverDivergedError: If a run exceeds :math:`|v_k| \le (k + 1) |b|`, which holds
+            whenever the eigenvalues are in [0, 2 s].
 
     References:
         Agarwal, Bullins and Hazan (2017), Second-order stochastic optimization for
@@ -141,13 +141,13 @@ def woodbury(
 ) -> Tensor:
     r"""Solve :math:`(\gamma I + \sum_r w_r g_r g_r^\top) x = b` exactly.
 
-    With B the rows :math:`\sqrt{w_r} g_r` and fewer rows than parameters this is the
-    Woodbury identity, :math:`x = (b - B^\top (\gamma I + B B^\top)^{-1} B b) / \gamma`,
-    a system of N equations; with more it is the matrix itself.
+    Let B have the rows :math:`\sqrt{w_r} g_r`. With fewer samples than parameters this
+    uses the Woodbury identity, :math:`x = (b - B^\top (\gamma I + B B^\top)^{-1} B b) /
+    \gamma`, a system of N equations; otherwise it solves the P x P system directly.
 
     Args:
         gradients: One row per sample, shape ``(N, P)`` float64.
-        weights: What each counts, >= 0, shape ``(N,)``.
+        weights: Sample weights, >= 0, shape ``(N,)``.
         b: Right-hand side, shape ``(P,)`` float64.
         damping: gamma > 0.
 
@@ -159,7 +159,7 @@ def woodbury(
     """
     if not damping > 0:
         raise NonPositiveCurvatureError(
-            f"damping: must be > 0 for an inverse by samples, got {damping:g}; raise "
+            f"damping: must be > 0 for the Woodbury inverse, got {damping:g}; raise "
             "it or use a model with l2 > 0"
         )
     rows = weights.sqrt()[:, None] * gradients

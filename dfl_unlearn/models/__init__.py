@@ -7,7 +7,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name):
-        """Import ``linearized``, and torch with it, when it is asked for."""
+        """Import ``linearized``, and with it torch, on first access."""
         if name != "linearized":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from dfl_unlearn.models.linearize import linearized

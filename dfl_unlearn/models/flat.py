@@ -1,8 +1,8 @@
 """A module and its loss as pure functions of one flat parameter vector.
 
-``(P,)`` is one peer's parameters in torch's parameter order; the parameters of all
-peers are one ``(N, P)`` tensor. The module is only a recipe: it holds no state that
-training changes.
+One peer's parameters are a ``(P,)`` vector in torch's parameter order; those of all
+peers are one ``(N, P)`` tensor. The module only defines the architecture and holds no
+state that training changes.
 """
 
 import copy
@@ -78,49 +78,50 @@ Batch = tuple[Tensor, Tensor] | Rows
 
 
 class FlatModel:
-    """A model as pure functions of a flat vector; made by ``from_module`` or the zoo.
+    """A model as pure functions of a flat parameter vector.
 
-    Every function follows the type and device of the parameters it is given; uint8
-    inputs become floats in [0, 1].
+    Create one with ``from_module`` or from the zoo. Every method uses the dtype and
+    device of the parameters it is given; uint8 inputs are scaled to floats in [0, 1].
 
     Attributes:
         size: P, the number of parameters.
-        segments: Parameter name to its place, in torch's order.
+        segments: Position of each named parameter in the vector, in torch's order.
         l2: Weight lambda of the term ``(lambda/2) ||params||^2`` in ``loss``.
         loss_name: ``cross-entropy``, ``binary-logistic`` (one logit z, labels 0 and
             1), ``squared-error`` (``(z - y)^2 / 2``) or ``custom``.
-        recipe: How the zoo made it, so that a stored run can make it again; None for
-            modules of your own.
-        structure: The layers, where the module is a stack of linear layers with ReLU
-            between them and the loss a known one; else None.
+        recipe: The zoo's name and arguments, from which a stored run rebuilds the
+            model; None for custom modules.
+        structure: The layers, if the module is a stack of linear layers and ReLUs with
+            a built-in loss; else None.
         convolutions: The same for convolutions with max-pooling and linear layers.
-        feature_layer: Name of the layer that reads the model's features, or None.
-        drops: Whether it has dropout, which acts in steps of training only.
-        random: Whether that is torch's or of the module's own code.
+        feature_layer: Name of the layer whose input is the feature vector, or None.
+        drops: Whether it has dropout, which is active only in training steps.
+        random: Whether the dropout comes from torch or from the module's own code.
         replaced: Names of layers that ``batch_norm="replace"`` replaced.
-        condition: What every claim about single rows rests on, beside the protocol's
-            own assumptions, such as weights and constants that data may have made; None
-            where there is nothing.
-        saw: What ``from_module`` was told of numbers that came with the module.
-        start: Weights that training starts from, shape ``(P,)``; None where they are
-            drawn, as in the zoo.
-        one_output: How one output per row is read where it tells two classes apart, or
-            where a loss of your own has a column of them; see ``models.given``.
-        only_float32: Whether the module's code computes in float32 whatever is asked.
-        recast: Whether its outputs have another type than its inputs.
-        zero_start: Whether ``init`` gives zeros; for models that need no symmetry
-            broken, such as linear ones.
-        rows_at_a_time: Most rows that go through the network at once where memory
-            counts.
-        reads_texts: Whether inputs stand for texts, as in ``language``.
-        cpu_only: What models of this kind are called where a GPU is refused; "" where
-            they run on one.
-        jacobian_bound: Public bound that the model itself keeps on the norm of its
-            outputs' derivative in the parameters, whatever the inputs; else None.
-        mix_block: How peers' rows ``(h, P)`` are averaged by rows of the mixing matrix
-            ``(n, h)``, a torch CSR matrix, where that is not their product; else None.
+        condition: An assumption that the model adds to every per-sample guarantee, e.g.
+            about weights or constants derived from data; or None.
+        saw: The provenance of the module's values, as stated to ``from_module``.
+        start: Initial parameters, shape ``(P,)``; None if they are drawn at random, as
+            in the zoo.
+        one_output: Interpretation of a single output per sample, for binary
+            classification or a custom loss; see ``models.given``.
+        only_float32: Whether the module's code can compute only in float32.
+        recast: Whether its outputs have a different dtype than its inputs.
+        zero_start: Whether ``init`` returns zeros; for models that need no symmetry
+            breaking, such as linear ones.
+        rows_at_a_time: Largest number of samples per forward pass where memory matters.
+        reads_texts: Whether inputs represent documents, as in ``language``.
+        cpu_only: Name of the model family in the error that rejects a GPU; "" if GPUs
+            are supported.
+        jacobian_bound: Public bound on the norm of the Jacobian of the outputs, which
+            the model enforces for all inputs; or None.
+        mix_block: Custom function that mixes peers' parameters ``(h, P)`` with rows of
+            the mixing matrix ``(n, h)``, a torch CSR matrix; None for the matrix
+            product.
 
     Example:
+        >>> from torch import nn
+        >>> from dfl_unlearn import FlatModel
         >>> model = FlatModel.from_module(nn.Linear(4, 3), "cross-entropy", l2=0.01)
         >>> model.size, model.segments["bias"]
         (15, Segment(offset=12, shape=(3,)))
@@ -142,7 +143,7 @@ class FlatModel:
         feature_layer: str | None = None,
         zero_start: bool = False,
     ) -> None:
-        """Take a module apart; see ``from_module``."""
+        """Wrap a module; see ``from_module``."""
         validate.of_type(nn.Module, module=module)
         validate.of_type(bool, zero_start=zero_start)
         validate.number(l2=l2, at_least=0)
@@ -158,13 +159,13 @@ class FlatModel:
         give_states(self._module)
         self.l2 = float(l2)
         self.zero_start = zero_start
-        self.start: Any = None  # a subclass may always have one
+        self.start: Any = None  # never None in some subclasses
         self.one_output: OneOutput | None = None
         if self.loss_name == "binary-logistic":
             self.one_output = OneOutput(meaning="logit", column=False)
         self.only_float32 = False
         self.recast = False
-        self._tried: tuple[tuple[int, ...], int] | None = None  # on which data
+        self._tried: tuple[tuple[int, ...], int] | None = None  # data shape last tested
         self.recipe: Mapping[str, Any] | None = None
         self.condition: Assumption | None = None
         self._constants: Assumption | None = None
@@ -174,7 +175,7 @@ class FlatModel:
         for name, parameter in self._module.named_parameters():
             self.segments[name] = Segment(self.size, tuple(parameter.shape))
             self.size += parameter.numel()
-        # Buffers are constants; running statistics are so by batch_norm="freeze".
+        # Buffers are constants, as are running statistics with batch_norm="freeze".
         self._buffers = {
             name: buffer.detach() for name, buffer in self._module.named_buffers()
         }
@@ -199,27 +200,27 @@ class FlatModel:
         saw: Saw | None = None,
         start: Start = "own",
     ) -> "FlatModel":
-        """Make a model of any module whose samples do not influence each other.
+        """Create a model from any module that processes samples independently.
 
         Args:
             module: It is copied; it must draw no random numbers when it is called.
             loss: A name (see ``loss_name``), or a function of outputs and labels that
-                returns one value per sample, shape ``(B,)``. Of torch's own losses the
-                mean over the batch is left out; ``nn.CrossEntropyLoss()`` and
-                ``nn.BCEWithLogitsLoss()`` go by their names.
+                returns one value per sample, shape ``(B,)``. Torch's losses are used
+                without their batch reduction; ``nn.CrossEntropyLoss()`` and
+                ``nn.BCEWithLogitsLoss()`` are mapped to the named losses.
             l2: lambda >= 0.
-            batch_norm: ``refuse``; ``freeze``: running statistics become constants; or
-                ``replace``: group normalization takes its place, by Opacus.
-            feature_layer: Name of the layer whose input is the features. None is the
-                last layer of a sequence that ends in a linear one and has another
-                layer with parameters before; other models have no features.
-            saw: What numbers that come with the module and are not drawn anew, such as
-                its own weights, frozen statistics and buffers, were made from:
-                ``no_data``, ``other_data`` than the peers', or ``these_data``. None
-                does not say; where there are such numbers, claims are conditional then.
-                It is your statement: nothing checks it.
-            start: Training starts from the module's ``own`` weights, trained or not, or
-                from ``fresh`` ones, which follow the run's seed.
+            batch_norm: ``refuse`` raises an error, ``freeze`` makes the running
+                statistics constants, and ``replace`` substitutes group normalization,
+                using Opacus.
+            feature_layer: Name of the layer whose input is the feature vector. None
+                selects the final linear layer of an ``nn.Sequential`` with an earlier
+                layer that has parameters; other models then have no features.
+            saw: The data that produced the module's existing values (weights, frozen
+                statistics, buffers): ``no_data``, ``other_data`` than the peers', or
+                ``these_data``. With None, certificates are conditional if there are
+                such values. This statement is not verified.
+            start: Initialize training with the module's ``own`` weights, trained or
+                not, or with ``fresh`` ones drawn from the run's seed.
 
         Returns:
             The model.
@@ -239,11 +240,11 @@ class FlatModel:
         return model
 
     def notes_dropout(self) -> None:
-        """Note that the module's own layers draw in training, for steps and claims."""
+        """Record that the module's layers draw random numbers in training."""
         self.drops = self.random = True
 
     def with_signed_labels(self) -> "FlatModel":
-        """Return a copy whose own loss gets -1 and 1 for the classes 0 and 1."""
+        """Return a copy whose custom loss receives -1 and 1 for classes 0 and 1."""
         found = copy.copy(self)
         if self._loss is not None:
             found._loss = copy.copy(self._loss)
@@ -253,12 +254,12 @@ class FlatModel:
     def starting_from(
         self, start: Tensor | None, *, saw: Saw | None = None
     ) -> "FlatModel":
-        """Return the same model with another start.
+        """Return the same model with different initial parameters.
 
         Args:
             start: Shape ``(P,)``; None draws fresh parameters.
-            saw: What other weights than the model's own were made from; see
-                ``from_module``.
+            saw: The data that produced ``start``, if it differs from the model's
+                weights; see ``from_module``.
 
         Returns:
             A copy that shares the module.
@@ -282,7 +283,7 @@ class FlatModel:
 
     @property
     def loss_label(self) -> str:
-        """What texts call the loss."""
+        """Display name of the loss."""
         return self.loss_name
 
     @property
@@ -299,27 +300,26 @@ class FlatModel:
 
     @property
     def step_condition(self) -> Assumption | None:
-        """What claims rest on that follow training step by step; None for nothing."""
+        """The assumption added to guarantees that analyse training steps, or None."""
         return undropped() if self.random else None
 
     @property
     def lasting_condition(self) -> Assumption | None:
-        """What is left of ``condition`` for claims that no start matters to.
+        """The part of ``condition`` that does not concern the initial parameters.
 
-        Those are claims that compare with the one minimum of a convex objective.
+        It applies to guarantees relative to the unique minimum of a convex objective.
         """
         return self.condition if self.start is None else self._constants
 
     def init(self, rng: RngTree) -> Tensor:
-        """Return ``start``, or fresh parameters, drawn as the module's layers do.
+        """Return ``start``, or parameters drawn by the layers' initializers.
 
         Args:
-            rng: The run's draws; the purpose is ``init``.
+            rng: The run's random streams; the purpose is ``init``.
 
         Returns:
-            Shape ``(P,)``, float32 where they are drawn. Parameters of modules without
-            ``reset_parameters`` keep the values they came with. With ``zero_start``
-            nothing is drawn and all of them are 0.
+            Shape ``(P,)``, float32 if drawn. Parameters of modules without
+            ``reset_parameters`` keep their values. With ``zero_start`` all are 0.
         """
         if self.start is not None:
             own: Tensor = self.start.clone()
@@ -332,7 +332,7 @@ class FlatModel:
         return torch.cat(parts)
 
     def modules(self) -> Iterator[tuple[str, nn.Module]]:
-        """Yield the module's parts with their names, as torch names them."""
+        """Yield the submodules with their names, as ``named_modules`` does."""
         yield from self._module.named_modules()
 
     def named(self, params: Tensor) -> dict[str, Tensor]:
@@ -382,14 +382,14 @@ class FlatModel:
         return self.named_losses(named, features, labels.to(like.device))
 
     def features(self, params: Tensor, inputs: Tensor) -> Tensor:
-        """Return what the feature layer reads, one vector per sample.
+        """Return the input of the feature layer, one vector per sample.
 
         Args:
             params: Shape ``(P,)``.
             inputs: Shape ``(B, ...)``, uint8 or floating point.
 
         Returns:
-            Shape ``(B, d)``, part of the graph of ``params``.
+            Shape ``(B, d)``, differentiable in ``params``.
         """
         self._check_params(params)
         return self.named_features(self.named(params), inputs)
@@ -423,15 +423,14 @@ class FlatModel:
         return read[0].flatten(1)
 
     def outputs(self, params: Tensor, inputs: Tensor) -> Tensor:
-        """Return what the module itself gives, as a loss of your own gets it.
+        """Return the raw outputs of the module, as a custom loss receives them.
 
         Args:
             params: Shape ``(P,)``.
             inputs: Shape ``(B, ...)``, uint8 or floating point.
 
         Returns:
-            The logits among its outputs, ``(B, ...)``; ``(B,)`` where a known loss
-            takes one number.
+            The logits, ``(B, ...)``; ``(B,)`` if a built-in loss takes one number.
         """
         self._check_params(params)
         features = as_features(inputs.to(params.device), params.dtype)
@@ -440,16 +439,16 @@ class FlatModel:
     def check_data(
         self, inputs: Tensor, num_classes: int, labels: Tensor | None = None
     ) -> None:
-        """Refuse data that the model was not made for, before it is trained on them.
+        """Check before training that the model fits the data.
 
-        Modules and losses of the user's own are called for a few rows as training and
-        the figures at its end call them: see ``models.modules.trial``.
+        Custom modules and losses are run on a few samples in the same ways as in
+        training and evaluation; see ``models.modules.trial``.
 
         Args:
-            inputs: Shape ``(R, ...)``; some rows are tried.
-            num_classes: Of the labels; 0 is a regression. A loss of the user's own may
-                read labels as it likes.
-            labels: Shape ``(R,)``; None tries with zeros.
+            inputs: Shape ``(R, ...)``; a few samples are tested.
+            num_classes: Number of classes; 0 for a regression. A custom loss may
+                interpret labels freely.
+            labels: Shape ``(R,)``; None uses zeros.
 
         Raises:
             InvalidArgumentError: If they do not fit.
@@ -477,9 +476,9 @@ class FlatModel:
         features = as_features(inputs.to(params.device), params.dtype)
         if self.structure is not None:
             return self._predict_stack(self.structure, params, features)
-        # Convolutions do not batch over peers on a CPU: a loop is the faster one. With
-        # nothing but pooling and ReLU between them, channels last are 1.2 times as
-        # fast (28 x 28 pixels, torch 2.15); other models take longer with them.
+        # Batching convolutions over peers is slower than a loop on a CPU. With only
+        # pooling and ReLU between them, channels-last is 1.2 times as fast (28 x 28
+        # pixels, torch 2.15); other models are slower with it.
         last = self.convolutions is not None
         layout = torch.channels_last if last else torch.contiguous_format
         chunks = torch.split(features, self.rows_at_a_time)
@@ -498,7 +497,7 @@ class FlatModel:
 
         Args:
             params: Shape ``(P,)``.
-            batch: A pair (inputs, labels), or rows that have both.
+            batch: A pair (inputs, labels), or an object with these attributes.
 
         Returns:
             Shape ``(B,)``.
@@ -518,8 +517,8 @@ class FlatModel:
 
         Args:
             params: Shape ``(P,)``.
-            batch: A pair (inputs, labels), or rows that have both.
-            weights: Weight >= 0 of each sample, shape ``(B,)``; None counts all alike.
+            batch: A pair (inputs, labels), or an object with these attributes.
+            weights: Weight >= 0 of each sample, shape ``(B,)``; None is uniform.
 
         Returns:
             Shape ``()``.
@@ -544,7 +543,7 @@ class FlatModel:
             Shape ``(B,)``.
 
         Raises:
-            InvalidArgumentError: If a loss of your own does not give ``(B,)``.
+            InvalidArgumentError: If a custom loss does not return ``(B,)``.
         """
         return self._losses(self._outputs(named, features), labels)
 
@@ -552,13 +551,13 @@ class FlatModel:
         """Return a copy of the module, for many calls with the same parameters.
 
         Args:
-            like: Has the type and device that parameters and constants are to have.
+            like: A tensor with the target dtype and device.
 
         Returns:
-            Its parameters are there to be given other memory: at first they have the
-            module's own, as constants do where they need no change.
+            The copy. Its parameters are meant to be rebound to other storage; initially
+            they share the module's, as do constants that need no conversion.
         """
-        memo: dict[int, Any] = {}  # what the copy has in place of copies
+        memo: dict[int, Any] = {}  # substitutes for deepcopy
         for parameter in self._module.parameters():
             memo[id(parameter)] = nn.Parameter(parameter.detach().to(like))
         for buffer in self._module.buffers():
@@ -570,14 +569,14 @@ class FlatModel:
         return module
 
     def _copied(self, memo: dict[int, Any]) -> nn.Module:
-        """Return a deep copy of the module; ``memo`` has what is not copied."""
+        """Return a deep copy of the module, with the substitutes in ``memo``."""
         return copy.deepcopy(self._module, memo)
 
     def module_losses(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the data term of each sample from what the module itself returned.
+        """Return the data term of each sample from the module's raw outputs.
 
         Args:
-            outputs: Of ``standalone``'s module.
+            outputs: Outputs of the module that ``standalone`` returns.
             labels: Shape ``(B,)``.
 
         Returns:
@@ -586,9 +585,9 @@ class FlatModel:
         return self._losses(self._squeeze(outputs, len(labels)), labels)
 
     def losses_of(self, logits: Tensor, labels: Tensor) -> Tensor:
-        """Return the data term of each sample from what ``named_logits`` returned.
+        """Return the data term of each sample from the result of ``named_logits``.
 
-        For objectives that read the same logits twice, which need one pass only.
+        This saves a forward pass in objectives that use the same logits twice.
 
         Args:
             logits: ``(B, C)``, or ``(B,)`` for a regression, with their graph.
@@ -617,7 +616,7 @@ class FlatModel:
         """Return the constants that bounds and certificates use.
 
         Args:
-            radius: B > 0, bound on ``||x||`` over all records, or on ``||(x, 1)||`` if
+            radius: B > 0, bound on ``||x||`` over all samples, or on ``||(x, 1)||`` if
                 the model has a bias.
             clip_norm: Norm to which training clips per-sample gradients, or None.
             param_norm: R, bound on ``||params||``: squared error only.
@@ -648,14 +647,14 @@ class FlatModel:
         return {} if clip_norm is None else {"gradient_bound": clipped(clip_norm)}
 
     def state_dict(self, params: Tensor) -> dict[str, Tensor]:
-        """Return what the module's ``load_state_dict`` takes.
+        """Return a state dict for the module's ``load_state_dict``.
 
         Args:
             params: Shape ``(P,)``.
 
         Returns:
-            Name to a view of ``params``, shared parameters under each of their names,
-            and to the constants that the module keeps as buffers.
+            Views of ``params`` by name, with shared parameters under each of their
+            names, and the module's buffers.
         """
         self._check_params(params)
         shared = {id(p): name for name, p in self._module.named_parameters()}
@@ -722,7 +721,7 @@ class FlatModel:
             return self._squeeze(self._called_module(own, features), len(features))
 
     def _called_module(self, own: Mapping[str, Tensor], features: Tensor) -> Tensor:
-        """Return the outputs for parameters and buffers, in the features' type."""
+        """Run the module on parameters and buffers; outputs have the input dtype."""
         if features.dtype != torch.float64:
             answer = functional_call(self._module, dict(own), features)
             return self._typed(logits_in(answer), features)
@@ -738,7 +737,7 @@ class FlatModel:
         return found
 
     def _typed(self, outputs: Tensor, like: Tensor) -> Tensor:
-        """Return outputs in the inputs' type, and note where that changed them."""
+        """Cast outputs to the input dtype, and record whether that was needed."""
         found = of_type(outputs, like)
         self.recast = self.recast or found is not outputs
         return found
@@ -747,7 +746,7 @@ class FlatModel:
         """Check the outputs' shape; drop the last dimension of single outputs."""
         outputs = logits_in(answer)
         if rows == 1 and outputs.shape[:1] != (1,):
-            outputs = outputs[None]  # ``squeeze()`` took the batch for a column
+            outputs = outputs[None]  # ``squeeze()`` removed the batch dimension
         if self.loss_name in ("binary-logistic", "squared-error"):
             if outputs.ndim == 2 and outputs.shape[1] == 1:
                 return outputs[:, 0]
@@ -764,7 +763,7 @@ class FlatModel:
         return outputs
 
     def _finish(self, outputs: Tensor) -> Tensor:
-        """Return logits ``[0, z]`` for a single logit, other outputs as they are."""
+        """Return logits ``[0, z]`` for a single logit, other outputs unchanged."""
         return outputs if self.one_output is None else self.one_output.read(outputs)
 
     def _predict_stack(

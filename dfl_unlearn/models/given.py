@@ -1,7 +1,8 @@
-"""Whatever was given as a model, as one that fits the data.
+"""Conversion of a model name, torch module or ``FlatModel`` to a model for the data.
 
-A name is built for the data's shape, a plain module gets the loss that labels and
-outputs ask for, and one output of a loss of the user's own is read as what it is.
+A registered name is built for the data's shape, a plain module gets the loss implied by
+its outputs and the labels, and the meaning of a single output under a custom loss is
+inferred.
 """
 
 import copy
@@ -35,11 +36,11 @@ _log = logging.getLogger(__name__)
 
 
 class Labelled(Protocol):
-    """What is read of the peers' data; ``data.peers.PeerData`` has it."""
+    """The part of ``data.peers.PeerData`` that is needed to build a model."""
 
     @property
     def store(self) -> Rows:
-        """All rows."""
+        """All samples."""
 
     @property
     def num_classes(self) -> int:
@@ -51,18 +52,18 @@ def as_model(given: FlatModel | str | nn.Module, data: Labelled) -> FlatModel:
 
     Args:
         given: A model; a registered name, built for the data's shape; or a module. A
-            module starts from its own weights, and its loss follows from the data:
+            module starts from its own weights, and its loss is inferred from the data:
             ``cross-entropy`` for classes with one output each, ``binary-logistic`` for
-            two classes and one output, ``squared-error`` for a regression. A line of
-            the log says which, and ``loss_name``.
-        data: What the peers hold.
+            two classes and one output, ``squared-error`` for a regression. The choice
+            is logged and stored in ``loss_name``.
+        data: The peers' data.
 
     Returns:
-        The model. With a loss of its own and one output per row it is a copy whose
+        The model. With a custom loss and one output per sample, it is a copy whose
         predictions have a score for each of the two classes.
 
     Raises:
-        InvalidArgumentError: If the model does not take the data.
+        InvalidArgumentError: If the model does not fit the data.
 
     Example:
         >>> from dfl_unlearn.data.peers import PeerData
@@ -89,7 +90,7 @@ def as_model(given: FlatModel | str | nn.Module, data: Labelled) -> FlatModel:
     given.check_data(inputs, data.num_classes, labels)
     if not plain and type(given) is FlatModel and given.start is not None:
         _log.info(
-            "model: starts from the weights that its module came with; "
+            "model: starts from the weights of its module; "
             "FlatModel.from_module(..., start='fresh') draws new ones"
         )
     if plain and data.num_classes == 0:
@@ -99,7 +100,9 @@ def as_model(given: FlatModel | str | nn.Module, data: Labelled) -> FlatModel:
         return given
     trial = Trial.of(given, inputs, labels, data.num_classes)
     if data.num_classes == 2 and trial.takes_signs():
-        _log.info("loss: gets the labels -1 and 1, since it learns nothing from a 0")
+        _log.info(
+            "loss: receives the labels -1 and 1, since its gradient is zero for label 0"
+        )
         given = given.with_signed_labels()
         trial = Trial.of(given, inputs, labels, data.num_classes)
     one = trial.one_output()
@@ -115,11 +118,11 @@ def as_model(given: FlatModel | str | nn.Module, data: Labelled) -> FlatModel:
 def classifies(
     given: FlatModel | str | nn.Module, inputs: Tensor, *, values: tuple[int, ...]
 ) -> bool:
-    """Tell whether a model can only mean classes by labels of these values."""
+    """Return whether a model can only interpret these label values as classes."""
     binary = values in ((0, 1), (-1, 1))
     if isinstance(given, str):
         return given in ("logistic", "head", "ridge-head") and binary
-    with suppress(DflUnlearnError):  # ``as_model`` says what does not fit
+    with suppress(DflUnlearnError):  # ``as_model`` reports any mismatch
         if isinstance(given, nn.Module):
             found = _with_loss(given, inputs, len(values), say=lambda *_: None)
             return found.loss_name != "binary-logistic"  # one output may be a target
@@ -138,10 +141,10 @@ def classifies(
 
 
 def _doubt_targets(labels: Tensor) -> None:
-    """Warn of a regression whose targets look like classes."""
+    """Warn if regression targets look like class labels."""
     if bool(((labels == 0) | (labels == 1)).all()):
         warnings.warn(
-            "labels: are the floats 0 and 1, so this is a regression and its figures "
+            "labels: are the floats 0 and 1, so this is a regression and its metrics "
             "are squared errors, not accuracies; if they are classes, give them as "
             "int64 (labels.long())",
             UserWarning,
@@ -150,7 +153,7 @@ def _doubt_targets(labels: Tensor) -> None:
 
 
 def _takes(module: nn.Module, inputs: Tensor) -> bool:
-    """Tell whether a module can be called for a batch of two rows."""
+    """Return whether a module accepts a batch of two samples."""
     try:
         with torch.no_grad(), drawing_from(RngTree(0).torch("init")):
             copy.deepcopy(module).eval()(as_features(inputs[:2], torch.float32))
@@ -160,7 +163,7 @@ def _takes(module: nn.Module, inputs: Tensor) -> bool:
 
 
 def _with_channel(module: nn.Module) -> nn.Module:
-    """Return a copy that reads images (H, W) as (1, H, W); names stay as they are."""
+    """Return a copy that reads (H, W) images as (1, H, W); names are unchanged."""
     found = copy.deepcopy(module)
     found.register_forward_pre_hook(_add_channel)
     return found
@@ -177,18 +180,21 @@ def _with_loss(
     *,
     say: Callable[..., None] = _log.info,
 ) -> FlatModel:
-    """Return a module with the loss that its outputs and the labels ask for."""
+    """Wrap a module with the loss implied by its outputs and the labels."""
     module = unwrapped(module)
     image = inputs.ndim == 3 and not _takes(module, inputs)
     if image and _takes(_with_channel(module), inputs):
         module = _with_channel(module)
-        say("model: rows of shape %s get a channel", tuple(inputs.shape[1:]))
+        say(
+            "model: adding a channel dimension to samples of shape %s",
+            tuple(inputs.shape[1:]),
+        )
     try:
-        if any(map(is_lazy, module.parameters())):  # sizes come with the first call
+        if any(map(is_lazy, module.parameters())):  # the first call sets the sizes
             module = copy.deepcopy(module)
             with torch.no_grad(), drawing_from(RngTree(0).torch("init")):
                 module.eval()(as_features(inputs[:2], torch.float32))
-        # Any loss will do to see the outputs.
+        # Any loss will do for inspecting the outputs.
         bare = FlatModel.from_module(module, lambda outputs, labels: outputs)
         with torch.no_grad():
             found = bare.outputs(bare.init(RngTree(0)), inputs[:2])
@@ -214,9 +220,9 @@ def _with_loss(
     ):
         needed = f"{num_classes} outputs" if num_classes else "one output"
         raise InvalidArgumentError(
-            f"model: must give {needed} per row for labels that are {labels}, got rows "
-            f"of shape {shape}; change its last layer, or the labels' type: classes "
-            "are int64, targets of a regression are floats"
+            f"model: must give {needed} per sample for labels that are {labels}, got "
+            f"outputs of shape {shape}; change its last layer, or the labels' type: "
+            "classes are int64, targets of a regression are floats"
         )
     if loss == "binary-logistic":
         trial = Trial.of(bare, inputs, None, num_classes)
@@ -228,8 +234,8 @@ def _with_loss(
             )
             return FlatModel.from_module(module, nn.BCELoss())
     say(
-        "model: %s with the loss %s, since labels are %s and a row has %s; it starts "
-        "from its own weights",
+        "model: %s with the loss %s, since labels are %s and a sample has %s; it "
+        "starts from its own weights",
         type(module).__name__,
         loss,
         labels,

@@ -1,4 +1,4 @@
-"""What a network's linear and convolutional layers read and write, call by call."""
+"""Tracing of the inputs and outputs of linear and convolutional layers."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -19,7 +19,7 @@ class MatrixLayer:
     """A layer that applies one matrix at one or more positions of a sample.
 
     Attributes:
-        name: As in the module; empty for the module itself.
+        name: Name in the module; empty for the root module.
         weight: The matrix, ``(out, in)`` once everything after ``out`` is flattened.
         bias: Shape ``(out,)``, or None.
         module: The layer.
@@ -31,18 +31,18 @@ class MatrixLayer:
     module: nn.Linear | nn.Conv2d
 
     def positions(self, inputs: Tensor) -> Tensor:
-        """Return what the matrix is applied to, a 1 appended where there is a bias.
+        """Return the inputs by position, with a 1 appended if there is a bias.
 
         Args:
-            inputs: Of the layer: ``(B, ..., in)`` for a linear layer, ``(B, C, H, W)``
-                for a convolution.
+            inputs: The layer's inputs: ``(B, ..., in)`` for a linear layer, ``(B, C, H,
+                W)`` for a convolution.
 
         Returns:
             Shape ``(B, T, in (+ 1))``, T positions per sample.
         """
         if isinstance(self.module, nn.Conv2d):
             padding = self.module.padding
-            assert not isinstance(padding, str)  # refused by ``matrix_layers``
+            assert not isinstance(padding, str)  # rejected by ``matrix_layers``
             read = functional.unfold(
                 inputs,
                 self.module.kernel_size,
@@ -75,7 +75,7 @@ class MatrixLayer:
         return torch.cat([weight, self.bias.view(vectors)[..., None]], dim=-1)
 
     def put_(self, matrix: Tensor, vectors: Tensor) -> None:
-        """Write what ``matrix`` gave back into flat vectors.
+        """Write a layer matrix into flat vectors; the inverse of ``matrix``.
 
         Args:
             matrix: Shape ``(..., out, in (+ 1))``.
@@ -95,14 +95,13 @@ def matrix_layers(
 
     Args:
         model: The model.
-        skip_others: Leave other layers out, instead of refusing the model.
+        skip_others: Skip other layers instead of raising an error.
 
     Returns:
-        The layers that have parameters; together they have all that were not skipped.
+        The layers that have parameters; they cover all parameters not skipped.
 
     Raises:
-        UnsupportedModelError: Naming the first layer that has parameters and is
-            something else.
+        UnsupportedModelError: Naming the first unsupported layer with parameters.
     """
     found = []
     for name, layer in model.modules():
@@ -115,8 +114,8 @@ def matrix_layers(
         if objection:
             raise UnsupportedModelError(
                 f"module: layer {name or 'itself'!r} must be an nn.Linear or an "
-                "nn.Conv2d with parameters of its own, one group and zero padding by "
-                f"numbers, got {objection}; use curvature='block' or 'diag_fisher'"
+                "nn.Conv2d with unshared parameters, one group and numeric zero "
+                f"padding, got {objection}; use curvature='block' or 'diag_fisher'"
             )
         assert isinstance(layer, nn.Linear | nn.Conv2d)
         prefix = f"{name}." if name else ""
@@ -132,7 +131,7 @@ def matrix_layers(
 
 
 def _objection(model: FlatModel, name: str, layer: nn.Module, own: list[str]) -> str:
-    """Return what is wrong with a layer, or nothing."""
+    """Return why a layer is unsupported, or "" if it is supported."""
     prefix = f"{name}." if name else ""
     kind = type(layer).__name__
     if type(layer) is not nn.Linear and type(layer) is not nn.Conv2d:
@@ -153,10 +152,10 @@ def _objection(model: FlatModel, name: str, layer: nn.Module, own: list[str]) ->
 def traced(
     layers: tuple[MatrixLayer, ...],
 ) -> Iterator[dict[str, tuple[Tensor, Tensor]]]:
-    """Note inputs and outputs of layers while the model is called.
+    """Record the inputs and outputs of layers during one forward pass.
 
     Args:
-        layers: Which ones, as ``matrix_layers`` gave them.
+        layers: The layers, from ``matrix_layers``.
 
     Yields:
         Layer name to (inputs, outputs) of the model's one call; outputs are part of
@@ -172,7 +171,7 @@ def traced(
             if name in calls:
                 raise UnsupportedModelError(_used(name, "twice"))
             calls[name] = (args[0].detach().clone(), output)
-            # What follows gets a copy: an activation in place leaves ours as it was.
+            # Pass on a copy, so that an in-place activation does not change ours.
             return output.clone()
 
         return hook
@@ -190,6 +189,6 @@ def traced(
 
 def _used(name: str, how: str) -> str:
     return (
-        f"module: layer {name or 'itself'!r} must be used once per call for curvature "
-        f"by layers, got {how}; use curvature='block'"
+        f"module: layer {name or 'itself'!r} must be used once per call for "
+        f"layer-wise curvature, got {how}; use curvature='block'"
     )

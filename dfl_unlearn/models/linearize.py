@@ -1,4 +1,4 @@
-"""``linearized``: where a network is expanded, and what those weights have seen."""
+"""Linearization of a neural network: the expansion point and its provenance."""
 
 from dataclasses import dataclass
 from typing import Any, get_args
@@ -16,11 +16,11 @@ from dfl_unlearn.models.modules.trial import brief
 from dfl_unlearn.models.tangent import Expansion, LinearizedModel, Origin, said
 from dfl_unlearn.rng import RngTree
 
-_BOUND = 10.0  # where no public rows show what is usual
-_BATCH, _RATE, _DECAY = 128, 1e-2, 1e-4  # of Adam on the public rows
+_BOUND = 10.0  # default Jacobian bound without public data
+_BATCH, _RATE, _DECAY = 128, 1e-2, 1e-4  # Adam settings on the public data
 _STEPS = 300
 _FITTED = 0.1
-"""Loss at which a classifier's start is trained enough. Further steps make it sure of
+"""Loss at which a classifier's pretraining stops. Further steps make it confident in
 its mistakes and double its Jacobian, which slows gossip and costs accuracy."""
 
 
@@ -35,45 +35,48 @@ def linearized(
     steps: int | None = None,
     seed: int = 0,
 ) -> LinearizedModel:
-    """Return a network linearized in all of its weights: a strongly convex model.
+    """Linearize a neural network in its weights, giving a strongly convex model.
 
-    Peers train the change of every weight, and all that certifies linear models
-    certifies this one, provided that the start saw none of their rows. A start that has
-    seen some other rows is far better than a drawn one; see ``docs/linearized.md``.
+    Peers train the offset of every weight from the expansion point. Every method that
+    certifies linear models also certifies this one, provided that the expansion point
+    does not depend on the peers' samples. A point pretrained on other data is far
+    better than a random one; see ``docs/linearized.md``.
 
     Args:
-        model: The network: a model with one of the named losses, a module, or with
-            ``public`` a registered name. A module's loss follows from ``public``, and
-            is the cross-entropy without. Dropout is left out.
-        start: Its weights, shape ``(P,)``. None takes those that the module came with,
-            or draws them.
-        public: Inputs and labels of rows that no peer holds and nobody will ask to
-            forget, scaled like the peers' rows. Claims are conditional on that.
-        saw: What given weights were made from: ``no_data``, ``other_data`` than the
-            peers' (claims are conditional) or ``these_data`` (heuristic). It is your
-            statement; drawn weights need none.
-        l2: lambda > 0, on the change of the weights.
-        bound: B > 0; a row's Jacobian is scaled down to this spectral norm. None is the
-            largest among ``public``, or 10 without. Never take it from the peers' rows.
-        steps: Steps of Adam on ``public`` before the network is linearized, >= 0. None
-            is 300, fewer once a classifier's loss is below 0.1, and 0 where ``start``
-            is given or weights are said to have seen data.
-        seed: Of drawn weights and of the batches of these steps.
+        model: The neural network: a model with a named loss, a module, or (with
+            ``public``) a registered name. A module's loss is inferred from ``public``,
+            and is the cross-entropy otherwise. Dropout is disabled.
+        start: The expansion point, shape ``(P,)``. None uses the module's weights, or
+            draws new ones.
+        public: Inputs and labels of samples that no peer holds and that will never be
+            unlearned, scaled like the peers' samples. Certificates are conditional on
+            this.
+        saw: The data that produced the given weights: ``no_data``, ``other_data`` than
+            the peers' (conditional certificates) or ``these_data`` (heuristic). This
+            statement is not verified; randomly drawn weights need none.
+        l2: lambda > 0, on the offset of the weights.
+        bound: B > 0; each sample's Jacobian is clipped to this spectral norm. None uses
+            the largest norm on ``public``, or 10 without it. Never derive it from the
+            peers' samples.
+        steps: Adam steps on ``public`` before linearizing, >= 0. None means 300, fewer
+            once a classifier's loss is below 0.1, and 0 if ``start`` is given or the
+            weights are stated to come from data.
+        seed: Seed of the drawn weights and of the batches of these steps.
 
     Returns:
-        The model; its parameters are the change, and start at 0.
+        The model; its parameters are the offsets, initialized to 0.
 
     Raises:
-        InvalidArgumentError: If start or public rows do not fit the network.
-        UnsupportedModelError: If the loss is one of your own.
+        InvalidArgumentError: If ``start`` or ``public`` does not fit the model.
+        UnsupportedModelError: If the loss is custom.
 
     Example:
-        >>> from dfl_unlearn.models.zoo import mlp
-        >>> model = linearized(mlp((64,), 10, hidden=(32,)))
+        >>> from dfl_unlearn import linearized, zoo
+        >>> model = linearized(zoo.mlp((64,), 10, hidden=(32,)))
         >>> model.size, model.convex
         (2410, True)
     """
-    validate.number(l2=l2, above=0, why="certificates rest on strong convexity")
+    validate.number(l2=l2, above=0, why="certificates assume strong convexity")
     if bound is not None:
         validate.number(bound=bound, above=0)
     if saw is not None:
@@ -106,14 +109,14 @@ def linearized(
 
 @dataclass(frozen=True, eq=False)
 class _Public:
-    """Public rows, with what ``as_model`` reads of data."""
+    """Public samples, with the attributes that ``as_model`` needs."""
 
     inputs: Tensor
     labels: Tensor
 
     @classmethod
     def of(cls, given: Any) -> "_Public":
-        """Return a pair of arrays, or rows that have both, checked."""
+        """Validate a pair of arrays, or an object with inputs and labels."""
         try:
             pair = (given.inputs, given.labels) if hasattr(given, "inputs") else given
             x, y = (
@@ -127,14 +130,14 @@ class _Public:
         if x.ndim < 2 or not len(x) or y.shape != (len(x),):
             raise InvalidArgumentError(
                 "public: must be inputs (R, ...) and labels (R,) with R >= 1, got "
-                f"{tuple(x.shape)} and {tuple(y.shape)}; give one label per row"
+                f"{tuple(x.shape)} and {tuple(y.shape)}; give one label per sample"
             )
         wrong = ~x.flatten(1).isfinite().all(1)
         wrong |= ~y.isfinite() if y.is_floating_point() else y < 0
         if bool(wrong.any()):
             raise InvalidArgumentError(
-                "public: must be finite, with classes counted from 0, got row "
-                f"{int(wrong.nonzero()[0])} that is not; mend it or leave it out"
+                "public: must be finite, with classes counted from 0, got sample "
+                f"{int(wrong.nonzero()[0])} that is not; fix or remove it"
             )
         return cls(x.cpu(), (y if y.is_floating_point() else y.long()).cpu())
 
@@ -149,27 +152,27 @@ class _Public:
 
 
 def _network(model: FlatModel | nn.Module | str, rows: _Public | None) -> FlatModel:
-    """Return whatever was given as an ordinary network with a convex loss."""
+    """Convert the argument to a plain ``FlatModel`` with a convex loss."""
     if rows is not None:
         model = as_model(model, rows)
     elif isinstance(model, nn.Module):
         model = FlatModel.from_module(model, "cross-entropy")
     if type(model) is not FlatModel:
         raise InvalidArgumentError(
-            f"model: must be an ordinary network, got {validate.show(model)}; give a "
-            "module, one of models.zoo, or a name together with public rows"
+            f"model: must be an ordinary neural network, got {validate.show(model)}; "
+            "give a module, one of models.zoo, or a name together with public samples"
         )
     if model.loss_name == "custom":
         raise UnsupportedModelError(
-            "loss: must be cross-entropy, binary-logistic or squared-error, got one of "
-            "your own, which is not known to be convex; name one of these in "
+            "loss: must be cross-entropy, binary-logistic or squared-error, got a "
+            "custom loss, which is not known to be convex; name one of these in "
             "FlatModel.from_module"
         )
     return model
 
 
 def _point(network: FlatModel, start: Tensor | None, rng: RngTree) -> Tensor:
-    """Return the given weights, the module's own or drawn ones, checked."""
+    """Return the validated expansion point: given, the module's, or drawn."""
     point = network.init(rng) if start is None else start
     validate.of_type(Tensor, why="see FlatModel.from_state_dict", start=point)
     finite = int(point.isfinite().sum()) if point.is_floating_point() else 0
@@ -182,7 +185,7 @@ def _point(network: FlatModel, start: Tensor | None, rng: RngTree) -> Tensor:
 
 
 def _origin(network: FlatModel, saw: Saw | None, *, given: bool) -> Origin:
-    """Return the worst that is said of the weights and of the network's constants."""
+    """Return the worst stated provenance of the weights and the constants."""
     if given:
         return _worst(saw or "unknown", said(network.lasting_condition))
     known = said(network.condition)
@@ -200,7 +203,7 @@ def _worst(one: Origin, other: Origin) -> Origin:
 def _trained(
     network: FlatModel, point: Tensor, rows: _Public, steps: int | None, rng: RngTree
 ) -> Tensor:
-    """Return weights after ordinary training on the public rows."""
+    """Return the weights after pretraining on the public samples."""
     weights = point.clone().requires_grad_()
     optimizer = torch.optim.Adam([weights], lr=_RATE, weight_decay=_DECAY)
     draws, count = rng.child("public").numpy("init"), len(rows.labels)

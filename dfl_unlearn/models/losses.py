@@ -1,7 +1,7 @@
-"""Losses by name, and losses of the user's own, as one value per row.
+"""Built-in and custom losses, evaluated per sample.
 
-What PyTorch users write is taken as it is: torch's modules with their mean over the
-batch, constants such as class weights in float32, labels that are to be floats.
+Common PyTorch code works unchanged: loss modules with a mean reduction, float32
+constants such as class weights, and losses that need float labels.
 """
 
 import copy
@@ -21,7 +21,7 @@ from dfl_unlearn.models.stacks.linear import LossName
 Loss = Callable[[Tensor, Tensor], Tensor]
 KnownLoss = Literal["cross-entropy", "binary-logistic", "squared-error"]
 
-# Their targets are numbers in the outputs' shape.
+# Losses whose targets are floats in the shape of the outputs.
 _OF_NUMBERS = (
     nn.BCELoss,
     nn.BCEWithLogitsLoss,
@@ -34,17 +34,17 @@ _OF_NUMBERS = (
 
 
 def taken(loss: KnownLoss | Loss) -> "tuple[LossName, OwnLoss | None]":
-    """Return a loss's name, and the loss itself where it is ``custom``.
+    """Return the name of a loss, and a wrapper if it is ``custom``.
 
     Args:
-        loss: A name, a function of outputs and labels, or one of torch's modules. Those
-            that are a known loss with torch's defaults go by its name.
+        loss: A name, a function of outputs and labels, or a torch loss module. One that
+            equals a built-in loss with torch's defaults gets its name.
 
     Returns:
-        Both; None with a known loss.
+        The name and the wrapper, which is None for a built-in loss.
 
     Raises:
-        InvalidTypeError: If it is a class and no loss.
+        InvalidTypeError: If a class is passed instead of an instance.
     """
     if not callable(loss):
         validate.one_of(get_args(KnownLoss), loss=loss)
@@ -59,7 +59,7 @@ def taken(loss: KnownLoss | Loss) -> "tuple[LossName, OwnLoss | None]":
 
 
 def known_losses(name: LossName, outputs: Tensor, labels: Tensor) -> Tensor:
-    """Return each row's loss by name.
+    """Return the per-sample values of a built-in loss.
 
     Args:
         name: Not ``custom``.
@@ -77,32 +77,32 @@ def known_losses(name: LossName, outputs: Tensor, labels: Tensor) -> Tensor:
 
 
 class OwnLoss:
-    """A loss of the user's own, whatever types its constants have.
+    """Wrapper of a custom loss that handles mismatched dtypes.
 
     Attributes:
-        signed: Whether it calls the classes 0 and 1 by -1 and 1.
+        signed: Whether the loss expects -1 and 1 for the classes 0 and 1.
     """
 
     signed = False
 
     def __init__(self, loss: Loss) -> None:
-        """Take the loss; of torch's own ones a copy that takes no mean."""
+        """Store the loss; a torch loss is copied with its reduction disabled."""
         self._loss = _by_row(loss)
         self._moved: dict[tuple[torch.dtype, torch.device], Loss] = {}
         self._way: dict[torch.dtype, int] = {}
 
     def __call__(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the losses of rows.
+        """Return the per-sample losses.
 
         Args:
-            outputs: What the module returned, shape ``(B, ...)``.
+            outputs: The module's outputs, shape ``(B, ...)``.
             labels: Shape ``(B,)``.
 
         Returns:
             Shape ``(B,)``, type of the outputs.
 
         Raises:
-            InvalidArgumentError: If the loss gives anything else than one value a row.
+            InvalidArgumentError: If the loss does not return one value per sample.
         """
         losses = self._called(outputs, 2 * labels - 1 if self.signed else labels)
         rows = tuple(labels.shape[:1])
@@ -113,9 +113,9 @@ class OwnLoss:
             remedy = "leave out the mean or sum over the batch (reduction='none')"
             if len(shape) > 1:
                 remedy = (
-                    "give outputs and labels the same shape, as by "
-                    "outputs.squeeze(-1), and take the mean over everything but the "
-                    "rows"
+                    "give outputs and labels the same shape, e.g. with "
+                    "outputs.squeeze(-1), and take the mean over all dimensions but "
+                    "the batch"
                 )
             raise InvalidArgumentError(
                 f"loss: must return one value per sample, shape {rows}, got {shape} of "
@@ -125,13 +125,16 @@ class OwnLoss:
         return losses.to(outputs.dtype)
 
     def _called(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return what the loss gives, in the first way of calling it that works.
+        """Call the loss with the first combination of dtypes that works.
 
-        Constants in its code may exist in float32 only, and targets may have to be
-        floats. Which way works is known after the first call with outputs of a type.
+        Its constants may be float32 only, and its targets may have to be floats. The
+        working combination is cached per output dtype.
+
+        Returns:
+            The result of the loss.
 
         Raises:
-            RuntimeError: If none does.
+            RuntimeError: If no combination works.
         """
         kind = outputs.dtype
         if labels.is_floating_point():
@@ -164,7 +167,7 @@ class OwnLoss:
         return self._like(outputs.float())(outputs.float(), labels)
 
     def _like(self, outputs: Tensor) -> Loss:
-        """Return the loss; a module's constants have the outputs' type and device."""
+        """Return the loss, with its constants cast to the outputs' dtype and device."""
         if not isinstance(self._loss, nn.Module):
             return self._loss
         key = outputs.dtype, outputs.device
@@ -174,12 +177,12 @@ class OwnLoss:
 
 
 def about_types(error: Exception) -> bool:
-    """Tell whether torch refused numbers of two types in one operation."""
+    """Return whether a torch error is about mismatched dtypes."""
     return "type" in str(error)
 
 
 def _known_loss(loss: Loss) -> KnownLoss | None:
-    """Return the known loss whose mean over rows a loss of torch's is, if any."""
+    """Return the name of the built-in loss that a torch loss equals, if any."""
     if loss is F.cross_entropy:
         return "cross-entropy"
     if loss is F.binary_cross_entropy_with_logits:
@@ -196,11 +199,11 @@ def _known_loss(loss: Loss) -> KnownLoss | None:
 
 
 def _by_row(loss: Loss) -> Loss:
-    """Return a loss of torch's without its mean over the batch; others as they are."""
+    """Return a torch loss without its batch reduction; others unchanged."""
     if isinstance(loss, nn.Module) and hasattr(loss, "reduction"):
         found = copy.deepcopy(
             loss
-        ).eval()  # others' modules take their words from torch
+        ).eval()  # third-party losses follow torch's reduction names
         found.reduction = cast(Any, "none")
         return _Fitted(found) if isinstance(found, _OF_NUMBERS) else found
     name = getattr(loss, "__name__", "")
@@ -210,18 +213,18 @@ def _by_row(loss: Loss) -> Loss:
 
 
 class _Fitted(nn.Module):
-    """A loss of torch's that wants its targets as floats in the outputs' shape."""
+    """Adapter for a torch loss that needs float targets in the outputs' shape."""
 
     def __init__(self, loss: nn.Module) -> None:
-        """Take the loss."""
+        """Store the loss."""
         super().__init__()
         self.loss = loss
 
     def forward(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return its values."""
+        """Return the unreduced loss."""
         targets = labels.to(outputs)
         if isinstance(self.loss, nn.SoftMarginLoss):
-            targets = 2 * targets - 1  # it calls the classes -1 and 1
+            targets = 2 * targets - 1  # it expects the labels -1 and 1
         if outputs.numel() == labels.numel():
             targets = targets.reshape(outputs.shape)
         if targets.shape != outputs.shape:

@@ -1,9 +1,9 @@
 """A small residual network whose samples do not influence each other.
 
 ResNet-8 is the residual network for small images with one block in each of its three
-stages (6n + 2 layers with n = 1). Two things differ from the publication: group
-normalization stands where batch normalization stood, whose statistics would tie the
-samples of a batch and need averaging of their own, and images may have any size.
+stages (6n + 2 layers with n = 1). It differs from the paper in two ways: images may
+have any size, and group normalization replaces batch normalization, whose statistics
+would couple the samples of a batch and need separate averaging.
 
 References:
     He, Zhang, Ren and Sun (2016), Deep residual learning for image recognition,
@@ -47,7 +47,7 @@ def resnet8(
         width: Channels of the first stage, a multiple of ``groups``.
         groups: Groups of channels that are normalized together, in every layer.
         l2: lambda >= 0; it covers the normalization's scales too.
-        smooth: Whether ``SmeLU`` stands where ReLU stood.
+        smooth: Whether to use ``SmeLU`` instead of ReLU.
 
     Returns:
         The model; P = 75,290 for (3, 32, 32), 10 classes and width 16.
@@ -82,7 +82,7 @@ def resnet8(
 
 
 class _Block(nn.Module):
-    """``relu(x + norm(conv(relu(norm(conv(x))))))``; more channels begin as zeros."""
+    """``relu(x + norm(conv(relu(norm(conv(x))))))``; the shortcut is zero-padded."""
 
     def __init__(
         self, inner: int, outer: int, stride: int, groups: int, smooth: bool

@@ -26,7 +26,7 @@ class RidgeHead(FlatModel):
 
     @property
     def loss_label(self) -> str:
-        """What texts call the loss."""
+        """Display name of the loss."""
         return "squared-error"
 
 
@@ -36,10 +36,11 @@ def ridge_head(
 ) -> FlatModel:
     """Least-squares head for frozen features; convex, and unlearned exactly.
 
-    ``simulate`` trains it in closed form from one sum over all peers
-    (``LeastSquares``), and ``one-shot-newton`` removes any forget set with the bits of
-    retraining. Like ``head`` it has no bias: the features of ``PeerData.with_features``
-    end in a constant. Its outputs are scores, not calibrated logits.
+    ``simulate`` trains it in closed form from one all-reduce (``LeastSquares``), and
+    ``one-shot-newton`` removes any forget set with a result bitwise identical to
+    retraining. Like ``head`` it has no bias, since the features of
+    ``PeerData.with_features`` end in a constant. Its outputs are scores, not calibrated
+    logits.
 
     Args:
         input_shape: Shape of one input; it is flattened.

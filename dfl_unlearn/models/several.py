@@ -1,4 +1,4 @@
-"""Modules with several inputs, for data that have one array per row.
+"""Support for modules with several inputs, on data with one array per sample.
 
 Example:
     A module that is called as ``net(image, age)``:
@@ -32,19 +32,20 @@ from dfl_unlearn.errors import InvalidArgumentError
 
 
 class SeveralInputs(nn.Module):
-    """Gives a module the parts of each row as inputs of their own.
+    """Split each sample into parts and pass them to a module as separate inputs.
 
     Attributes:
         module: Called with one tensor per part.
-        shapes: Of the parts of one row, in their order.
+        shapes: Shapes of the parts of one sample, in order.
     """
 
     def __init__(self, module: nn.Module, *shapes: tuple[int, ...]) -> None:
-        """Take the module.
+        """Wrap a module.
 
         Args:
             module: Its ``forward`` takes as many tensors as there are shapes.
-            *shapes: Of one row of each, without the batch; ``()`` is one number.
+            *shapes: Shape of each input without the batch dimension; ``()`` is a
+                scalar.
         """
         super().__init__()
         validate.of_type(nn.Module, module=module)
@@ -59,21 +60,21 @@ class SeveralInputs(nn.Module):
         """Return the module's outputs.
 
         Args:
-            rows: What ``joined`` gave, shape ``(B, F)``.
+            rows: Result of ``joined``, shape ``(B, F)``.
 
         Returns:
             As the module returns them.
 
         Raises:
-            InvalidArgumentError: If rows are longer or shorter than the parts.
+            InvalidArgumentError: If the sample size does not match the shapes.
         """
         sizes = [prod(shape) for shape in self.shapes]
         flat = rows.flatten(1)
         if flat.shape[1] != sum(sizes):
             raise InvalidArgumentError(
-                f"shapes: must have as many numbers as a row, got {sum(sizes)} in "
-                f"{self.shapes} and rows of {flat.shape[1]}; join the inputs in the "
-                "same order by dfl_unlearn.models.several.joined"
+                f"shapes: must have as many elements as a sample, got {sum(sizes)} in "
+                f"{self.shapes} and samples of {flat.shape[1]}; join the inputs in "
+                "the same order with dfl_unlearn.models.several.joined"
             )
         parts = [
             part.reshape(len(rows), *shape)
@@ -84,23 +85,24 @@ class SeveralInputs(nn.Module):
 
 
 def joined(*inputs: Tensor) -> Tensor:
-    """Return several inputs of the same rows as one array.
+    """Concatenate several inputs of the same samples into one array.
 
     Args:
-        *inputs: Shape ``(B, ...)`` each; images of bytes become numbers in [0, 1] where
-            others are floats.
+        *inputs: Shape ``(B, ...)`` each; uint8 images are scaled to [0, 1] unless all
+            inputs are uint8.
 
     Returns:
-        Shape ``(B, F)``, all numbers of a row after one another.
+        Shape ``(B, F)``, the flattened inputs side by side.
 
     Raises:
-        InvalidArgumentError: If they have different numbers of rows.
+        InvalidArgumentError: If they have different numbers of samples.
     """
     rows = [len(each) for each in inputs]
     if len(set(rows)) != 1:
         raise InvalidArgumentError(
-            f"inputs: must have the same rows, got {', '.join(map(str, rows))}; "
-            "give one tensor per input with row k of each about the same sample"
+            "inputs: must have the same number of samples, got "
+            f"{', '.join(map(str, rows))}; give one tensor per input, with the "
+            "samples in the same order"
         )
     if any(each.dtype != torch.uint8 for each in inputs):
         kind = torch.float64 if _has_double(inputs) else torch.float32

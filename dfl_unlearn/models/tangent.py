@@ -1,17 +1,17 @@
-r"""A network's first-order expansion in all of its weights, as a convex model.
+r"""A neural network's first-order expansion in its weights, as a convex model.
 
 With the Jacobian J of the outputs in the weights at a fixed point :math:`\theta_s`,
 
 .. math:: z(x; w) = f(x; \theta_s) + c(x)\,J(x)\,w, \qquad
     c(x) = \min(1, B / \|J(x)\|_2).
 
-The parameters are the change w. Outputs are affine in it, so a convex loss with an l2
-term is strongly convex, and the constants of linear models hold with B for the norm of
-the inputs (``docs/derivations.md`` D23).
+The parameters are the offset w. Outputs are affine in it, so a convex loss with an l2
+term is strongly convex, and the constants of linear models hold with B in place of the
+input norm (``docs/derivations.md`` D23).
 
 References:
     Golatkar, Achille, Ravichandran, Polito and Soatto (2021), Mixed-privacy forgetting
-    in deep networks [abstract] (the idea; the claim here is derived on its own).
+    in deep networks [abstract] (the idea; the guarantee is derived here).
 """
 
 import copy
@@ -33,33 +33,33 @@ from dfl_unlearn.models.modules.jacobian_products import by_forward_mode, by_lay
 from dfl_unlearn.models.modules.trial import brief
 
 Origin = Literal["no_data", "other_data", "unknown", "these_data"]
-"""What the point of linearization was made from, the best case first."""
+"""Provenance of the linearization point, best case first."""
 
 NAME, OWN = "linearized", "own module"
-"""What a recipe calls such a model, and a network that is none of the zoo's."""
+"""Recipe names of a linearized model and of a network that is not from the zoo."""
 
 _ORIGINS: dict[Origin, tuple[Source, State, str]] = {
-    "no_data": ("set", "held", "drawn weights: no rows went into them"),
+    "no_data": ("set", "held", "random weights: they depend on no data"),
     "other_data": (
         "assumed",
         "held",
-        "stated, not checked: none of the peers' rows went into these weights",
+        "stated, not checked: these weights do not depend on the peers' samples",
     ),
     "unknown": (
         "assumed",
         "unknown",
-        "nobody said what these weights were made from: linearized(..., saw=...)",
+        "the origin of these weights was not stated: linearized(..., saw=...)",
     ),
     "these_data": (
         "assumed",
         "violated",
-        "rows of the peers went into these weights and stay whatever is forgotten",
+        "these weights depend on the peers' samples; unlearning does not change that",
     ),
 }
 
 
 def said(condition: Assumption | None) -> Origin:
-    """Return what a model's ``condition`` says of its weights."""
+    """Return the provenance of the weights that a model's ``condition`` implies."""
     if condition is None or condition.source == "set":
         return "no_data"
     if condition.state == "unknown":
@@ -68,16 +68,16 @@ def said(condition: Assumption | None) -> Origin:
 
 
 class Expansion:
-    """A network at fixed weights; constant, so that copies of a model share it.
+    """A neural network at fixed weights; immutable and shared by copies of a model.
 
     Attributes:
         module: The network in float64, without dropout.
-        norms: Gives the norms of rows' Jacobians.
-        products: Gives outputs and the Jacobian times a change.
+        norms: Computes per-sample Jacobian norms.
+        products: Computes the outputs and a Jacobian-vector product.
     """
 
     def __init__(self, network: FlatModel, point: Tensor) -> None:
-        """Take the network and its weights, shape ``(P,)``."""
+        """Store the network at the given weights, shape ``(P,)``."""
         self.module = copy.deepcopy(network._module).cpu().double().eval()
         weights = network.named(point.double())
         for name, parameter in self.module.named_parameters():
@@ -90,19 +90,19 @@ class Expansion:
         self.norms = JacobianNorms(self.module, batched=known)
 
     def __deepcopy__(self, memo: dict[int, Any]) -> "Expansion":
-        """Return itself, with the norms that it has computed."""
+        """Return itself, so that the cached norms are shared."""
         return self
 
 
 class _Tangent(nn.Module):
-    """The expansion as a module whose parameters are the change of the weights."""
+    """The expansion as a module whose parameters are the weight offsets."""
 
     def __init__(self, network: FlatModel, point: Tensor, bound: float) -> None:
         super().__init__()
         self.expansion = Expansion(network, point)
         self.bound = bound
         self.change = copy.deepcopy(network._module)
-        self.register_buffer("point", point)  # so that an exported model is whole
+        self.register_buffer("point", point)  # so that exports are complete
 
     def factors(self, inputs: Tensor) -> Tensor:
         return (self.bound / self.expansion.norms(inputs)).clamp_max(1.0)
@@ -114,14 +114,15 @@ class _Tangent(nn.Module):
 
 
 class LinearizedModel(FlatModel):
-    """A network that is linear in a change of all its weights; made by ``linearized``.
+    """A neural network linearized in all its weights; created by ``linearized``.
 
-    Parameters are that change, named ``change.<the network's name>``, and start at 0.
+    The parameters are the weight offsets, named ``change.<original name>`` and
+    initialized to 0.
 
     Attributes:
-        network: The ordinary network.
-        point: Its weights where it is linearized, shape ``(P,)``.
-        origin: What these, and the network's constants, were made from.
+        network: The original network.
+        point: The linearization point, shape ``(P,)``.
+        origin: Provenance of that point and of the network's constants.
     """
 
     cpu_only = "linearized networks"
@@ -137,7 +138,7 @@ class LinearizedModel(FlatModel):
         origin: Origin,
         public: Tensor | None = None,
     ) -> None:
-        """Expand a network; ``public`` are inputs that went into the point."""
+        """Linearize a network; ``public`` holds the inputs that trained the point."""
         validate.number(above=0, l2=l2, bound=bound)
         validate.one_of(tuple(_ORIGINS), origin=origin)
         self.network, self.point = network, point.detach().cpu().clone()
@@ -150,7 +151,7 @@ class LinearizedModel(FlatModel):
         )
         self.drops = self.random = False
         if network.structure is None:
-            self.rows_at_a_time = 128  # float64 activations and their changes, in cache
+            self.rows_at_a_time = 128  # keeps float64 activations in cache
         self.jacobian_bound, self.origin = float(bound), origin
         self._public = frozenset(() if public is None else _digests(public))
         source, state, note = _ORIGINS[origin]
@@ -173,7 +174,7 @@ class LinearizedModel(FlatModel):
 
     @property
     def convex(self) -> bool:
-        """True: outputs are affine in the parameters, and the loss is a known one."""
+        """True: outputs are affine in the parameters, and the loss is built in."""
         return True
 
     def constants(
@@ -184,14 +185,14 @@ class LinearizedModel(FlatModel):
         param_norm: float | None = None,
         label_bound: float | None = None,
     ) -> Mapping[str, Assumption]:
-        """Return a linear model's constants for ``jacobian_bound``, whatever the rows.
+        """Return the constants of a linear model with radius ``jacobian_bound``.
 
         Args:
             radius: Not used.
             clip_norm: Norm to which training clips per-sample gradients, or None.
-            param_norm: Not used: nothing bounds the network's own outputs, so that a
-                squared error has no gradient bound but by clipping.
-            label_bound: Likewise.
+            param_norm: Not used: the network's outputs are unbounded, so a squared
+                error has a gradient bound only with clipping.
+            label_bound: Not used.
 
         Returns:
             As ``FlatModel.constants``.
@@ -199,7 +200,7 @@ class LinearizedModel(FlatModel):
         return super().constants(self.jacobian_bound, clip_norm)
 
     def factors(self, inputs: Tensor) -> Tensor:
-        """Return c(x) of rows ``(B, ...)``, shape ``(B,)``: 1 within the bound."""
+        """Return the clipping factors c(x) of inputs ``(B, ...)``, shape ``(B,)``."""
         tangent = cast(_Tangent, self._module)
         parts = inputs.split(self.rows_at_a_time)
         return torch.cat(
@@ -209,16 +210,16 @@ class LinearizedModel(FlatModel):
     def check_data(
         self, inputs: Tensor, num_classes: int, labels: Tensor | None = None
     ) -> None:
-        """Refuse data that the network does not take, or with public rows in them.
+        """Check that the data fit the network and contain no public samples.
 
         Args:
             inputs: Shape ``(R, ...)``.
-            num_classes: Of the labels; 0 is a regression.
-            labels: Shape ``(R,)``, or None for a brief look.
+            num_classes: Number of classes; 0 for a regression.
+            labels: Shape ``(R,)``, or None to skip the search for public samples.
 
         Raises:
             UnsupportedModelError: If torch cannot linearize the network in float64.
-            InvalidArgumentError: If a row went into the point.
+            InvalidArgumentError: If a sample was used to train the point.
         """
         self.network.check_data(inputs, num_classes, labels)
         tangent = cast(_Tangent, self._module)
@@ -231,17 +232,17 @@ class LinearizedModel(FlatModel):
             found = brief(error)
         if found != str(torch.float64):
             raise UnsupportedModelError(
-                "model: must be one that torch.func.jvp differentiates in float64, got "
-                f"{found!r}; take fixed types and such layers out of it, or train a "
-                "head on its frozen features"
+                "model: must be one that torch.func.jvp differentiates in float64, "
+                f"got {found!r}; remove hard-coded dtypes and unsupported layers, or "
+                "train a head on its frozen features"
             )
         if labels is not None and self._public and self.origin != "these_data":
             parts = inputs.split(self.rows_at_a_time)
             if same := sum(key in self._public for x in parts for key in _digests(x)):
                 raise InvalidArgumentError(
-                    f"public: must be rows that no peer holds, got {same} of the "
-                    "peers' among them, where no request reaches them; take them out, "
-                    "or say saw='these_data', which makes claims heuristic"
+                    f"public: must be samples that no peer holds, got {same} of the "
+                    "peers' among them, which could not be unlearned; remove them, "
+                    "or pass saw='these_data', which makes certificates heuristic"
                 )
 
 

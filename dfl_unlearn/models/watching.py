@@ -1,8 +1,8 @@
-"""Finds a model's ``Program`` by watching which of torch's functions its module calls.
+"""Tracing of a module's torch calls into a ``Program``.
 
-So a class with a ``forward`` of its own is read as well as a sequence of layers. One
-call that ``Calls`` does not know is enough for there to be no program. That includes
-every look at a number, so the list cannot depend on the data.
+Tracing handles a custom ``forward`` as well as a sequence of layers. A single call that
+``Calls`` does not support means that there is no program. This includes any access to a
+tensor's values, so the trace cannot depend on the data.
 """
 
 import inspect
@@ -40,9 +40,9 @@ _FOUND: WeakKeyDictionary[FlatModel, dict[object, Program | str]] = WeakKeyDicti
 
 
 def program_of(model: FlatModel, shape: tuple[int, ...]) -> Program | str:
-    """Return the layers of a step of training, or what the model has that none does.
+    """Return the traced layers of a training step, or the reason there are none.
 
-    - shape: Of one row of inputs.
+    ``shape`` is that of one input sample.
     """
     known, key = _FOUND.setdefault(model, {}), (shape, model.random)
     if key not in known:
@@ -59,7 +59,7 @@ def _program(model: FlatModel, shape: tuple[int, ...]) -> Program:
     if type(model) is not FlatModel and not (model.structure or model.convolutions):
         raise Unlisted(f"the class {type(model).__name__}")
     if model.loss_name == "custom":
-        raise Unlisted("a loss of your own")
+        raise Unlisted("a custom loss")
     module = _copy(model)
     for part in module.modules():
         if has_hooks(part) or part._backward_hooks or part._backward_pre_hooks:
@@ -77,14 +77,14 @@ def _program(model: FlatModel, shape: tuple[int, ...]) -> Program:
 
 @torch.inference_mode(False)
 def is_steady(model: FlatModel, shape: tuple[int, ...]) -> bool:
-    """Tell whether a call leaves nothing behind that the next one could branch on."""
+    """Return whether a call leaves no state that the next call could branch on."""
     module = _copy(model)
 
     def state() -> object:
         own = [_state(vars(part)) for part in module.modules()]
         return own, random.getstate(), [*np.random.get_state()][2:]  # noqa: NPY002
 
-    for _ in range(2):  # the first call may fill a cache, or another thread may draw
+    for _ in range(2):  # a first call may fill a cache, or another thread draw
         before = state()
         with _training(model, module):
             module(torch.zeros((2, *shape), dtype=torch.float32))
@@ -97,7 +97,7 @@ def _state(value: object, depth: int = 3) -> object:
     if isinstance(value, Tensor):
         return id(value), value._version
     if isinstance(value, random.Random | np.random.Generator | np.random.RandomState):
-        return object()  # never equal: it is there to be drawn from
+        return object()  # never equal: a generator's state is meant to change
     if isinstance(value, list | tuple | dict) and depth:
         parts = value.values() if isinstance(value, dict) else value
         return [_state(part, depth - 1) for part in parts]
@@ -117,12 +117,12 @@ def _training(model: FlatModel, module: nn.Module) -> Iterator[None]:
 
 
 def _smelu(x: Tensor, beta: float) -> Any:
-    """Let the watch see one call in place of those that ``SmeLU`` is made of."""
+    """Expose ``SmeLU`` to the tracer as a single call."""
     return handle_torch_function(_smelu, (x,), x, beta)
 
 
 def _watched(model: FlatModel, module: nn.Module, shape: tuple[int, ...]) -> Program:
-    """Call the module with a batch of zeros."""
+    """Trace the module on a batch of zeros."""
     x = torch.zeros(shape, dtype=torch.float32)
     watch = _Watch(x)
     for pair in zip(module.parameters(), model.segments.values(), strict=True):
@@ -130,8 +130,8 @@ def _watched(model: FlatModel, module: nn.Module, shape: tuple[int, ...]) -> Pro
     try:
         with _training(model, module), watch:
             outputs = module(x)
-    except Exception as error:  # the user's code, which may need real rows or float64
-        raise Unlisted(watch.unlisted or f"{error!r} for rows of zeros") from error
+    except Exception as error:  # user code may need real samples or float64
+        raise Unlisted(watch.unlisted or f"{error!r} for all-zero inputs") from error
     if watch.unlisted:
         raise Unlisted(watch.unlisted)
     last, operations = watch.meaning(outputs), watch.calls.operations
@@ -142,16 +142,18 @@ def _watched(model: FlatModel, module: nn.Module, shape: tuple[int, ...]) -> Pro
         raise Unlisted("a layer whose outputs are not used")
     if not model.random and any(op.kind == Kind.DROPOUT for op in operations):
         raise Unlisted("dropout outside of training")
-    model.module_losses(outputs, torch.zeros(len(x), dtype=torch.int64))  # their shape
+    model.module_losses(
+        outputs, torch.zeros(len(x), dtype=torch.int64)
+    )  # checks the shape
     return Program(operations=fused(operations), loss=model.loss_name, size=model.size)
 
 
 class _Watch(TorchFunctionMode):
-    """Lets calls happen and hands them to ``Calls``.
+    """Executes torch calls and forwards them to ``Calls``.
 
     Attributes:
-        calls: Has the layers.
-        unlisted: The first call that is no layer; "" for none.
+        calls: The recorded layers.
+        unlisted: The first unsupported call; "" if there is none.
     """
 
     def __init__(self, x: Tensor) -> None:
@@ -161,11 +163,11 @@ class _Watch(TorchFunctionMode):
         self.note(x, Value(0, tuple(x.shape[1:])))
 
     def note(self, tensor: Tensor, meaning: Value | Segment) -> None:
-        """Say what a tensor is until it is written to. It is kept, and so is its id."""
+        """Bind a tensor to a symbol until it is modified; this also pins its id."""
         self._seen[id(tensor)] = tensor, tensor._version, meaning
 
     def meaning(self, given: Any) -> Any:
-        """Return what stands for a tensor; anything else, and constants, as it is."""
+        """Return the symbol of a tensor; constants and other values unchanged."""
         if id(given) not in self._seen:
             return given
         _, version, meaning = self._seen[id(given)]
@@ -196,11 +198,11 @@ class _Watch(TorchFunctionMode):
             raise Unlisted
         strange = any(isinstance(each, Tensor) for each in (*given, *named.values()))
         if strange or not given or not isinstance(given[0], Value):
-            raise Unlisted("of constants, parameters or rows that were overwritten")
+            raise Unlisted("of constants, parameters or overwritten activations")
         if not torch.is_grad_enabled() or result.dtype != torch.float32:
             raise Unlisted("without gradients or in another type")
         if result.shape[:1] != (self._rows,) or not result.numel():
-            raise Unlisted("across rows")
+            raise Unlisted("across samples")
         write = getattr(self.calls, name)
         try:
             inspect.signature(write).bind(*given, **named)

@@ -1,4 +1,11 @@
-"""Small models by name; no sample's output depends on another sample."""
+"""The model zoo: small registered models that process samples independently.
+
+Example:
+    >>> from dfl_unlearn import zoo
+    >>> model = zoo.logistic((64,), 10)
+    >>> model.size, model.convex
+    (650, True)
+"""
 
 from collections.abc import Callable, Sequence
 from functools import wraps
@@ -20,10 +27,10 @@ from dfl_unlearn.registry import E, Registry
 
 
 class _ModelRegistry(Registry[FlatModel]):
-    """Files functions that make models, and notes on each model how it was made."""
+    """Registry of model factories that records on each model how it was built."""
 
     def register(self, name: str) -> Callable[[E], E]:
-        """Return a decorator; models made by what it files carry their ``recipe``."""
+        """Return a decorator that registers a factory and sets ``recipe``."""
 
         def file(make: E) -> E:
             @wraps(make)
@@ -56,7 +63,7 @@ def linear(
         input_shape: Shape of one input; it is flattened.
         num_classes: 0, for a regression.
         l2: lambda >= 0.
-        bias: Whether to add a constant; the l2 term covers it too.
+        bias: Whether to add a bias; the l2 term covers it too.
 
     Returns:
         The model, P = features (+ 1).
@@ -88,8 +95,8 @@ def logistic(
         input_shape: Shape of one input; it is flattened.
         num_classes: >= 2.
         l2: lambda >= 0.
-        bias: Whether to add a constant per output; the l2 term covers it too.
-        zero_start: Whether training starts at 0 instead of drawn parameters.
+        bias: Whether to add a bias per output; the l2 term covers it too.
+        zero_start: Whether to initialize the parameters to 0 instead of randomly.
 
     Returns:
         The model; P = features (+ 1) for two classes, else that times the classes.
@@ -113,15 +120,15 @@ def logistic(
 def linear_head(
     input_shape: Sequence[int], num_classes: int, *, l2: float = 1e-4
 ) -> FlatModel:
-    """Linear head for the rows of norm 1 that ``PeerData.with_features`` makes; convex.
+    """Linear head for the unit-norm features of ``PeerData.with_features``; convex.
 
-    It starts at 0 and has no bias, since these rows end in a constant. ``simulate``
-    without a config trains it in double precision.
+    It is initialized to 0 and has no bias, since these features end in a constant.
+    Without a config, ``simulate`` trains it in double precision.
 
     Args:
         input_shape: Shape of one input; it is flattened.
         num_classes: 0 for a regression, else >= 2.
-        l2: lambda > 0. Choose it without looking at the peers' rows.
+        l2: lambda > 0. Choose it without looking at the peers' samples.
 
     Returns:
         The model; P = features, times the classes where there are more than two.
@@ -151,8 +158,8 @@ def mlp(
         num_classes: 0 for a regression, else >= 2.
         hidden: Widths of the hidden layers.
         l2: lambda >= 0.
-        bias: Whether the layers add constants.
-        smooth: Whether ``SmeLU`` stands where ReLU stood, so that gradients are
+        bias: Whether the layers have biases.
+        smooth: Whether to use ``SmeLU`` instead of ReLU, so that gradients are
             Lipschitz.
 
     Returns:
@@ -181,17 +188,17 @@ def small_cnn(
     Args:
         input_shape: (H, W), (C, H, W), or (H * H,) for a flattened square; H, W >= 4.
         num_classes: 0 for a regression, else >= 2.
-        channels: Of the two convolutions.
+        channels: Output channels of the two convolutions.
         l2: lambda >= 0.
-        bias: Whether the layers add constants.
-        smooth: Whether ``SmeLU`` and average-pooling stand where ReLU and max-pooling
-            stood, so that gradients are Lipschitz.
+        bias: Whether the layers have biases.
+        smooth: Whether to use ``SmeLU`` and average pooling instead of ReLU and
+            max-pooling, so that gradients are Lipschitz.
 
     Returns:
         The model.
 
     Raises:
-        InvalidArgumentError: If ``channels`` has not two entries.
+        InvalidArgumentError: If ``channels`` does not have two entries.
     """
     validate.of_type((list, tuple), channels=channels)
     if len(channels) != 2:

@@ -90,13 +90,16 @@ def test_a_certified_claim_has_its_numbers_and_no_reasons():
     text = str(given)
     first, second, third = text.splitlines()[:3]
     assert first == (
-        "CERTIFIED — newton-fisher guards the data of request r7 against those who see "
-        "only the peers' final models"
+        "CERTIFIED — newton-fisher protects the forget set of request r7 against "
+        "observers who see only the peers' final models"
     )
     assert second == (
-        "  by how much: (ε, δ) = (1, 1e-05) apart from a network that never had it"
+        "  guarantee: (ε, δ) = (1, 1e-05) indistinguishability from a run that never "
+        "had the forget set"
     )
-    assert third.startswith("  not covered: whoever also holds a model from before")
+    assert third.startswith(
+        "  not covered: observers who also hold a model from before"
+    )
     assert given.summary == (first, second, third)
     assert "accountant: exact_gaussian" in text
     assert "strong convexity = 0.01   proven, held (l2 of the model)" in text
@@ -113,9 +116,7 @@ def test_a_heuristic_result_has_only_nominal_numbers_and_says_so():
     assert str(given).startswith(
         "HEURISTIC — not a certified (ε,δ) guarantee: Fisher error: estimated\n"
     )
-    assert "nominal (ε, δ) = (1, 1e-05): would hold if the reasons did not" in str(
-        given
-    )
+    assert "no guarantee: nominal (ε, δ) = (1, 1e-05) would hold only if" in str(given)
 
 
 def test_conditional_and_pending_results_say_why():
@@ -131,7 +132,7 @@ def test_conditional_and_pending_results_say_why():
         "in advance only",
         "pre-request state is kept at peers",
     )
-    assert "not higher because:\n    - M: assumed" in str(given)
+    assert "status limited by:\n    - M: assumed" in str(given)
     pending = certificate(pending_peers=(3, 5))
     assert (pending.status, pending.epsilon) == ("pending", None)
     assert pending.nominal_epsilon == 1.0
@@ -179,12 +180,12 @@ def test_printed_bounds_err_upwards():
 
 def test_noise_that_does_not_carry_the_claim_is_refused():
     std = gaussian_noise_std(1.0, 1e-5, 0.05)
-    with pytest.raises(InvalidArgumentError, match="noise_std: must carry the claim"):
+    with pytest.raises(InvalidArgumentError, match="noise_std: must be large enough"):
         certificate(noise_std=std * 0.999)
     classic = gaussian_noise_std(10.0, 1e-5, 0.05, "classic", reproduce=True)
     with pytest.raises(InvalidArgumentError, match=r"whose delta is 2\.27e-05"):
         certificate(epsilon=10.0, noise_std=classic)
-    with pytest.raises(InvalidArgumentError, match="must carry"):
+    with pytest.raises(InvalidArgumentError, match="must be large enough"):
         certificate(noise_std=0.0)
 
 
@@ -199,7 +200,7 @@ def test_nobody_can_write_a_better_status_by_hand():
         )
     with pytest.raises(InvalidArgumentError, match="epsilon: must be None"):
         dataclasses.replace(heuristic, **raised)
-    with pytest.raises(InvalidArgumentError, match="reasons: must say why"):
+    with pytest.raises(InvalidArgumentError, match="reasons: must explain any status"):
         dataclasses.replace(heuristic, reasons=())
     with pytest.raises(InvalidArgumentError, match="nominal_epsilon: must be None"):
         dataclasses.replace(certificate(), epsilon=None)

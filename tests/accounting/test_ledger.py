@@ -577,7 +577,7 @@ def test_merging_releases_with_other_costs_is_refused():
         one.merge(other)
     renamed = PrivacyLedger()
     renamed.charge("r1", "peer:2", BOTH, RELEASE, release_id="r1/other")
-    with pytest.raises(InvalidArgumentError, match="noise stream: must serve one"):
+    with pytest.raises(InvalidArgumentError, match="noise stream: must belong to one"):
         one.merge(renamed)
 
 
@@ -610,7 +610,7 @@ def test_the_table_joins_observers_with_equal_accounts_in_print():
     ledger.charge("r1", "peer:2", peers, RELEASE)
     assert len(ledger.table()) == 13
     assert "peer:0 … peer:11 (12)" in str(ledger)
-    assert "no cap" in str(ledger)
+    assert "no limit" in str(ledger)
     assert len(str(ledger).splitlines()) == 3
 
 
@@ -764,7 +764,7 @@ def test_a_torn_last_line_is_cut_reported_and_overwritten(tmp_path, caplog):
         path.write_bytes(whole[:end])
         caplog.clear()
         torn = PrivacyLedger.load(path)
-        assert "ledger.jsonl: the last line was cut short" in caplog.text
+        assert "ledger.jsonl: the last line was truncated" in caplog.text
         assert torn.entries == ledger.entries[:-1]
         assert path.read_bytes() == whole[:end]  # reading changes nothing
         torn.charge("r4", "peer:7", BOTH, RELEASE, round=4, assumptions=("L = 1",))
@@ -818,7 +818,9 @@ def test_the_same_noise_stream_reserved_twice_is_refused(tmp_path):
         record.update(seq=1, prev=sha256(line[:-1]).hexdigest(), release="r1/other")
 
     path.write_bytes(line + rewrite(line, another_release))
-    with pytest.raises(LedgerFormatError, match="line 2: noise stream: must serve one"):
+    with pytest.raises(
+        LedgerFormatError, match="line 2: noise stream: must belong to one"
+    ):
         PrivacyLedger.load(path)
 
 

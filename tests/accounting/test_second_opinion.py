@@ -40,7 +40,7 @@ def test_without_sampling_it_is_the_exact_gaussian():
 @pytest.mark.long
 @pytest.mark.parametrize(("noise", "delta"), [(0.01, 1e-5), (5.0, 1e-30)])
 def test_it_says_where_opacus_has_no_number(noise, delta):
-    assert "finds none" in str(second_opinion(charged(0.1, noise, 100), delta))
+    assert "not available" in str(second_opinion(charged(0.1, noise, 100), delta))
 
 
 def test_training_without_noise_has_none():

@@ -233,13 +233,13 @@ class Centred(nn.Module):
     [
         (dense(5, 2), "two", r"model: must take inputs of shape \(4,\).*Flatten"),
         (nn.Conv2d(1, 2, 3), "two", r"model: must take inputs of shape \(4,\)"),
-        (dense(4, 2), "three", r"must give 3 outputs .* got rows of shape \(2,\)"),
+        (dense(4, 2), "three", r"must give 3 outputs .* got outputs of shape \(2,\)"),
         (dense(4, 1), "three", r"must give 3 outputs .* regression are floats"),
         (dense(4, 2), "numbers", r"must give one output .* classes are int64"),
         (
             FlatModel.from_module(dense(4, 1), mixing),
             "two",
-            r"loss: its values must be the same for a row alone.*squeeze",
+            r"loss: its values must be the same for a sample alone.*squeeze",
         ),
         (
             FlatModel.from_module(
@@ -268,7 +268,7 @@ class Centred(nn.Module):
             "floats",
             r"got one for 2 classes.*classes are int64",
         ),
-        (Centred(), "two", r"module: its outputs must be the same for a row alone"),
+        (Centred(), "two", r"module: its outputs must be the same for a sample alone"),
         (
             FlatModel.from_module(dense(4, 1), lambda z, y: z[:, 0] ** 2),
             "three",
@@ -277,7 +277,7 @@ class Centred(nn.Module):
         (
             FlatModel.from_module(dense(4, 2), lambda z, y: z[:, 0] ** 2),
             "numbers",
-            r"must give one output per row for a regression",
+            r"must give one output per sample for a regression",
         ),
     ],
 )
@@ -339,13 +339,13 @@ def test_classes_given_as_floats_are_doubted(model):
     ],
 )
 def test_probabilities_under_a_loss_that_takes_logits_are_doubted(module, loss, layer):
-    with pytest.warns(UserWarning, match=f"leave out the last {layer}"):
+    with pytest.warns(UserWarning, match=f"remove the last {layer}"):
         as_model(FlatModel.from_module(module, loss), data_of())
 
 
 def test_doubted_probabilities_are_still_told_apart_at_one_half():
     data = data_of()
-    with pytest.warns(UserWarning, match="leave out the last sigmoid"):
+    with pytest.warns(UserWarning, match="remove the last sigmoid"):
         run = trained(FlatModel.from_module(probability(), "binary-logistic"), data)
     scores = run.model.predict(run.state.params[0], data.test.inputs)
     outputs = run.model.outputs(run.state.params[0], data.test.inputs)

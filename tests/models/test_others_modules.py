@@ -189,7 +189,7 @@ def test_images_without_a_channel_get_one_for_a_network_that_reads_it(caplog):
     )
     net = nn.Sequential(nn.Conv2d(1, 2, 3), nn.Flatten(), nn.Linear(72, 3))
     run = trained(net, flat)
-    assert "get a channel" in caplog.text
+    assert "adding a channel" in caplog.text
     assert torch.equal(run.state.params, trained(net, full).state.params)
     net.load_state_dict(run.model.state_dict(run.state.params[0]))
     dense = nn.Sequential(nn.Flatten(), nn.Linear(64, 3))
@@ -220,7 +220,9 @@ def test_a_module_with_two_inputs_gets_both():
     trained(both, peers)
     with pytest.raises(InvalidArgumentError, match=r"got 64 in .* rows of 65"):
         as_model(SeveralInputs(net, (1, 8, 8)), peers)
-    with pytest.raises(InvalidArgumentError, match="same rows, got 12, 11"):
+    with pytest.raises(
+        InvalidArgumentError, match="same number of samples, got 12, 11"
+    ):
         joined(data.test.inputs, ages[1:])
 
 

@@ -18,7 +18,10 @@ class Complex(nn.Module):
 @pytest.mark.parametrize(
     ("layer", "message"),
     [
-        (nn.BatchNorm1d(2), r"'1' must treat every sample .* BatchNorm1d; .*GroupNorm"),
+        (
+            nn.BatchNorm1d(2),
+            r"'1' must process every sample .* BatchNorm1d; .*GroupNorm",
+        ),
         (nn.BatchNorm2d(2), r"batch_norm='freeze'"),
         (nn.SyncBatchNorm(2), r"SyncBatchNorm"),
         (nn.BatchNorm1d(2, track_running_stats=False), r"no statistics to freeze"),

@@ -48,7 +48,7 @@ def test_it_is_said_where_training_starts(caplog):
     for start, said in (("fresh", False), ("own", True)):
         model = FlatModel.from_module(trained_before(), "cross-entropy", start=start)
         as_model(model, data)
-        assert ("weights that its module came with" in caplog.text) == said
+        assert ("weights of its module" in caplog.text) == said
 
 
 def test_fresh_weights_follow_the_seed_and_not_the_module():

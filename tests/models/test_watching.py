@@ -51,7 +51,7 @@ def counting(module, x):
         (counting, "changes from call to call"),
         (lambda _, x: Reversed.apply(x), "view_as"),
         (torch.no_grad()(lambda _, x: x.relu()), "grad"),
-        (lambda _, x: x.view(-1, 8).view(-1, 16), "view across rows"),
+        (lambda _, x: x.view(-1, 8).view(-1, 16), "view across samples"),
         (lambda _, x: x.log_softmax(0), "over something else"),
         (lambda _, x: F.max_pool2d(x.view(-1, 1, 4, 4), 3, 1, 1), "with padding"),
         (lambda _, x: F.avg_pool2d(x.view(-1, 4, 4), 1), "else than images"),
@@ -72,7 +72,7 @@ def test_hooks_frozen_layers_and_own_losses_have_no_program():
     for module, loss, reason in (
         (hooked, "cross-entropy", "a hook on Linear"),
         (frozen, "cross-entropy", "linear of constants"),
-        (plain, nn.CrossEntropyLoss(label_smoothing=0.1), "a loss of your own"),
+        (plain, nn.CrossEntropyLoss(label_smoothing=0.1), "a custom loss"),
     ):
         assert reason in program_of(FlatModel(module, loss), (16,))
 

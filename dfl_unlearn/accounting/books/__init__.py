@@ -1,1 +1,1 @@
-"""The privacy ledger: what was spent, on whom, in a file that cannot lie."""
+"""Storage and accounts of the privacy ledger, a hash-chained, append-only file."""

@@ -1,13 +1,13 @@
-"""What ledger entries add up to, per owner, request and observer: pure functions.
+"""Composition of ledger entries per owner, request and observer (pure functions).
 
-Each distinct release an observer has seen counts once, however often and through
-whomever it came.
+Each distinct release that an observer has seen counts once, however often and by
+whichever route it arrived.
 
-A claim is about the rows of one request. So an owner with several requests has an
-account for each: the releases that can still tell of its rows and hide them. Releases
-made while the rows were in the data hide nothing of them; they are counted as exposed.
-Releases made after them, from what was released before and from what is kept, tell
-nothing more and cost nothing.
+A guarantee concerns the forget set of one request, so an owner has one account per
+request. It holds the noisy releases that protect this forget set and may still depend
+on it. Releases made while the samples were in the training data give them no protection
+and are counted as exposed. Later releases computed only from earlier releases and the
+retain set are post-processing and cost nothing.
 """
 
 import math
@@ -35,24 +35,24 @@ from dfl_unlearn.accounting.rdp import RdpCurve, rdp_to_epsilon
 
 @dataclass(frozen=True, kw_only=True)
 class LedgerRow:
-    """One account, for printing.
+    """One privacy account, as a table row.
 
     Attributes:
-        owner: Whose data.
-        observer: Who sees; a colluding set stands for its members together.
-        releases: Distinct releases seen.
-        epsilon: Total at ``delta``.
-        delta: What epsilon is given at.
-        remaining: Epsilon left at the budget's delta, or None without a cap.
+        owner: The data owner.
+        observer: The observer; a colluding set pools the views of its members.
+        releases: Number of distinct releases seen.
+        epsilon: Total epsilon at ``delta``.
+        delta: The delta at which epsilon is reported.
+        remaining: Epsilon left at the budget's delta, or None without a limit.
         status: Certificate status of the last release seen, or "".
-        pre_request: Messages of the owner that the observer got before any request, to
-            which no epsilon is attached; None where they were not counted.
-        shared: Whether members of a colluding set saw some release several times, which
+        pre_request: Messages from the owner that the observer received before any
+            request, which have no epsilon; None if they were not counted.
+        shared: Whether several members of a colluding set saw the same release, which
             counts once.
-        request: The owner's request whose rows it is about; "" where the entries do not
-            tell them apart.
-        exposed: Distinct releases that the rows were still in: no epsilon hides them
-            there.
+        request: The request whose forget set the account covers; "" if the entries do
+            not distinguish requests.
+        exposed: Number of distinct releases computed while the forget set was still in
+            the data; no epsilon protects it in those.
     """
 
     owner: str
@@ -69,10 +69,10 @@ class LedgerRow:
 
 
 def accounts(entries: Sequence[LedgerEntry]) -> dict[str, list[LedgerEntry]]:
-    """Return an owner's entries by the request whose rows they are charged for.
+    """Group an owner's entries by the request whose forget set they cover.
 
-    - returns: Request -> entries; all under "" where no entry says what it is about.
-      One that does not say counts for every request before it.
+    An entry without ``about`` is listed under "" and also counts for every earlier
+      request.
     """
     found: dict[str, list[LedgerEntry]] = {}
     silent = []
@@ -89,9 +89,9 @@ def accounts(entries: Sequence[LedgerEntry]) -> dict[str, list[LedgerEntry]]:
 def exposed_in(
     releases: Iterable[LedgerEntry], request: str, observer: Observer
 ) -> int:
-    """Return how many releases an observer has seen that a request's rows were in.
+    """Count the releases an observer saw whose data still held the forget set.
 
-    - request: The request; "" is none.
+    The count is 0 if ``request`` is "".
     """
     return len(
         {
@@ -118,10 +118,10 @@ def seen_by(entries: Sequence[LedgerEntry], observer: Observer) -> list[LedgerEn
 def views(
     entries: Sequence[LedgerEntry], observers: Iterable[Observer]
 ) -> dict[Observer, tuple[LedgerEntry, ...]]:
-    """Return what each of many observers has seen.
+    """Return the entries seen by each observer, as in ``seen_by``.
 
-    - returns: Per observer the entries of ``seen_by``; observers that saw the same
-      share one tuple, so a broadcast to a thousand peers is added up once.
+    Observers with the same view share one tuple, so a broadcast to a thousand peers is
+      composed only once.
     """
     audiences = {entry.observers: entry for entry in entries}.values()
     shared: dict[tuple[bool, ...], tuple[LedgerEntry, ...]] = {}
@@ -135,10 +135,9 @@ def views(
 
 
 def total_mu(seen: Sequence[LedgerEntry]) -> float | None:
-    """Return the one Gaussian, as shift over noise, that equals all releases.
+    """Return the Gaussian-DP parameter mu of the composed releases.
 
-    - returns: None unless all are plain Gaussians, among them steps that every record
-      joins: no single one equals the others.
+    The result is None if any release is discrete or subsampled at a rate in (0, 1).
     """
     plain: list[float] = []
     for entry in seen:
@@ -154,7 +153,7 @@ def total_mu(seen: Sequence[LedgerEntry]) -> float | None:
 def total_curve(
     seen: Sequence[LedgerEntry], adjacency: Adjacency = "unlearn"
 ) -> RdpCurve:
-    """Return the Rényi curve of all releases together."""
+    """Return the RDP curve of the composed releases."""
     if not seen:
         return RdpCurve.zero(adjacency=adjacency)
     return _sum([entry.curve for entry in seen])
@@ -163,11 +162,10 @@ def total_curve(
 def total_epsilon(
     seen: Sequence[LedgerEntry], delta: float, *, order: float | None = None
 ) -> float:
-    """Return epsilon of all releases together, rounded up.
+    """Return the epsilon of the composed releases, rounded up.
 
-    - order: The only Rényi order that counts, or None.
-    - returns: The smaller one of the exact value, which plain Gaussians have, and the
-      Rényi bound; with an order, the Rényi bound at it.
+    This is the smaller of the RDP bound and, if all releases are plain Gaussians, the
+    exact value. If ``order`` is given, it is the RDP bound at that order.
     """
     curve = total_curve(seen)
     if order is not None:
@@ -183,11 +181,10 @@ def group_epsilon(
     *,
     order: float | None = None,
 ) -> float:
-    """Return epsilon of all releases together for several records of one peer.
+    """Return the composed epsilon for a group of samples of one peer.
 
-    - order: The only Rényi order that counts, or None.
-    - returns: As ``total_epsilon``, each release at what it costs the group; exact
-      where all are plain Gaussians.
+    As ``total_epsilon``, with group privacy applied to each release; exact if all
+    releases are plain Gaussians.
     """
     validate.integer(at_least=1, group_size=group_size)
     if group_size == 1:
@@ -211,7 +208,7 @@ def group_epsilon(
 
 
 def together(entries: Sequence[LedgerEntry]) -> Observer | None:
-    """Return all peers that any entry names as one observer; None if it names none."""
+    """Return the colluding set of all peers the entries name, or None if empty."""
     audiences = {entry.observers for entry in entries}
     peers = {peer for some in audiences for one in some for peer in members(one)}
     return colluding(peers) if peers else None
@@ -229,17 +226,22 @@ def account_rows(
     sent: Mapping[int, int] | None = None,
     releases: Sequence[LedgerEntry] = (),
 ) -> tuple[LedgerRow, ...]:
-    """Return one owner's accounts.
+    """Return the table rows of one owner's accounts.
 
-    - owner: ``"peer:<i>"``.
-    - cap: Largest total epsilon of an observer's account, or None.
-    - order: The only Rényi order that counts, or None.
-    - at: Delta at which epsilon is given; None is the budget's.
-    - observer: Only this account, whether or not it has seen anything; None for all.
-    - sent: Messages that the owner sent to each peer before any request, or None where
-      they were not counted.
-    - returns: Request by request, one row for each observer, then for all of them
-      together where that is more than any has alone, then for the public.
+    Args:
+        owner: ``"peer:<i>"``.
+        entries: The owner's entries.
+        cap: Maps an observer to its epsilon limit, or None.
+        delta: The budget's delta.
+        order: If given, the only Rényi order used.
+        at: Delta at which epsilon is reported; defaults to ``delta``.
+        observer: If given, only this observer, even if it has seen nothing.
+        sent: Messages the owner sent to each peer before any request, if counted.
+        releases: Entries of all owners, to count exposed releases.
+
+    Returns:
+        For each request: a row per observer, a row for all observers colluding if
+        they see more than any one alone, and a row for the public.
     """
     return tuple(
         row
@@ -277,7 +279,7 @@ def _account_rows(
     sent: Mapping[int, int] | None,
     releases: Sequence[LedgerEntry],
 ) -> list[LedgerRow]:
-    """Return the rows of one account; ``blank`` has what they share."""
+    """Return the rows of one account; ``blank`` holds their common fields."""
     known = {one for some in {entry.observers for entry in entries} for one in some}
     known |= {f"peer:{peer}" for peer in sent or ()}
     named = sorted(known - {"public"}, key=by_index)
@@ -319,11 +321,11 @@ def _account_rows(
 
 
 def format_rows(rows: Sequence[LedgerRow], delta: float) -> str:
-    """Return accounts as a text table; observers with equal ones share a line."""
+    """Format accounts as a text table; observers with equal rows share a line."""
     counted = any(row.pre_request is not None for row in rows)
     asked = any(row.request for row in rows)
     before = ["pre-request msgs"] if counted else []
-    told = ["rows still in"] if asked else []
+    told = ["unprotected releases"] if asked else []
     head = [f"ε (δ={delta:g})", "budget left", "status"]
     about = ["request"] if asked else []
     cells = [["owner", *about, "observers", *before, *told, "releases", *head]]
@@ -342,7 +344,7 @@ def format_rows(rows: Sequence[LedgerRow], delta: float) -> str:
                 *([str(row.exposed)] if asked else []),
                 str(row.releases),
                 f"{round_up(row.epsilon, 4):g}",
-                "no cap"
+                "no limit"
                 if row.remaining is None
                 else f"{-round_up(-row.remaining, 4):g}",
                 f"{status} (same noise, counted once)" if row.shared else status,
@@ -358,7 +360,7 @@ def format_rows(rows: Sequence[LedgerRow], delta: float) -> str:
 
 
 def _sum(curves: Sequence[RdpCurve]) -> RdpCurve:
-    """Return the curve of all releases together."""
+    """Return the sum of RDP curves."""
     if not curves:
         return RdpCurve.zero()
     total = curves[0]
@@ -368,7 +370,7 @@ def _sum(curves: Sequence[RdpCurve]) -> RdpCurve:
 
 
 def _at(curve: RdpCurve, order: float, delta: float) -> float:
-    """Return what a filter has counted, without the shortcut for tiny variations."""
+    """Return epsilon at one order, without the total-variation shortcut."""
     one = curve.restrict((order,))
     return rdp_to_epsilon(one.orders, one.values, delta, variation=False).epsilon
 

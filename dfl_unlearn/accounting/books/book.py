@@ -1,4 +1,4 @@
-"""Entries in memory: found by owner, release and noise stream, and kept consistent."""
+"""In-memory index of ledger entries by owner, release and noise stream."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -15,14 +15,14 @@ from dfl_unlearn.errors import (
 
 
 class EntryBook:
-    """All entries of a ledger, oldest first, each in its present state.
+    """All entries of a ledger, oldest first, each in its current state.
 
     Attributes:
         entries: The entries.
     """
 
     def __init__(self) -> None:
-        """Open an empty book."""
+        """Create an empty index."""
         self.entries: list[LedgerEntry] = []
         self._of_owner: dict[str, list[int]] = {}
         self._of_release: dict[str, list[int]] = {}
@@ -30,7 +30,7 @@ class EntryBook:
 
     @property
     def owners(self) -> tuple[str, ...]:
-        """Everyone who was charged."""
+        """All owners that have an entry."""
         return tuple(self._of_owner)
 
     def owned(self, owner: str) -> list[LedgerEntry]:
@@ -38,13 +38,13 @@ class EntryBook:
         return [self.entries[at] for at in self._of_owner.get(owner, ())]
 
     def of_release(self, release_id: str | None) -> list[LedgerEntry]:
-        """Return the entries of one release; none without a name."""
+        """Return the entries of one release; empty if ``release_id`` is None."""
         return [self.entries[at] for at in self._of_release.get(release_id or "", ())]
 
     def draws(self, stream: str, key: str) -> int:
-        """Return the first number that a noise stream has not been used with.
+        """Return the first unused draw number of a noise stream.
 
-        - key: Of the attempt, the end of its name; "" for none.
+        ``key`` is the attempt key that ends the stream name, or "".
         """
         draw, end = 0, f"/{key}" if key else ""
         while f"{stream}/{draw}{end}" in self._streams:
@@ -52,7 +52,7 @@ class EntryBook:
         return draw
 
     def admit(self, entry: LedgerEntry) -> int:
-        """Take an entry in."""
+        """Add an entry and return its position."""
         at = len(self.entries)
         self.entries.append(entry)
         self._of_owner.setdefault(entry.owner, []).append(at)
@@ -61,22 +61,22 @@ class EntryBook:
         return at
 
     def check(self, new: LedgerEntry) -> None:
-        """Check a new charge against the ones before it: streams, releases, relation.
+        """Check that a new entry is consistent with the earlier ones.
 
         Args:
-            new: The charge.
+            new: The entry to be added.
 
         Raises:
-            InvalidArgumentError: If a noise stream would serve two releases, or a
-                release have two streams or mechanisms.
-            AdjacencyMismatchError: If the owner was charged under another relation.
+            InvalidArgumentError: If two releases would share a noise stream, or a
+                release would have two streams or mechanisms.
+            AdjacencyMismatchError: If the owner has entries under another neighbouring
+                relation.
         """
         shared = self._streams.get(new.stream, new.release_id)
         if shared != new.release_id:
             raise InvalidArgumentError(
-                f"noise stream: must serve one release, got {new.stream} for "
-                f"{new.release_id} after {shared}; leave release_id out to draw fresh "
-                "noise"
+                f"noise stream: must belong to one release, got {new.stream} for "
+                f"{new.release_id} after {shared}; omit release_id to draw fresh noise"
             )
         for old in self.of_release(new.release_id):
             if (
@@ -90,12 +90,12 @@ class EntryBook:
             raise AdjacencyMismatchError(
                 f"cannot charge {new.owner} a {new.mechanism.adjacency!r} release "
                 f"after a {first!r} one; derive both sensitivities for the same "
-                "relation first"
+                "neighbouring relation first"
             )
 
 
 def replay(lines: Sequence[bytes], name: str) -> EntryBook:
-    """Return what a chain of lines says."""
+    """Verify the hash chain of ledger lines and rebuild their entries."""
     book = EntryBook()
     places: dict[tuple[str, str, tuple[str, ...]], int] = {}
     prev = START
@@ -129,29 +129,29 @@ def replay(lines: Sequence[bytes], name: str) -> EntryBook:
 
 
 def check_head(lines: Sequence[bytes], head: tuple[int, str], name: str) -> None:
-    """Check that a chain holds the line that was its last at an earlier time."""
+    """Check that the chain contains a previously recorded head."""
     seq, digest = head
     if (seq, digest) == (-1, START):
         return
     found = sha256(lines[seq]).hexdigest() if 0 <= seq < len(lines) else "none"
     if found != digest:
         raise LedgerCorruptError(
-            f"{name}: line {seq + 1} must have SHA-256 {str(digest)[:8]}… as was "
-            f"noted elsewhere, got {found[:8]} among {len(lines)} lines; charges were "
-            "removed or replaced, restore the file from a copy"
+            f"{name}: line {seq + 1} must have the recorded SHA-256 "
+            f"{str(digest)[:8]}…, got {found[:8]} among {len(lines)} lines; entries "
+            "were removed or replaced, restore the file from a copy"
         )
 
 
 def _shared_noise(mechanism: Mechanism) -> object:
-    """Return what owners with different shifts have in common in one release."""
+    """Return the noise parameters that all owners of one release must share."""
     if isinstance(mechanism, SampledGaussianMechanism):
         return mechanism
     return type(mechanism), mechanism.noise_std
 
 
 def other_noise(old: LedgerEntry, mechanism: Mechanism) -> str:
-    """Return the message for a known release that comes with another mechanism."""
+    """Return the error message for a known release with a different mechanism."""
     return (
-        f"mechanism: must be the one release {old.release_id} was charged with, "
-        f"{old.mechanism}, got {mechanism}; leave release_id out if the noise is fresh"
+        f"mechanism: must be the one recorded for release {old.release_id}, "
+        f"{old.mechanism}, got {mechanism}; omit release_id if the noise is fresh"
     )

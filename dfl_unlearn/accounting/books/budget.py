@@ -1,4 +1,4 @@
-"""The cap on what all releases together may reveal."""
+"""The privacy budget: limits on the total privacy loss of all releases."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -16,15 +16,15 @@ from dfl_unlearn.errors import InvalidArgumentError, InvalidPrivacyParameterErro
 
 @dataclass(frozen=True, kw_only=True)
 class PrivacyBudget:
-    """How much all releases together may reveal about one owner to one observer.
+    """Limit on the total privacy loss of each owner to each observer.
 
     Attributes:
-        epsilon_max: Largest total epsilon, or None for no cap.
-        delta_max: The total delta at which it is computed.
-        per_owner: Caps of single owners, ``"peer:<i>"`` to epsilon, before
+        epsilon_max: Largest total epsilon, or None for no limit.
+        delta_max: The total delta at which epsilon is computed.
+        per_owner: Epsilon limits by owner id (``"peer:<i>"``); they override
             ``epsilon_max``.
-        per_observer: Further caps on what single observers may learn about any owner,
-            an observer's id to epsilon; the smaller cap holds.
+        per_observer: Additional epsilon limits by observer id, which apply to every
+            owner; the smaller limit holds.
     """
 
     epsilon_max: float | None = None
@@ -54,11 +54,11 @@ class PrivacyBudget:
         """Return the largest total epsilon of an account.
 
         Args:
-            owner: Whose data.
-            observer: Who sees; None leaves out caps on observers.
+            owner: The data owner.
+            observer: The observer; None ignores ``per_observer``.
 
         Returns:
-            The smallest cap that holds for it, None without one.
+            The smallest limit that applies, or None if there is none.
         """
         caps = (
             self.per_owner.get(owner, self.epsilon_max),
@@ -70,31 +70,31 @@ class PrivacyBudget:
 def filter_order_for(
     budget: PrivacyBudget, adaptive_costs: bool, order: float | None
 ) -> float | None:
-    r"""Return the one Rényi order at which a filter counts.
+    r"""Return the fixed order of the Rényi privacy filter.
 
-    Costs that are chosen after earlier outputs were seen still add up at an order that
-    was fixed before, and a sequence that stops anywhere below a cap that was fixed
-    before satisfies the cap (Feldman and Zrnic 2021, Individual privacy accounting via
-    a Rényi filter; ``docs/derivations.md`` D1). The best of several orders may not be
-    taken afterwards.
+    Privacy costs chosen after seeing earlier outputs still add up at an order fixed in
+    advance, and a sequence that stops anywhere below a limit fixed in advance satisfies
+    that limit (Feldman and Zrnic 2021, Individual privacy accounting via a Rényi
+    filter; ``docs/derivations.md`` D1). Choosing the best of several orders afterwards
+    is not valid.
 
-    What the filter has counted so far, at outputs y, is an epsilon that depends on y:
+    The running total of the filter at outputs y is an epsilon that depends on y:
     with the loss :math:`L` and the sum of costs :math:`R`,
     :math:`e^{(\alpha - 1)(L - R)}` is a supermartingale, so the conversion at the one
     order gives :math:`P(E) \le \int_E e^{\varepsilon(y)}\,dQ(y) + \delta` for
-    every event E. As a claim that depends on nothing, quote the cap.
+    every event E. For an output-independent guarantee, quote the budget's limit.
 
     Args:
-        budget: The cap.
-        adaptive_costs: Whether there is a filter at all.
-        order: One of ``DEFAULT_ORDERS``, or None for the one at which a Gaussian that
-            uses up the budget has its best bound.
+        budget: The privacy budget.
+        adaptive_costs: Whether a filter is used.
+        order: One of ``DEFAULT_ORDERS``, or None for the optimal order of a Gaussian
+            mechanism that spends the entire budget.
 
     Returns:
         The order, or None without adaptive costs.
 
     Raises:
-        InvalidArgumentError: If a filter has no cap, or its order is not known.
+        InvalidArgumentError: If the budget has no limit, or the order is unknown.
     """
     validate.of_type(bool, adaptive_costs=adaptive_costs)
     if not adaptive_costs:
@@ -106,8 +106,8 @@ def filter_order_for(
         return None
     if budget.epsilon_max is None:
         raise InvalidArgumentError(
-            "budget: must have epsilon_max with adaptive_costs, got None; a filter "
-            "stops at a cap that was fixed before the first release"
+            "budget: must have epsilon_max with adaptive_costs, got None; a privacy "
+            "filter needs a limit fixed before the first release"
         )
     if order is None:
         noise = gaussian_noise_std(budget.epsilon_max, budget.delta_max, 1.0, "rdp")

@@ -1,10 +1,10 @@
-"""One line of the ledger: who saw which release at what cost, and its exact text.
+"""Ledger entries (release, observers, privacy cost) and their serialization.
 
-A ledger is a text file with one JSON object per line. Each line names its place
-(``seq``), the SHA-256 of the line before it (``prev``) and ends with the SHA-256 of
-everything before that field (``check``), so a changed byte is found on the line where
-it is. The text of an entry is unique: reading checks that writing it again gives the
-same bytes, which refuses unknown keys, duplicates and other spellings at once.
+A ledger is a text file with one JSON object per line. Each line holds its position
+(``seq``) and the SHA-256 of the previous line (``prev``), and ends with the SHA-256 of
+everything before that field (``check``), so a changed byte is detected on its own line.
+The serialization is canonical: the reader checks that re-encoding gives the same bytes,
+which rejects unknown keys, duplicates and alternative spellings.
 """
 
 import json
@@ -45,7 +45,7 @@ NoiseMode = Literal["simulated", "secure"]
 NoisePurpose = Literal["unlearn-noise", "train-noise"]
 NOISE_PURPOSES: tuple[NoisePurpose, ...] = get_args(NoisePurpose)
 EVERYONE = "*"
-"""Owner of what is private for every single record, whoever has it."""
+"""Owner id of releases that are differentially private for every sample."""
 START = "0" * 64
 
 _PEER = re.compile(r"peer:(0|[1-9][0-9]{0,8})")
@@ -58,15 +58,15 @@ _CHECK_LENGTH = len(b',"check":"') + 64 + len(b'"}')
 
 @dataclass(frozen=True, kw_only=True)
 class Attempt:
-    """What all releases of one attempt to forget have in common: public facts alone.
+    """Public information shared by all releases of one unlearning attempt.
 
     Attributes:
-        key: Digest of everything that determines the releases but the data themselves;
-            part of their noise's key, so that no other attempt has the same noise.
-        carried: Ids of the requests whose rows were gone before.
-        again: Owner and id of earlier requests whose rows the attempt can still tell
-            of, since it starts from something that they went into and that was never
-            released; they pay once more.
+        key: Digest of everything that determines the releases except the data. It is
+            part of the noise key, so no other attempt draws the same noise.
+        carried: Ids of the requests whose samples were already removed.
+        again: Owner and id of earlier requests whose samples the attempt may still
+            leak, because it starts from unreleased state that depends on them. Their
+            accounts spend budget again.
     """
 
     key: str
@@ -74,10 +74,7 @@ class Attempt:
     again: tuple[tuple[str, str], ...] = ()
 
     def about(self, owner: str, request_id: str | None) -> tuple[str, ...]:
-        """Return the requests of an owner that a release is charged for.
-
-        - owner: ``"peer:<i>"``.
-        """
+        """Return the ids of the owner's requests whose budget a release spends."""
         earlier = [name for one, name in self.again if one == owner]
         own = [] if request_id is None else [request_id]
         return tuple(dict.fromkeys((*earlier, *own)))
@@ -85,39 +82,38 @@ class Attempt:
 
 @dataclass(frozen=True, kw_only=True)
 class LedgerEntry:
-    """One release, charged to one owner for the observers that receive it.
+    """The privacy cost of one release to one owner, and its observers.
 
     Attributes:
         seq: Number of the line that reserved it, from 0.
         state: ``reserved`` before the noise is drawn; ``committed`` after the last
-            message left; ``aborted`` if provably nothing left. All three count as
-            spent, but an aborted entry whose noise was never drawn.
+            message was sent; ``aborted`` if provably nothing was sent. All three count
+            as spent, except an aborted entry whose noise was never drawn.
         round: Training round of the release.
-        request_id: The forget request it serves.
-        release_id: The released bytes; seen twice, they are charged once.
-        owner: Whose forgetting is claimed, ``"peer:<i>"``, or ``"*"`` for a claim on
-            any one record, under ``add_remove``.
+        request_id: The forget request it belongs to.
+        release_id: Identifies the released bytes; a release seen twice counts once.
+        owner: The peer whose data are unlearned, ``"peer:<i>"``, or ``"*"`` for a
+            guarantee for any single sample under ``add_remove``.
         observers: Who receives or can derive the release.
-        scope: What the claim covers: one released model, or all of them together.
-        mechanism: What happened; several sampled steps are one entry.
-        curve: What it costs.
-        noise_owner: The owner in the noise stream's name: the first of several owners
-            that share the release; ``"*"`` where every peer has noise of its own.
-        noise_purpose: What the noise is for, the first field of its stream.
-        draw: Last field of the noise key: earlier releases of the same
+        scope: Scope of the guarantee: one released model, or all of them jointly.
+        mechanism: The noise mechanism; several subsampled steps form one entry.
+        curve: Its RDP curve.
+        noise_owner: The owner named in the noise stream: the first of the owners that
+            share the release; ``"*"`` if every peer draws noise separately.
+        noise_purpose: Purpose of the noise, the first field of its stream.
+        draw: Last field of the noise key: the number of earlier releases with the same
             (noise purpose, noise owner, request, round).
         noise_drawn: False only when aborted before any noise existed.
-        group_size: Forgotten records, or None if not disclosed.
-        status: Status of the certificate that goes with it; ``pending`` while not every
-            peer is known to have been corrected.
-        assumptions: What the sensitivity rests on.
+        group_size: Size of the forget set, or None if not disclosed.
+        status: Status of the associated certificate; ``pending`` until every peer is
+            known to have applied the correction.
+        assumptions: Assumptions of the sensitivity bound.
         note: Why it was aborted, or "".
-        key: Of the attempt that it belongs to, part of the noise's key; "" for a
-            release outside any attempt.
-        about: The owner's requests whose rows it is charged for. None where nobody said
-            so: it then counts for its own request and for all that came before.
-        carried: Requests whose rows were gone from what it was computed from; the rows
-            of any other request were still in it. None where that is not known.
+        key: Key of the attempt, part of the noise key; "" outside an attempt.
+        about: The owner's requests whose budget it spends. If None, it counts for its
+            own request and all earlier ones.
+        carried: Requests whose samples had been removed from the data it was computed
+            from; those of all other requests were still present. None if unknown.
     """
 
     seq: int
@@ -143,7 +139,7 @@ class LedgerEntry:
     carried: tuple[str, ...] | None = None
 
     def __post_init__(self) -> None:
-        """Check every field that text or callers bring in."""
+        """Validate all fields, which may come from a file or a caller."""
         validate.integer(at_least=0, seq=self.seq, round=self.round, draw=self.draw)
         if self.group_size is not None:
             validate.integer(at_least=1, group_size=self.group_size)
@@ -161,8 +157,8 @@ class LedgerEntry:
         if self.owner == EVERYONE and adjacency != "add_remove":
             raise AdjacencyMismatchError(
                 "owner: must be 'peer:<i>' under any relation but 'add_remove', got "
-                f"'*' with {adjacency!r}; a claim on any one record is about adding or "
-                "removing it"
+                f"'*' with {adjacency!r}; a guarantee for any single sample concerns "
+                "adding or removing it"
             )
         observers = tuple(self.observers)
         for observer in observers:
@@ -204,17 +200,17 @@ class LedgerEntry:
 
     @property
     def noise_request(self) -> str:
-        """What stands for the request in the key of the noise."""
+        """The request component of the noise key."""
         return f"{self.request_id}/{self.key}" if self.key else self.request_id
 
     @property
     def noise_mode(self) -> NoiseMode:
-        """``secure``: discrete noise from the system's generator; else keyed noise."""
+        """``secure`` for discrete noise from the OS generator, else ``simulated``."""
         discrete = isinstance(self.mechanism, DiscreteGaussianMechanism)
         return "secure" if discrete else "simulated"
 
     def seen_by(self, observer: Observer) -> bool:
-        """Tell whether an observer, or a colluding set as a whole, has this release."""
+        """Return whether an observer or colluding set can see this release."""
         audience = members(observer)
         return (
             self._public
@@ -239,9 +235,9 @@ class LedgerEntry:
 
 @lru_cache(maxsize=8192)
 def members(observer: Observer) -> frozenset[int]:
-    """Return the peers an observer id names; none for ``public``.
+    """Return the peers named by an observer id; empty for ``public``.
 
-    - observer: ``"peer:<i>"``, ``"{peer:<i>,peer:<j>}"`` (ascending) or ``"public"``.
+    An id is ``"peer:<i>"``, ``"{peer:<i>,peer:<j>}"`` (ascending) or ``"public"``.
     """
     if observer == "public":
         return frozenset()
@@ -258,10 +254,7 @@ def members(observer: Observer) -> frozenset[int]:
 
 
 def colluding(peers: Iterable[int]) -> Observer:
-    """Return the id of peers that put together what they saw.
-
-    - returns: The observer id; a single peer's own id if there is only one.
-    """
+    """Return the observer id of colluding peers (a peer's id if there is one)."""
     names = [f"peer:{peer}" for peer in sorted(set(peers))]
     return names[0] if len(names) == 1 else "{" + ",".join(names) + "}"
 
@@ -276,9 +269,9 @@ def check_owner(**named: Any) -> None:
 
 
 def encode(entry: LedgerEntry, seq: int, prev: str) -> bytes:
-    """Return the line of an entry, without the newline.
+    """Serialize an entry as one ledger line, without the newline.
 
-    - seq: Number of this line; a commit is a line of its own.
+    ``seq`` is the number of this line; a commit is a separate line.
     """
     orders = entry.curve.orders
     mechanism = entry.mechanism
@@ -323,17 +316,14 @@ def encode(entry: LedgerEntry, seq: int, prev: str) -> bytes:
 
 
 def _generator(entry: LedgerEntry) -> str:
-    """Return where the noise comes from, and by which kind of key."""
+    """Return the name of the noise generator and its key version."""
     if entry.noise_mode == "secure":
         return "os-urandom/1"
     return "philox-sha256/2" if entry.key else "philox-sha256/1"
 
 
 def decode(line: bytes, seq: int, prev: str, place: str) -> LedgerEntry:
-    """Return the entry of a line after checking every byte of it.
-
-    - returns: The entry; its ``seq`` is this line's.
-    """
+    """Verify and parse a ledger line; the entry gets this line's ``seq``."""
     found = _CHECK.fullmatch(line[-_CHECK_LENGTH:])
     body = line[:-_CHECK_LENGTH] + b"}"
     expected = sha256(body).hexdigest()
@@ -363,11 +353,10 @@ def decode(line: bytes, seq: int, prev: str, place: str) -> LedgerEntry:
 
 
 def looks_complete(tail: bytes) -> bool:
-    """Tell whether text without a newline begins with a whole line and goes on.
+    """Return whether unterminated text holds a complete line followed by more.
 
-    A write that was cut short leaves a beginning of a line, never more than one.
-
-    - returns: True if it was changed, not cut short.
+    An interrupted write leaves only a prefix of one line, so True means that the file
+    was modified rather than truncated.
     """
     found = _CHECK.search(tail)
     return found is not None and found.end() < len(tail)
@@ -389,7 +378,8 @@ def _read_entry(record: dict[str, Any], line: bytes) -> LedgerEntry:
         description=own.description,
         gaussian_like=own.gaussian_like,
     )
-    # Integrals may differ between machines by less than the accountant's safety factor.
+    # Integrals may differ between machines, by less than the accountant's safety
+    # factor.
     tolerance = 1e-9 if own.gaussian_like else 2e-8
     if not np.allclose(curve.values, own.values, rtol=tolerance, atol=1e-300):
         raise InvalidArgumentError("curve: must be the mechanism's, got another one")
@@ -435,7 +425,7 @@ def _names(found: list[str] | None) -> tuple[str, ...] | None:
 
 
 def _mechanism_to(mechanism: Mechanism) -> dict[str, Any]:
-    """Return a mechanism as the format writes it; sampled ones per unit of shift."""
+    """Serialize a mechanism; subsampled ones are normalized to sensitivity 1."""
     if isinstance(mechanism, SampledGaussianMechanism):
         return {
             "kind": "sampled_gaussian",

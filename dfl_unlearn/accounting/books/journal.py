@@ -1,4 +1,4 @@
-"""An append-only file whose lines are on disk before the caller goes on."""
+"""An append-only file whose lines are synced to disk before a write returns."""
 
 import errno
 import os
@@ -19,10 +19,10 @@ from dfl_unlearn.errors import (
 
 
 class Journal:
-    """A file that grows by whole lines, each durable when ``append`` returns.
+    """A file that grows by complete lines, each durable when ``append`` returns.
 
-    The file is opened for each line, so nothing has to be closed; its size is compared
-    each time with what was last read or written, so a second writer is noticed.
+    The file is reopened for each write, so nothing has to be closed. Its size is
+    compared each time with the last known size, which detects a second writer.
 
     Attributes:
         path: The file.
@@ -31,7 +31,7 @@ class Journal:
     def __init__(self, path: Path, *, size: int, torn: int = 0) -> None:
         """Continue a file that was just read.
 
-        - torn: Bytes of a last line that was cut short; the next append removes it.
+        ``torn`` is the length of a truncated last line, which the next append removes.
         """
         self.path = path
         self._size = size
@@ -39,10 +39,9 @@ class Journal:
 
     @classmethod
     def create(cls, path: Path, content: bytes) -> "Journal":
-        """Make a new file, readable by its owner only, with some first lines.
+        """Create a durable file with initial lines, readable by its owner only.
 
-        - path: Must not exist; a link is refused too.
-        - returns: The journal, its file and folder entry durable.
+        ``path`` must not exist, not even as a symbolic link.
         """
         with _writing(path):
             try:
@@ -56,9 +55,9 @@ class Journal:
         return cls(path, size=len(content))
 
     def append(self, content: bytes) -> None:
-        """Write whole lines and return when they are on disk.
+        """Append complete lines and return once they are on disk.
 
-        - content: Lines with their newlines; on failure none of them stays.
+        ``content`` includes the newlines. On failure, none of the lines remains.
         """
         with _writing(self.path):
             handle = open_file(self.path, os.O_APPEND | os.O_WRONLY)
@@ -97,12 +96,12 @@ def read_journal(path: Path) -> bytes:
 
 @contextmanager
 def _writing(path: Path) -> Iterator[None]:
-    """Say of what the system refuses that nothing was released."""
+    """Convert an ``OSError`` into an error saying that nothing was released."""
     try:
         yield
     except OSError as error:
         raise StoreWriteError(
             f"{path.name}: must be writable, got: {error.strerror} in "
-            f"{validate.show(str(path.parent))}; nothing was released, free space or "
-            "rights and run again"
+            f"{validate.show(str(path.parent))}; nothing was released, free disk "
+            "space or fix the permissions and run again"
         ) from error

@@ -1,8 +1,8 @@
-"""What was released is noted before it is sent, so that a crash never sends another.
+"""Write-ahead record of releases, so that a crash never causes a second release.
 
-An attempt that was interrupted is carried out again from the same keys. Simulated
-noise comes out the same, and the note of its SHA-256 proves it; noise of the operating
-system does not come again, so the noised value itself is kept and sent again.
+An interrupted attempt is executed again with the same keys. Simulated noise is then
+identical, which the recorded SHA-256 verifies. Noise from the operating system cannot
+be reproduced, so the noisy value itself is stored and sent again.
 """
 
 from hashlib import sha256
@@ -15,21 +15,22 @@ from dfl_unlearn.accounting.books.entries import LedgerEntry
 
 
 class Outbox(Protocol):
-    """Keeps releases durably, and knows those of an interrupted attempt."""
+    """Durable store of releases, including those of an interrupted attempt."""
 
     def kept(self, entry: LedgerEntry) -> Tensor | None:
-        """Return the noised value that was kept for a release, None where none was."""
+        """Return the stored noisy value of a release, or None."""
         ...
 
     def keep(self, entry: LedgerEntry, value: Tensor) -> None:
-        """Note a noised value; durable when this returns.
+        """Record a noisy value; it is durable when this returns.
 
         Args:
             entry: The release.
-            value: What is about to be sent; kept itself where its noise is secure.
+            value: The value about to be sent; stored in full if its noise is secure.
 
         Raises:
-            ReplayDivergedError: If other bytes were noted for this release before.
+            ReplayDivergedError: If different bytes were already recorded for this
+                release.
         """
         ...
 

@@ -1,1 +1,1 @@
-"""Bounds for gossip, token walks and whole trainings."""
+"""Privacy and utility bounds for gossip, token walks and entire training runs."""

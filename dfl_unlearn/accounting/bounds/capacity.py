@@ -1,6 +1,6 @@
-r"""How many samples may go before utility is lost, and how fast a walk converges.
+r"""Deletion capacity and convergence rates of token walks.
 
-Nothing here is a privacy claim: these are statements about accuracy, with capacities
+These are utility statements, not privacy guarantees, and capacities are
 rounded down. Symbols: :math:`L` ``gradient_bound``, :math:`\lambda`
 ``strong_convexity``, :math:`\beta` ``smoothness``, :math:`M` ``hessian_lipschitz``,
 :math:`N` ``peers``, :math:`n_u` ``samples`` of the requester, :math:`m` samples to
@@ -9,9 +9,8 @@ forget, :math:`p` ``parameters``, :math:`\gamma` ``tolerance`` of the excess los
 :math:`B` ``bias`` and :math:`V` ``variance`` of an update
 :math:`-\eta(\nabla F^- + b + \xi)`.
 
-A walk's holders are correlated from hop to hop. The rates below are for independent
-updates; with T replaced by T over the mixing time they are a guide for walks, not a
-theorem.
+Successive token holders are correlated. The rates below assume independent updates;
+with T replaced by T over the mixing time they are a guide for walks, not a theorem.
 
 References:
     Sekhari et al. (2021), Remember what you want to forget, for the notion of deletion
@@ -55,21 +54,21 @@ def deletion_capacity(
 
     .. math:: m^* = N n_u \sqrt{\frac{2\lambda^3\gamma}{M L^3\, s\,\sqrt{p}}},
 
-    the square root of epsilon and the fourth root of p of the centralized law
-    (``docs/derivations.md`` D18).
+    This scales with the square root of epsilon and the inverse fourth root of p, as in
+    the centralized setting (``docs/derivations.md`` D18).
 
     Args:
         peers: N, at least 1.
         samples: :math:`n_u`, at least 1.
         gradient_bound: L, above 0.
         strong_convexity: :math:`\lambda`, above 0.
-        hessian_lipschitz: M, at least 0; 0 (quadratics) sets no limit.
+        hessian_lipschitz: M, at least 0; 0 (a quadratic loss) gives no limit.
         parameters: p, at least 1.
         tolerance: :math:`\gamma`, above 0.
         epsilon: Above 0.
         delta: In (0, 1).
-        calibration: How s is found; ``classic`` is the closed form of the literature,
-            at any epsilon, and gives less.
+        calibration: Noise calibration that gives s; ``classic`` is the closed form from
+            the literature, applied at any epsilon, and gives a smaller capacity.
 
     Returns:
         :math:`m^*` as a real number, rounded down, at most ``samples``.
@@ -155,7 +154,7 @@ def release_deletion_capacity(
 ) -> float:
     r"""Return how many samples a walk with ``exact`` alignment can forget.
 
-    Its mean update has no bias; what is lost is lost to the noise of the start,
+    Its mean update is unbiased; utility is lost only to the initial noise,
     :math:`s_0 = s(\varepsilon, \delta)\,\Delta_0` with the worst case
     :math:`\Delta_0 = 2mL/(\lambda N (n_u - m))`. Requiring
     :math:`L s_0 \sqrt{p}\, c \le \gamma` gives
@@ -163,7 +162,8 @@ def release_deletion_capacity(
     .. math:: m^* = \frac{x}{1 + x}\, n_u, \quad
         x = \frac{\gamma\lambda N}{2 L^2 s \sqrt{p}\, c}.
 
-    This is ``docs/derivations.md`` D18, without taking :math:`n_u - m` for :math:`n_u`.
+    See ``docs/derivations.md`` D18; here :math:`n_u - m` is not approximated by
+    :math:`n_u`.
 
     Args:
         peers: N, at least 1.
@@ -171,11 +171,11 @@ def release_deletion_capacity(
         gradient_bound: L, above 0.
         strong_convexity: :math:`\lambda`, above 0.
         parameters: p, at least 1.
-        tolerance: :math:`\gamma` that is left for the noise, above 0.
+        tolerance: The part of :math:`\gamma` available for the noise, above 0.
         epsilon: Above 0.
         delta: In (0, 1).
-        decay: c, the share of the noise that the walk leaves, in (0, 1].
-        calibration: How s is found.
+        decay: c, the fraction of the noise that remains after the walk, in (0, 1].
+        calibration: Noise calibration that gives s.
 
     Returns:
         :math:`m^*` as a real number, rounded down, below ``samples``.
@@ -210,7 +210,7 @@ def second_moment(
         noise_std: :math:`\sigma`, at least 0.
 
     Returns:
-        G. Averaging mini-batches does not shrink a noise that is drawn once a visit.
+        G. Averaging mini-batches does not reduce noise that is drawn once per visit.
     """
     validate.number(at_least=0.0, gradient_bound=gradient_bound, noise_std=noise_std)
     validate.number(at_least=0.0, at_most=1.0, restart=restart)
@@ -237,13 +237,13 @@ def convex_rate(
         second_moment: G, at least 0.
         steps: T, at least 1.
         bias: B, at least 0.
-        last_iterate: For the last iterate; only without bias.
+        last_iterate: Bound the last iterate instead of the average; needs zero bias.
 
     Returns:
         The bound.
 
     Raises:
-        InvalidArgumentError: If ``last_iterate`` is asked for with a bias.
+        InvalidArgumentError: If ``last_iterate`` is combined with a bias.
     """
     validate.number(
         at_least=0.0, diameter=diameter, second_moment=second_moment, bias=bias
@@ -282,7 +282,7 @@ def strongly_convex_rate(
 
 
 def limit_shift(*, bias: float, strong_convexity: float) -> float:
-    r"""Return how far a bias moves the minimizer at most, :math:`B/\lambda`.
+    r"""Return the bound :math:`B/\lambda` on how far a bias moves the minimizer.
 
     Args:
         bias: B, at least 0.
@@ -344,11 +344,12 @@ def nonconvex_rate(
 
 
 def mixing_time(restart: float, distance: float) -> float:
-    r"""Return the hops after which a walk has forgotten where it was.
+    r"""Return the mixing time of a walk with restarts, in hops.
 
-    Every restart renews the walk, so that after t hops the holder's law is within
-    :math:`(1 - \pi_r)^t` in total variation of the long run on any graph (Doeblin's
-    minorization by :math:`\pi_r e_u`): :math:`\ln(1/\xi)/\pi_r` hops suffice.
+    Every restart renews the walk, so on any graph the holder's distribution after t
+    hops is within :math:`(1 - \pi_r)^t` of the stationary one in total variation
+    (Doeblin's minorization by :math:`\pi_r e_u`). Hence :math:`\ln(1/\xi)/\pi_r` hops
+    suffice.
 
     Args:
         restart: :math:`\pi_r` in (0, 1].
@@ -371,7 +372,7 @@ def _check_network(peers: int, samples: int) -> None:
 def _noise_per_norm(
     epsilon: float, delta: float, parameters: int, calibration: Calibration
 ) -> float:
-    """Return s(epsilon, delta) sqrt(p): the norm of the noise for a shift of 1."""
+    """Return s(epsilon, delta) sqrt(p), the norm of the noise at sensitivity 1."""
     validate.integer(at_least=1, parameters=parameters)
     scale = gaussian_noise_std(epsilon, delta, 1.0, calibration, reproduce=True)
     return scale * math.sqrt(parameters)

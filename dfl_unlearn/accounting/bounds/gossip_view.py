@@ -1,28 +1,28 @@
-r"""What single peers see of private gossip training: how long, and at best how much.
+r"""Privacy of ``dp-gossip`` against a single peer: rounds seen and a linear estimate.
 
-In ``dp-gossip`` every peer adds noise in every round, so whoever sees all messages sees
-all rounds of the peer u at their full cost. A single peer v sees its neighbours'
-messages only.
+In ``dp-gossip`` every peer adds noise in every round, so an observer of all messages
+sees all rounds of peer u at their full privacy cost. A single peer v sees only its
+neighbours' messages.
 
-*How many rounds* (``rounds_seen``) is proven, whatever the gradients are
-(``docs/derivations.md`` D20): what v sees depends on the messages of its past light
-cone alone. Given those of earlier rounds in the cone, the models of the peers in it are
-known, so the rounds of u in it compose as they do for an observer of everything, and
-later ones do not matter.
+*The number of rounds* (``rounds_seen``) is proven for arbitrary gradients
+(``docs/derivations.md`` D20): the view of v depends only on the messages in its past
+light cone. Given the earlier messages in the cone, the models of its peers are known,
+so the rounds of u inside the cone compose as they do for an observer of all messages,
+and later rounds do not matter.
 
-*How much* (``linear_view_mu``) is exact for the linear part: with gradients that do not
-depend on models, everything v sees is a linear map B of all noises, shifted by u's data
-along the columns A of u's own noises, and
+*The privacy loss* (``linear_view_mu``) is exact for the linear part. If gradients do
+not depend on the models, the view of v is a linear map B of all noise vectors, shifted
+by u's data along the columns A of u's noise, and
 
 .. math:: \mu^2 = \sup_{\|\delta_t\| \le \Delta} \delta^\top
     A^\top (B \Sigma B^\top)^{-1} A\,\delta.
 
-**It is no bound for training.** Gradients depend on models that v does not see: a peer
-between u and v whose gradient doubles what it was sent passes u's share on louder than
-W says, while its own noise stays as it is; and a bystander whose gradient forgets its
-own past hides u less (the tests hold an example). Nor is the published sum
-(``network.network_dp_pairwise``), which adds up messages that share their noise. Both
-are figures for readers, never for a certificate.
+**This is not a bound for training.** Gradients depend on models that v does not see. A
+peer between u and v whose gradient doubles its input amplifies u's contribution beyond
+what W implies, while its noise is unchanged; and another peer whose gradient erases its
+own history masks u less (the tests have an example). The published sum
+(``network.network_dp_pairwise``) is not a bound either, because it adds up messages
+that share their noise. Both values are informative only and never enter a certificate.
 """
 
 from typing import Literal
@@ -46,15 +46,16 @@ _UP = 1 + 1e-9  # over the rounding of a well-conditioned solve
 def rounds_seen(
     hops: NDArray[np.int64], rounds: int, form: Literal["atc", "cta"] = "atc"
 ) -> NDArray[np.int64]:
-    """Return how many of a peer's private rounds each other peer can have seen.
+    """Return how many of a peer's DP rounds each other peer can have observed.
 
-    What it sees costs at most the steps of that many rounds. Final models of others are
-    not part of a peer's view.
+    The privacy cost of its view is at most that of so many rounds. The final models of
+    other peers are not part of the view.
 
     Args:
         hops: Distance of every peer from the owner, shape ``(N,)``; 0 at the owner.
         rounds: Rounds T of training, at least 0.
-        form: ``atc`` sends what has the round's noise already; ``cta`` what has not.
+        form: ``atc`` sends a model that includes the round's noise; ``cta`` sends it
+            before the noise is added.
 
     Returns:
         Shape ``(N,)``: ``T - h + 1`` (``atc``) or ``T - h`` (``cta``) at h hops, never
@@ -79,22 +80,24 @@ def linear_view_mu(
     noise_multiplier: float,
     form: Literal["atc", "cta"] = "atc",
 ) -> NDArray[np.float64]:
-    """Return the Gaussian that each peer's whole view amounts to in the linear system.
+    """Return the Gaussian-DP parameter mu of each peer's view, linear case.
 
-    Full batches, the same noise at all peers, gradients that do not depend on models:
-    a figure, no bound for training (see the module). The observer knows its own noise.
+    Assumes full batches, equal noise at all peers, and gradients that do not depend on
+    the models, so it is not a bound for training (see the module docstring). The
+    observer knows its own noise.
 
     Args:
-        weights: Mixing matrix W, shape ``(N, N)``; v hears from w where
-            ``weights[v, w] > 0``.
-        source: The peer u whose data it is about.
+        weights: Mixing matrix W, shape ``(N, N)``; v receives from w if ``weights[v, w]
+            > 0``.
+        source: The peer u whose data are protected.
         rounds: T, at least 0.
         noise_multiplier: Noise over sensitivity of one round, > 0.
         form: As in ``rounds_seen``.
 
     Returns:
-        Shift over noise per observer, shape ``(N,)``; ``gaussian_epsilon`` makes an
-        epsilon of it. At u itself the local value, ``sqrt(T) / noise_multiplier``.
+        Sensitivity over noise std per observer, shape ``(N,)``; ``gaussian_epsilon``
+        converts it to epsilon. At u it is the local value, ``sqrt(T) /
+        noise_multiplier``.
 
     Raises:
         InvalidArgumentError: If W is not square or has no finite, non-negative rows.
@@ -116,7 +119,7 @@ def linear_view_mu(
     validate.number(
         error=InvalidPrivacyParameterError, above=0, noise_multiplier=noise_multiplier
     )
-    # What cta sends in a round, atc has sent in the round before.
+    # In each round cta sends what atc sent in the previous round.
     sent = rounds if form == "atc" else max(rounds - 1, 0)
     check_cap(LOAD_BYTES, 8 * sent * n * n, "linear_view_mu")
     powers = np.empty((sent, n, n))
@@ -133,16 +136,16 @@ def linear_view_mu(
 
 
 def _square(powers: NDArray[np.float64], observer: int, source: int) -> float:
-    """Return the largest squared shift over noise of one observer's view.
+    """Return the worst-case squared mu of one observer's view.
 
     Args:
-        powers: Rows of W^k of the peers it hears from, shape ``(T, D, N)``.
-        observer: v, whose own noise it can take away.
+        powers: Rows of W^k of the observer's in-neighbours, shape ``(T, D, N)``.
+        observer: v, which can subtract its own noise.
         source: u.
 
     Returns:
-        For shifts of length at most 1 in every round; an upper bound where rounds
-        would have to pull in opposite directions.
+        The value for shifts of norm at most 1 per round; an upper bound if the worst
+        case needs shifts in opposite directions.
     """
     sent, d, n = powers.shape
     rows = powers.copy()

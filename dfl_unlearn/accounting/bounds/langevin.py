@@ -1,4 +1,4 @@
-"""What noisy descent leaves of rows that took part in its first rounds only."""
+"""Bounds for Langevin unlearning: noisy descent that continues without some samples."""
 
 import math
 
@@ -8,24 +8,25 @@ from dfl_unlearn._base import validate
 def langevin_shift(
     *, contraction: float, push: float, trained: int, further: int
 ) -> float:
-    r"""Return the shift that one round's noise has to hide from who sees the end only.
+    r"""Return the effective one-round sensitivity if only the last model is seen.
 
     .. math:: \Delta\,c^K S(c, T) / \sqrt{S(c^2, T + K)}, \qquad
         S(q, n) = \sum_{k < n} q^k.
 
-    The last models of both worlds are as hard to tell apart as two Gaussians that lie
-    this far apart (``docs/derivations.md`` D24); isotropic quadratics have equality.
+    The final models with and without the samples are at least as hard to distinguish as
+    two Gaussians this far apart (``docs/derivations.md`` D24), with equality for
+    isotropic quadratics.
 
     Args:
-        contraction: c in (0, 1], Lipschitz constant of a round without the rows.
-        push: Delta > 0, the most that the rows add to a round's step.
-        trained: T >= 1, rounds with the rows.
+        contraction: c in (0, 1], Lipschitz constant of a round without the samples.
+        push: Delta > 0, the largest contribution of the samples to a round's step.
+        trained: T >= 1, rounds with the samples.
         further: K >= 0, rounds without them.
 
     Returns:
-        The shift, rounded up, and never below 1e-12 of ``push``.
+        The sensitivity, rounded up and at least 1e-12 times ``push``.
     """
-    why = "the formula is no bound for rounds that expand"
+    why = "the bound does not hold for expansive rounds"
     validate.number(contraction=contraction, above=0, at_most=1, why=why)
     validate.number(push=push, above=0)
     validate.integer(trained=trained, at_least=1)
@@ -36,7 +37,7 @@ def langevin_shift(
 
 
 def gathered_noise(contraction: float, rounds: int) -> float:
-    """Return the deviation that rounds with noise of deviation 1 leave together."""
+    """Return the accumulated noise std of rounds that each add noise of std 1."""
     return math.sqrt(_geometric(2 * math.log(contraction), rounds))
 
 

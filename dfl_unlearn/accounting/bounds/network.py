@@ -1,9 +1,9 @@
-r"""What peers see of one peer's data: token walks, the last model only, gossip.
+r"""Network DP bounds for token walks, last-iterate observers and gossip.
 
-A token starts at its source u with a release of noise :math:`s_0`, and is changed with
-the help of u's data at every later visit of u, with noise :math:`\eta\sigma` for a
-shift of :math:`\eta S`. Everything that happens elsewhere is the same map in both
-worlds and costs nothing.
+A token starts at its source u as a release with noise :math:`s_0`. Each later visit to
+u updates it using u's data, with noise :math:`\eta\sigma` for sensitivity :math:`\eta
+S`. Steps at other peers are the same map under both neighbouring datasets and have no
+privacy cost.
 
 =======================  ===================================
 symbol                   name here
@@ -16,11 +16,11 @@ symbol                   name here
 :math:`\pi_r`            ``restart``
 =======================  ===================================
 
-All bounds are rounded up. Their proofs are ``docs/derivations.md`` D14 to D16; that of
-Lamri and Maniatakos (2025), Fully decentralized certified unlearning, was not available
-[notes]. For the last model only see Feldman, Mironov, Talwar and Thakurta (2018),
-Privacy amplification by iteration; for gossip Cyffers, Even, Bellet and Massoulié
-(2022), Muffliato [code].
+All bounds are rounded up. They are proven in ``docs/derivations.md`` D14 to D16; the
+proof of Lamri and Maniatakos (2025), Fully decentralized certified unlearning, was not
+available [notes]. For last-iterate observers see Feldman, Mironov, Talwar and Thakurta
+(2018), Privacy amplification by iteration; for gossip, Cyffers, Even, Bellet and
+Massoulié (2022), Muffliato [code].
 """
 
 import math
@@ -62,39 +62,40 @@ def walk_rdp(
     visits: int,
     rate: float = 1.0,
 ) -> NDArray[np.float64]:
-    r"""Return the Rényi cost of a walk for all other peers together.
+    r"""Return the RDP of a token walk against all other peers colluding.
 
     .. math:: \rho(\alpha) = \frac{\alpha\Delta_0^2}{2 s_0^2}
         + (K - 1)\frac{\alpha S^2}{2\sigma^2}
 
-    The proof (``docs/derivations.md`` D14): the first message is a Gaussian release
-    with a shift of at most :math:`\Delta_0`. Given equal histories, a step elsewhere is
-    the same map in both worlds and a step at u is a Gaussian with shift :math:`\eta S`
-    and deviation :math:`\eta\sigma`. Adaptive composition adds these up. No convexity
-    is needed; all difficulty is in :math:`\Delta_0`. K does not depend on data, so the
-    number of visits that took place may be used.
+    Proof (``docs/derivations.md`` D14): the first message is a Gaussian release with
+    sensitivity :math:`\Delta_0`. Given equal histories, a step at another peer is the
+    same map under both datasets, and a step at u is a Gaussian mechanism with
+    sensitivity :math:`\eta S` and noise std :math:`\eta\sigma`. Adaptive composition
+    adds these up. Convexity is not needed; the difficulty is in bounding
+    :math:`\Delta_0`. K does not depend on the data, so the realized number of visits
+    may be used.
 
-    For worlds that start from the same model (a claim on the transcript only), pass the
-    first visit as the start: ``start_shift=S, start_noise=sigma``.
+    If both runs start from the same model (a guarantee for the transcript only), pass
+    the first visit as the start: ``start_shift=S, start_noise=sigma``.
 
     Args:
         orders: Rényi orders, each above 1, shape ``(A,)``.
-        start_shift: Largest distance of the two worlds' models at the start, >= 0.
-        start_noise: Standard deviation of the first release; 0 costs infinity unless
-            the shift is 0.
-        visit_sensitivity: Largest change of u's clipped step direction, >= 0; 0 where
-            later visits use retained data only, which costs nothing without noise too.
+        start_shift: Largest distance between the initial models of the two runs, >= 0.
+        start_noise: Standard deviation of the first release; 0 gives an infinite cost
+            unless ``start_shift`` is 0.
+        visit_sensitivity: Largest change of u's clipped step direction, >= 0; 0 if
+            later visits use only the retain set, which is free even without noise.
         visit_noise: Standard deviation added to the step direction at each visit.
         visits: K, at least 1: the start and the later visits.
-        rate: Hidden probability that a later visit uses the data at all. Below 1 each
-            visit must add its noise either way and nobody may see the coin; the visit
-            then costs a sampled Gaussian.
+        rate: Probability that a later visit uses the data. If below 1, every visit must
+            add noise regardless and the random choice must stay secret; a visit then
+            costs a Poisson-subsampled Gaussian.
 
     Returns:
         Bounds, shape ``(A,)``.
 
     Raises:
-        NumericalError: If a shift or a noise is not finite.
+        NumericalError: If a sensitivity or noise std is not finite.
         InvalidPrivacyParameterError: If one is negative, or the rate outside [0, 1].
     """
     alpha = np.asarray(orders, dtype=np.float64)
@@ -116,7 +117,7 @@ def walk_mu(
     visit_noise: float,
     visits: int,
 ) -> float:
-    r"""Return the one Gaussian that a walk without subsampling amounts to.
+    r"""Return the Gaussian-DP parameter mu of a walk without subsampling.
 
     .. math:: \mu = \sqrt{\Delta_0^2/s_0^2 + (K - 1)\,S^2/\sigma^2}
 
@@ -131,10 +132,10 @@ def walk_mu(
         visits: K, at least 1.
 
     Returns:
-        Shift over noise, at least 0, rounded up; infinite without noise.
+        Sensitivity over noise std, at least 0, rounded up; infinite without noise.
 
     Raises:
-        NumericalError: If a shift or a noise is not finite.
+        NumericalError: If a sensitivity or noise std is not finite.
         InvalidPrivacyParameterError: If one is negative.
     """
     _check_walk(start_shift, start_noise, visit_sensitivity, visit_noise, visits)
@@ -153,29 +154,28 @@ def random_visits_rdp(
     visit_noise: float,
     hops: int,
 ) -> NDArray[np.float64]:
-    r"""Return the Rényi cost of visits whose number stays random.
+    r"""Return the RDP of a random number of visits.
 
     .. math:: \rho(\alpha) = \frac{T}{\alpha - 1} \ln\Bigl(1 - \pi_r
         + \pi_r\, e^{(\alpha - 1)\alpha S^2/(2\sigma^2)}\Bigr)
 
-    The observer sees the visits, whose number is binomial and the same in
-    both worlds, so the moment is the average over it. A fixed number of visits, once
-    known, costs less or more than this; the mean number alone is no bound.
+    The observer sees the visits. Their number is binomial and has the same distribution
+    under both datasets, so the moment is averaged over it. The cost of a known number
+    of visits may be lower or higher; using the mean number does not give a bound.
 
     Args:
         orders: Rényi orders, each above 1, shape ``(A,)``.
         restart: Probability of a visit at each hop, in (0, 1].
         visit_sensitivity: S, >= 0.
         visit_noise: :math:`\sigma`, >= 0.
-        hops: Hops T at which a visit is a matter of chance, >= 0. The visit that every
-            walk begins with is not among them: a walk of T hops has T - 1, and the cost
-            of its start comes on top.
+        hops: Number T of hops at which a visit is random, >= 0. It excludes the initial
+            visit: a walk of T hops has T - 1, and the cost of its start must be added.
 
     Returns:
         Bounds, shape ``(A,)``.
 
     Raises:
-        NumericalError: If the shift or the noise is not finite.
+        NumericalError: If the sensitivity or noise std is not finite.
         InvalidPrivacyParameterError: If one is negative.
     """
     alpha = np.asarray(orders, dtype=np.float64)
@@ -205,17 +205,17 @@ def final_model_rdp(
     noise: float,
     rates: float | Sequence[float],
 ) -> NDArray[np.float64]:
-    r"""Return the Rényi cost for an observer of the last model only.
+    r"""Return the RDP against an observer of only the last model.
 
     .. math:: \rho(\alpha) = \frac{\alpha\,(W_0\Delta_0 + \sum_k \eta_k w_k S)^2}
         {2\sigma^2 \sum_k \eta_k^2 w_k^2}, \quad w_k = \prod_{t > t_k} c_t,\;
         W_0 = \prod_t c_t
 
-    The distance that is left may be taken from any of the visits' noises (privacy
-    amplification by iteration), here in proportion to :math:`\eta_k^2 w_k`. That is
-    allowed as long as no more is taken than is there at any visit, which is checked: it
-    holds for :math:`S = 0`, and for equal rates with no :math:`c_t > 1`
-    (``docs/derivations.md`` D16). The scalar linear case has equality.
+    The remaining distance may be absorbed by the noise of any visit (privacy
+    amplification by iteration), here in proportion to :math:`\eta_k^2 w_k`. This is
+    valid if no visit absorbs more distance than has accumulated, which is checked. It
+    holds for :math:`S = 0`, and for equal learning rates with no :math:`c_t > 1`
+    (``docs/derivations.md`` D16). The bound is tight in the scalar linear case.
 
     Args:
         orders: Rényi orders, each above 1, shape ``(A,)``.
@@ -229,31 +229,31 @@ def final_model_rdp(
         start_shift: :math:`\Delta_0`, >= 0; there is no noise at the start.
         sensitivity: S, >= 0.
         noise: :math:`\sigma`, >= 0; a visit adds :math:`\eta_k\sigma`.
-        rates: :math:`\eta_k` above 0, one for all or one for each visit.
+        rates: Learning rates :math:`\eta_k` above 0, a scalar or one per visit.
 
     Returns:
         Bounds, shape ``(A,)``; infinite where noise is missing.
 
     Raises:
-        SensitivityUnprovenError: If the distance left would be negative at a visit, so
-            that the formula is no bound.
-        InvalidArgumentError: If shapes, hops or constants are outside what is allowed.
-        NumericalError: If a shift or the noise is not finite.
-        InvalidPrivacyParameterError: If a shift or the noise is negative.
+        SensitivityUnprovenError: If the remaining distance would be negative at a
+            visit, so that the bound does not hold.
+        InvalidArgumentError: If shapes, hops or constants are invalid.
+        NumericalError: If a sensitivity or the noise std is not finite.
+        InvalidPrivacyParameterError: If one of them is negative.
     """
     alpha = np.asarray(orders, dtype=np.float64)
     check_scale(start_shift=start_shift, sensitivity=sensitivity, noise=noise)
     c, hops, eta = _iteration(contractions, visits, rates)
     if hops.size == 0:
         return rdp_gaussian(alpha, _multiplier(0.0, start_shift))
-    # What follows the last visit is the same map in both worlds: it cancels, up to
-    # there everything is counted in the units of the last visit.
+    # Steps after the last visit are the same map under both datasets and cancel.
+    # Earlier ones are measured in the units of the last visit.
     c = c[: hops[-1] + 1]
     tail = np.cumprod(np.append(c[1:], 1.0)[::-1])[::-1]  # prod over t > i
     w = tail[hops]
     start = float(tail[0] * c[0] * start_shift)
     if start == 0 and start_shift > 0 and (c > 0).all():
-        start = math.ulp(0.0)  # an underflow is not nothing
+        start = math.ulp(0.0)  # an underflow must not become 0
     arriving = start + np.cumsum(eta * w * sensitivity)
     variance = np.cumsum((eta * w) ** 2)
     shift, spread = float(arriving[-1]), float(variance[-1])
@@ -282,15 +282,16 @@ def lamri_noise_std(
     peers: int,
     kappa: float = CYFFERS_KAPPA,
 ) -> float:
-    r"""Return the visit noise of the source's calibration; it proves nothing here.
+    r"""Return the visit noise std as published; it gives no guarantee here.
 
     .. math:: \sigma = \kappa\,\frac{L}{\varepsilon}
         \sqrt{\pi_r T \ln(1/\delta)\,\frac{\ln N}{N}}
 
-    For published tables. The factor :math:`\ln N / N` comes from networks where every
-    peer adds noise. With noise only at u, the steps after a visit are noise-free; where
-    they can be inverted, the first observation reveals the visit at its full cost
-    :math:`\alpha S^2/(2\sigma^2)`. A certificate with this noise is at most heuristic.
+    Use it to reproduce published tables. The factor :math:`\ln N / N` comes from
+    networks in which every peer adds noise. With noise only at u, the steps after a
+    visit are noise-free; if they are invertible, the first observation reveals the
+    visit at its full cost :math:`\alpha S^2/(2\sigma^2)`. A certificate with this noise
+    is at most heuristic.
 
     Args:
         gradient_bound: L, >= 0.
@@ -299,8 +300,8 @@ def lamri_noise_std(
         restart: :math:`\pi_r` in (0, 1].
         hops: T, at least 1.
         peers: N, at least 2.
-        kappa: The source's constant is not known; the default is the one of network
-            privacy where every peer adds noise.
+        kappa: The paper's constant is unknown; the default is that of network DP in
+            which every peer adds noise.
 
     Returns:
         The standard deviation of the noise on a step direction.
@@ -331,27 +332,27 @@ def network_dp_pairwise(
     rounds: int,
     noise_multiplier: float,
 ) -> NDArray[np.float64]:
-    r"""Return the published pairwise loss of one gossip phase; no bound on the view.
+    r"""Return the published pairwise loss of a gossip phase (not a valid bound).
 
     .. math:: \varepsilon_{u \to v}(\alpha) = \frac{\alpha}{2\nu^2} \sum_{t < T}
         \sum_{w \in N(v)} \frac{[W^t]_{wu}^2}{\lVert W^t_{w\cdot}\rVert^2}
 
-    Every peer adds noise once to what it holds, then all average; v sees what its
-    neighbours send in each of the T rounds. The formula adds up what each message shows
-    **alone**. The messages share the same noise, so that seen together they can show
-    more (``docs/derivations.md`` D15): on the path of four peers, peer 3 recovers peer
-    0's noised value from three rounds exactly, a cost of :math:`\alpha/(2\nu^2)`, of
-    which the formula gives 4 per cent. What always holds is the local bound
-    :math:`\alpha/(2\nu^2)`, ``rdp_gaussian``. Use this for published figures, never for
-    a certificate above heuristic; ``gossip_view`` has what is proven, and what training
-    adds.
+    Every peer adds noise to its value once, then all peers average; v sees its
+    neighbours' messages in each of the T rounds. The formula sums what each message
+    reveals **in isolation**. The messages share the same noise, so jointly they can
+    reveal more (``docs/derivations.md`` D15): on a path of four peers, peer 3 recovers
+    peer 0's noisy value exactly from three rounds, a cost of :math:`\alpha/(2\nu^2)`,
+    of which the formula gives 4 per cent. The local bound :math:`\alpha/(2\nu^2)`
+    (``rdp_gaussian``) always holds. Use this function to reproduce published values,
+    never for a certificate above heuristic; see ``gossip_view`` for what is proven and
+    for the effect of training.
 
     Args:
         orders: Rényi orders, each at least 1, shape ``(A,)``.
-        weights: Mixing matrix W, shape ``(N, N)``; v hears from w where
-            ``weights[v, w] > 0``.
-        source: The peer u whose data it is about.
-        rounds: T, at least 0; the first round sends what has not been mixed yet.
+        weights: Mixing matrix W, shape ``(N, N)``; v receives from w if ``weights[v, w]
+            > 0``.
+        source: The peer u whose data are protected.
+        rounds: T, at least 0; the first round sends the unmixed values.
         noise_multiplier: :math:`\nu`, noise over sensitivity of one peer's value, > 0.
 
     Returns:
@@ -442,7 +443,7 @@ def _iteration(
 
 
 def _multiplier(noise: float, shift: float) -> float:
-    """Noise over shift; infinite for a shift of 0 only."""
+    """Return the noise multiplier; infinite only if the sensitivity is 0."""
     if shift == 0:
         return math.inf
     return min(noise / shift, float(np.finfo(np.float64).max))

@@ -1,8 +1,8 @@
-"""What Opacus's PRV accountant says of private training, to be read beside our epsilon.
+"""Cross-check of the epsilon of DP training with Opacus's PRV accountant.
 
-It composes the distributions of the privacy loss numerically, which is tighter than
-Rényi curves. It follows one of the two directions between neighbouring data sets, and
-nothing here bounds its rounding, so no certificate and no budget uses its number.
+The PRV accountant composes privacy loss distributions numerically, which is tighter
+than RDP. It tracks only one of the two directions between neighbouring datasets, and
+its rounding error is not bounded here, so no certificate or budget uses its result.
 
 References:
     Gopi, Lee and Wutschitz (2021), Numerical composition of differential privacy.
@@ -21,17 +21,17 @@ from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.errors import InvalidArgumentError, InvalidPrivacyParameterError
 
 _FINEST = 0.01  # error in epsilon; Opacus's default
-_POINTS = 1e6  # of its grid, roughly; more take seconds and gigabytes
+_POINTS = 1e6  # approximate grid size; larger grids take seconds and gigabytes
 
 
 @dataclass(frozen=True, kw_only=True)
 class SecondOpinion:
-    """The cost of private training to any one record, by two accountants.
+    """The per-sample epsilon of DP training according to two accountants.
 
     Attributes:
-        delta: Of both.
+        delta: The delta of both epsilons.
         epsilon: The ledger's upper bound.
-        opacus_prv: Opacus's number; None where it finds none.
+        opacus_prv: Opacus's epsilon; None if it could not be computed.
     """
 
     delta: float
@@ -40,25 +40,34 @@ class SecondOpinion:
 
     def __str__(self) -> str:
         """Return both in one line, rounded up."""
-        theirs = "finds none" if self.opacus_prv is None else _up(self.opacus_prv)
+        theirs = "not available" if self.opacus_prv is None else _up(self.opacus_prv)
         return (
-            f"training, any one record, δ = {self.delta:g}: ε = {_up(self.epsilon)}; "
-            f"Opacus PRV {theirs} (a second opinion, no guarantee)"
+            f"training, any single sample, δ = {self.delta:g}: ε = "
+            f"{_up(self.epsilon)}; Opacus PRV {theirs} (a second opinion, no "
+            "guarantee)"
         )
 
 
 def second_opinion(ledger: PrivacyLedger, delta: float = 1e-5) -> SecondOpinion:
-    """Account the private rounds of a ledger by Opacus's PRV accountant, too.
+    """Cross-check the epsilon of DP training with Opacus's PRV accountant.
 
     Args:
-        ledger: Of a run that was trained by ``dp-gossip``: ``run.ledger``.
+        ledger: The ledger of a run trained with ``dp-gossip``, ``run.ledger``.
         delta: In (0, 1).
 
     Returns:
-        Both epsilons; print it.
+        The ledger's epsilon and Opacus's; print the result to see both.
 
     Raises:
-        InvalidArgumentError: If the ledger holds no private training.
+        InvalidArgumentError: If the ledger holds no differentially private training.
+
+    Example:
+        >>> from dfl_unlearn import DpGossip, PeerData, SimulationConfig
+        >>> from dfl_unlearn import second_opinion, simulate
+        >>> config = SimulationConfig(rounds=2, trainer=DpGossip())
+        >>> run = simulate("ring", PeerData.load("digits", peers=4), "logistic", config)
+        >>> second_opinion(run.ledger).delta
+        1e-05
     """
     validate.of_type(PrivacyLedger, why="e.g. run.ledger", ledger=ledger)
     validate.number(delta=delta, above=0, below=1, error=InvalidPrivacyParameterError)
@@ -69,7 +78,7 @@ def second_opinion(ledger: PrivacyLedger, delta: float = 1e-5) -> SecondOpinion:
     if not sampled or sampled != charged:
         raise InvalidArgumentError(
             "ledger: must hold rounds of private training for a second opinion, got "
-            f"{'other releases about all records' if charged else 'none'}; train with "
+            f"{'other releases about all samples' if charged else 'none'}; train with "
             "the trainer dp-gossip"
         )
     ours = ledger.epsilon(EVERYONE, "public", delta)
@@ -85,17 +94,17 @@ def _prv(
     steps: Counter[tuple[float, float]] = Counter()
     for each in charged:
         steps[each.noise_multiplier, each.rate] += each.steps
-    # The grid spans about 4 (epsilon + 3), with 3 sqrt(steps) points to an error.
+    # The grid spans about 4 (epsilon + 3), with 3 sqrt(steps) points per unit of error.
     error = max(_FINEST, 12 * (about + 3) * math.sqrt(steps.total()) / _POINTS)
-    if error >= 1:  # beyond what Opacus chooses its grid for
+    if error >= 1:  # outside the range that Opacus sizes its grid for
         return None
     accountant = load_opacus().accountants.PRVAccountant()
     accountant.history = [(*kind, count) for kind, count in steps.items()]
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of Rényi orders that only size its grid
+        warnings.simplefilter("ignore")  # about Rényi orders that only size its grid
         try:
             found = float(accountant.get_epsilon(delta, eps_error=error))
-        except (ValueError, RuntimeError):  # it says that rounding would dominate
+        except (ValueError, RuntimeError):  # raised when rounding error would dominate
             return None
     return max(found, 0.0) if math.isfinite(found) else None
 

@@ -1,33 +1,33 @@
-r"""How far gradient descent without some rows ends from gradient descent with them.
+r"""Sensitivity of rewind-to-delete: the distance between rewinding and retraining.
 
-Train T steps on n rows, go back to the state after T - K of them, and take the last K
-steps on the n - m rows that stay. With per-sample gradients of norm at most G, the
-gradients of the two mean losses differ by at most :math:`2mG/n` anywhere; with a step
-on the retained rows that is c-Lipschitz, the end is from retraining at most
+Train for T steps on n samples, rewind to the state after T - K steps, and redo the last
+K steps on the n - m retained samples. With per-sample gradient norms of at most G, the
+gradients of the two mean losses differ by at most :math:`2mG/n` everywhere. If a step
+on the retain set is c-Lipschitz, the distance to the retrained model is at most
 
 .. math:: \Delta(K) = \frac{2\eta m G}{n}\, c^K \sum_{i=0}^{T-K-1} c^i
 
-away, where c is :math:`1 + \eta L` in general, 1 for a convex loss with
+where c is :math:`1 + \eta L` in general, 1 for a convex loss with
 :math:`\eta \le 2/L`, and :math:`\max(|1-\eta\mu|, |1-\eta L|)` for a mu-strongly convex
-one with :math:`\eta < 2/L` (``docs/derivations.md`` D19). A start that is off by e adds
+one with :math:`\eta < 2/L` (``docs/derivations.md`` D19). An initial error e adds
 :math:`c^K e`.
 
-The *published* bound (theorem 3.1; its h(K) is in the authors' code) splits
-training on all rows off another way and is never smaller:
+The *published* bound (theorem 3.1; its h(K) is in the authors' code) uses a
+different decomposition and is never smaller:
 :math:`\frac{2mG}{Ln}((1 + \eta L \frac{n}{n-m})^{T-K} - 1)(1 + \eta L)^K`.
 
-All bounds are about full-batch steps of one constant size without momentum. They are
-rounded up; where one does not fit a float64 it is infinite.
+All bounds assume full-batch steps with a constant learning rate and no momentum. They
+are rounded up, and infinite if they overflow float64.
 
 ==========  ===================  ======================================
 symbol      name here            meaning
 ==========  ===================  ======================================
-K, T        rewind_steps, steps  steps taken again, steps of training
+K, T        rewind_steps, steps  steps redone, steps of training
 eta         learning_rate        step size
 L, mu       smoothness,          curvature of the mean loss of retained
-            strong_convexity     rows, above and below
-G           gradient_bound       norm of a row's gradient
-m, n        forget, samples      rows that go, rows of training
+            strong_convexity     samples, upper and lower bound
+G           gradient_bound       bound on per-sample gradient norms
+m, n        forget, samples      sizes of forget set and training set
 ==========  ===================  ======================================
 
 References:
@@ -65,7 +65,7 @@ def trajectory_sensitivity(
     bound: TrajectoryBound = "tight",
     start_error: float = 0.0,
 ) -> float:
-    """Return how far rewinding ends from retraining at most.
+    """Return a bound on the distance between the rewound and retrained models.
 
     Args:
         rewind_steps: K, 0 .. T; T is retraining itself.
@@ -73,12 +73,13 @@ def trajectory_sensitivity(
         learning_rate: eta > 0.
         smoothness: L >= 0.
         gradient_bound: G >= 0.
-        forget: m, 0 .. n - 1, all rows removed so far.
-        samples: n >= 1, the rows that training began with.
-        regime: What is known of the loss.
+        forget: m, 0 .. n - 1, the number of samples removed so far.
+        samples: n >= 1, the size of the original training set.
+        regime: The convexity assumed of the loss.
         strong_convexity: mu > 0 with ``strongly_convex``.
         bound: ``tight``, or ``published`` (``nonconvex`` only).
-        start_error: e >= 0, distance of the start from the state of training.
+        start_error: e >= 0, distance between the rewind point and the true training
+            state.
 
     Returns:
         Delta >= 0 in the units of the parameters, rounded up; may be infinite.
@@ -120,7 +121,7 @@ def trajectory_sensitivity(
         total += _scaled(push * reach, growth)
         slack += error
         moves = True
-    if not moves or growth == -math.inf:  # nothing to carry, or c = 0 drops it
+    if not moves or growth == -math.inf:  # no difference to propagate, or c = 0
         return 0.0
     return max(total * (1 + slack), total + 8 * _TINY)
 
@@ -132,12 +133,12 @@ def step_contraction(
     regime: Regime = "nonconvex",
     strong_convexity: float = 0.0,
 ) -> float:
-    """Return c, the factor by which one step at most stretches distances.
+    """Return c, the Lipschitz constant of one gradient step.
 
     Args:
         learning_rate: eta > 0.
         smoothness: L >= 0.
-        regime: What is known of the loss.
+        regime: The convexity assumed of the loss.
         strong_convexity: mu > 0 with ``strongly_convex``.
 
     Returns:
@@ -170,7 +171,7 @@ def rewind_steps_for(
     calibration: Literal["analytic", "classic"] = "analytic",
     reproduce: bool = False,
 ) -> int:
-    """Return the fewest steps to rewind so that a given noise is enough.
+    """Return the fewest steps to rewind for a given noise level to suffice.
 
     Args:
         noise_std: sigma > 0.
@@ -185,8 +186,7 @@ def rewind_steps_for(
         regime: As in ``trajectory_sensitivity``.
         strong_convexity: mu.
         bound: As in ``trajectory_sensitivity``.
-        calibration: How noise, epsilon and sensitivity go together; see
-            ``gaussian_noise_std``.
+        calibration: Noise calibration; see ``gaussian_noise_std``.
         reproduce: Use ``classic`` at any epsilon, for published tables.
 
     Returns:
@@ -230,10 +230,10 @@ def rewind_steps_bound(
     calibration: Literal["analytic", "classic"] = "analytic",
     reproduce: bool = False,
 ) -> float:
-    r"""Return a closed form above ``rewind_steps_for`` with the published bound.
+    r"""Return a closed-form upper bound on ``rewind_steps_for`` (published bound).
 
     :math:`\ln((1+a)^T - H) / \ln(1 + \eta L)` with :math:`a = \eta L n/(n-m)` and
-    :math:`H = \Delta L n / (2 m G)`, Delta the shift that the noise allows (the
+    :math:`H = \Delta L n / (2 m G)`, Delta the sensitivity the noise covers (the
     paper's corollary 3.2 is of this kind).
 
     Args:
@@ -269,7 +269,7 @@ def rewind_steps_bound(
 
 
 def rewind_fraction_for(divide_by: float, growth: float) -> float:
-    r"""Return the share K/T of training to take again to divide the noise.
+    r"""Return the fraction K/T to rewind to reduce the noise by a given factor.
 
     In the nonconvex regime :math:`\Delta(K)/\Delta(0) = (A - A^{K/T})/(A - 1)` with
     :math:`A = (1 + \eta L)^T`, so that a small rewind buys almost nothing
@@ -327,7 +327,7 @@ def _allowed_shift(
 def _excess(
     learning_rate: float, smoothness: float, regime: Regime, strong_convexity: float
 ) -> float:
-    """Return c - 1, which keeps the digits that c loses near 1."""
+    """Return c - 1, which avoids the loss of precision of c near 1."""
     validate.one_of(get_args(Regime), regime=regime)
     product = learning_rate * smoothness
     if regime == "nonconvex":
@@ -352,7 +352,7 @@ def _excess(
 
 
 def _geometric(excess: float, terms: int) -> tuple[float, float]:
-    """Return the sum of c^i over ``terms`` terms, and its relative error at most."""
+    """Return the sum of c^i over ``terms`` terms and a bound on its relative error."""
     if terms == 1 or excess == 0:
         return float(terms), 0.0
     log = _log1p(excess)
@@ -362,7 +362,7 @@ def _geometric(excess: float, terms: int) -> tuple[float, float]:
         return 1.0, _ULP
     total = terms * log
     if total > 700:
-        # Near the largest float; what is left out of c^terms - 1 makes it larger.
+        # Near overflow; dropping the 1 from c^terms - 1 only increases the result.
         return _scaled(1 / excess, total), _ULP * (4 + total)
     return math.expm1(total) / excess, _ULP * (4 + abs(total))
 
@@ -372,7 +372,7 @@ def _log1p(excess: float) -> float:
 
 
 def _scaled(value: float, log: float) -> float:
-    """Return value times e^log; infinite where it does not fit."""
+    """Return value times e^log; infinite on overflow."""
     if value == 0 or log == -math.inf:
         return 0.0
     if value == math.inf:

@@ -1,1 +1,1 @@
-"""Noise as it is released: clipped, secure, and paid for in the ledger."""
+"""Noisy releases: clipping, secure sampling and recording in the ledger."""

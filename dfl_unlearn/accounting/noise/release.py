@@ -1,7 +1,7 @@
-"""Bound a value, write its release into the ledger, and only then add noise.
+"""Clip a value, record its release in the ledger, and only then add noise.
 
-Whoever bounds a value also says which sensitivity it has afterwards, and noise cannot
-be drawn here without a durable ledger entry.
+Each clipping function returns the resulting sensitivity, and no noise is drawn here
+without a durable ledger entry.
 """
 
 import math
@@ -42,19 +42,19 @@ from dfl_unlearn.rng import RngTree
 
 
 def clip_rows(values: Tensor, clip_norm: float) -> tuple[Tensor, float]:
-    """Shorten every row to an L2 norm of at most ``clip_norm``.
+    """Clip every row to an L2 norm of at most ``clip_norm``.
 
     Args:
         values: One contribution per row, floating point, shape ``(M, P)``.
         clip_norm: Norm bound C, above 0.
 
     Returns:
-        The rows, same shape and dtype, and the sensitivity of their *sum* when one row
-        is added or removed, C; exchanging one row moves the sum by up to 2 C, and a
-        mean over M rows by 1/M of it.
+        The clipped rows (same shape and dtype) and C, the sensitivity of their *sum* to
+        adding or removing one row. Replacing one row changes the sum by up to 2 C, and
+        a mean over M rows by 1/M of that.
 
     Raises:
-        NumericalError: If a row is not finite: it has no direction to keep.
+        NumericalError: If a row is not finite.
 
     Example:
         >>> rows, sensitivity = clip_rows(torch.tensor([[3.0, 4.0], [0.3, 0.4]]), 1.0)
@@ -69,14 +69,14 @@ def clip_rows(values: Tensor, clip_norm: float) -> tuple[Tensor, float]:
         raise NumericalError(
             f"values: must be finite, got a row {bad} that is not; nothing was sent"
         )
-    # Rounding to the dtype must not carry a shortened row over the bound again.
+    # Rounding to the dtype must not push a clipped row over the bound again.
     shrink = clip_norm * (1 - 2 * torch.finfo(values.dtype).eps) / norms
     short = torch.where(norms > clip_norm, values.double() * shrink, values.double())
     return short.to(values.dtype), float(clip_norm)
 
 
 def project_ball_(vector: Tensor, radius: float, centre: Tensor | None = None) -> float:
-    """Move a vector into a public ball, in place.
+    """Project a vector onto a public ball, in place.
 
     Args:
         vector: Floating point, shape ``(P,)``; overwritten.
@@ -84,8 +84,8 @@ def project_ball_(vector: Tensor, radius: float, centre: Tensor | None = None) -
         centre: Its public centre, shape ``(P,)``; None is the origin.
 
     Returns:
-        The sensitivity it leaves: the largest distance between two vectors so treated,
-        twice the radius plus the rounding of the vector's dtype.
+        The resulting sensitivity: the largest distance between two projected vectors,
+        which is twice the radius plus the rounding error of the dtype.
 
     Raises:
         NumericalError: If the vector or the centre is not finite.
@@ -97,7 +97,7 @@ def project_ball_(vector: Tensor, radius: float, centre: Tensor | None = None) -
     distance = float(torch.linalg.vector_norm(offset))
     reach = float(torch.linalg.vector_norm(middle.double())) + radius
     check_scale(distance=distance, reach=reach)
-    # Sum of squares, root, quotient and product err by at most this share together.
+    # Bound on the total relative error of the norm, quotient and product.
     slack = (vector.numel() + 8) * 2.0**-53
     if distance * (1 + slack) > radius:
         shrink = min(1.0, radius / distance * (1 - 2 * slack))
@@ -107,24 +107,24 @@ def project_ball_(vector: Tensor, radius: float, centre: Tensor | None = None) -
 
 @dataclass(frozen=True, kw_only=True)
 class GaussianRelease:
-    """Writes a release into the ledger, then adds its Gaussian noise.
+    """A Gaussian mechanism that writes a ledger entry before it adds noise.
 
-    *Simulated* noise comes from the run's keyed generator: it can be drawn again by
-    whoever knows the seed, as a simulation needs and a deployment must not. *Secure*
-    noise comes from the operating system and lies, like the value that it is added to,
-    on a grid, exactly: see ``secure_noise``. A run with it cannot be repeated.
+    *Simulated* noise comes from the run's keyed generator, so anyone who knows the seed
+    can reproduce it: right for a simulation, unsafe in a deployment. *Secure* noise
+    comes from the operating system and, like the value it is added to, is exactly on a
+    grid (see ``secure_noise``). A run with secure noise is not reproducible.
 
     Attributes:
-        sensitivity: L2 sensitivity of the value between a world with the forgotten data
-            unlearned and one that never had them. What rounding to the grid adds is
-            not part of it: the ledger is charged with both.
+        sensitivity: L2 sensitivity between a run that unlearned the forget set and one
+            that never had it. It excludes rounding to the grid; the ledger entry
+            includes both.
         noise_std: Standard deviation of the noise, in the value's units.
         mode: ``simulated`` or ``secure``.
-        grid: Step of the grid in secure mode, a power of two that is at most a 1024th
-            of the noise; None takes the largest.
-        rate: Probability, by a coin that nobody sees, with which the value depends on
-            the forgotten data at all; the noise is added either way. Below 1 only in
-            simulated mode.
+        grid: Grid spacing in secure mode, a power of two of at most ``noise_std /
+            1024``; None takes the largest.
+        rate: Poisson sampling rate: the probability that the value depends on the
+            forget set at all. The choice is secret and noise is added either way. Below
+            1 only in simulated mode.
     """
 
     sensitivity: float
@@ -134,10 +134,10 @@ class GaussianRelease:
     rate: float = 1.0
 
     def __post_init__(self) -> None:
-        """Refuse what is not a finite, non-negative scale, or no grid for the noise.
+        """Check that the scales are valid and that the grid suits the noise.
 
         Raises:
-            InvalidPrivacyParameterError: If the grid does not go with mode and noise.
+            InvalidPrivacyParameterError: If the grid does not match the mode and noise.
         """
         check_scale(sensitivity=self.sensitivity, noise_std=self.noise_std)
         validate.one_of(get_args(NoiseMode), mode=self.mode)
@@ -149,8 +149,8 @@ class GaussianRelease:
         )
         if self.rate < 1 and self.mode == "secure":
             raise InvalidPrivacyParameterError(
-                f"rate: must be 1 in secure mode, got {self.rate:g}; the bound for "
-                "hidden coins is one of real Gaussian noise"
+                f"rate: must be 1 in secure mode, got {self.rate:g}; the subsampling "
+                "bound assumes continuous Gaussian noise"
             )
         if self.grid is None:
             if self.mode == "secure" and self.noise_std > 0:
@@ -172,15 +172,16 @@ class GaussianRelease:
     ) -> "GaussianRelease":
         """Return a secure release whose noise covers the rounding to its grid too.
 
-        The grid is the one for the noise that the sensitivity alone asks for.
+        The grid is chosen for the noise that the sensitivity alone requires.
 
         Args:
             sensitivity: As in the class, without rounding.
-            noise_multiplier: Noise over shift that the budget asks for.
-            coordinates: Numbers in the value.
+            noise_multiplier: Required noise std over sensitivity.
+            coordinates: Number of elements of the value.
 
         Returns:
-            The release; without noise, and so without a grid, where either is 0.
+            The release; it has no noise and no grid if the sensitivity or the
+            multiplier is 0.
         """
         if sensitivity * noise_multiplier == 0:
             return cls(sensitivity=sensitivity, noise_std=0.0, mode="secure")
@@ -192,20 +193,20 @@ class GaussianRelease:
         )
 
     def shift(self, coordinates: int) -> float:
-        """Return the sensitivity with what rounding so many numbers to a grid adds."""
+        """Return the sensitivity, including rounding ``coordinates`` to the grid."""
         if self.grid is None:
             return self.sensitivity
         return grid_sensitivity(self.sensitivity, self.grid, coordinates)
 
     def mechanism(self, coordinates: int) -> Mechanism:
-        """Return what one release of so many numbers costs.
+        """Return the mechanism of one release of a value of the given size.
 
         Args:
-            coordinates: Numbers in the value.
+            coordinates: Number of elements of the value.
 
         Returns:
-            The mechanism that the ledger is charged with; its sensitivity in secure
-            mode includes the rounding.
+            The mechanism recorded in the ledger; in secure mode its sensitivity
+            includes the rounding.
         """
         if self.grid is not None:
             return DiscreteGaussianMechanism(
@@ -239,40 +240,39 @@ class GaussianRelease:
     ) -> Tensor:
         """Return ``value`` plus fresh noise, shape, dtype and device unchanged.
 
-        Each call is a new release with noise of its own. The entries stay ``reserved``
-        until the caller says ``ledger.commit(request_id)`` after the last message.
+        Each call is a new release with independent noise. The entries stay ``reserved``
+        until the caller calls ``ledger.commit(request_id)`` after the last message.
 
         Args:
-            value: What is released, floating point, any shape.
-            ledger: Charged, durably, before anything is drawn.
+            value: The value to release, floating point, any shape.
+            ledger: Receives a durable entry before any noise is drawn.
             request_id: The forget request.
             owner: Whose data it depends on, ``"peer:<i>"``; several owners get one
                 entry each and share one draw, named after the first.
             observers: Who will receive it.
-            rng: The run's tree; secure noise has nothing of it.
-            group_size: Forgotten records, or None if not disclosed.
-            scope: What the claim covers.
-            status: Status of the certificate that goes with it.
-            assumptions: What the sensitivity rests on.
+            rng: The run's random streams; unused for secure noise.
+            group_size: Size of the forget set, or None if not disclosed.
+            scope: Scope of the guarantee.
+            status: Status of the associated certificate.
+            assumptions: Assumptions of the sensitivity bound.
             round: Training round.
 
         Returns:
-            The noised value; noise and sum are float64, then cast. In secure mode the
-            float64 sum is a multiple of the grid, exactly; a cast to fewer bits is
-            post-processing of it, and leaves the grid.
+            The noisy value; noise and sum are float64, then cast. In secure mode the
+            float64 sum is an exact multiple of the grid spacing; a cast to fewer bits
+            is post-processing and may leave the grid.
 
         Raises:
-            NumericalError: If the value is not finite, or too large for the grid
-                (nothing is charged then), or the sum does not fit its dtype.
-            InvalidPrivacyParameterError: If secure noise is asked for and there is
-                none.
+            NumericalError: If the value is not finite or too large for the grid (no
+                budget is spent then), or the sum overflows its dtype.
+            InvalidPrivacyParameterError: If ``noise_std`` is 0 in secure mode.
         """
         _check_float(value=value)
         if not torch.isfinite(value).all():
             raise NumericalError(
                 f"value: must be finite, got {int((~torch.isfinite(value)).sum())} "
-                f"entries that are not in the release for request {request_id}; "
-                "nothing was charged or sent"
+                f"non-finite entries in the release for request {request_id}; nothing "
+                "was charged or sent"
             )
         if self.mode == "secure" and self.grid is None:
             raise InvalidPrivacyParameterError(
@@ -294,19 +294,19 @@ class GaussianRelease:
         outbox = ledger.outbox
         if outbox is not None and self.mode == "secure":
             sent = outbox.kept(entry)
-            if sent is not None:  # by an attempt that was interrupted
+            if sent is not None:  # sent by an interrupted attempt
                 return sent.to(value)
         if self.grid is None or steps is None:
             noise = keyed_noise(entry, tuple(value.shape), rng).to(value.device)
             noised = (value.double() + self.noise_std * noise).to(value)
         else:
-            flush_now()  # begun anew, a case of a sweep would release a second time
+            flush_now()  # a restarted sweep case would otherwise release again
             steps += grid_noise(steps.shape, self.noise_std, self.grid)
             noised = torch.from_numpy(from_grid(steps, self.grid)).to(value)
         if not torch.isfinite(noised).all():
             raise NumericalError(
                 f"value: must fit {value.dtype} with noise of std {self.noise_std:g}, "
-                "got infinity; nothing was sent, though it is charged"
+                "got infinity; nothing was sent, but the budget is spent"
             )
         if outbox is not None:
             outbox.keep(entry, noised)
@@ -316,7 +316,7 @@ class GaussianRelease:
 def keyed_noise(entry: LedgerEntry, shape: tuple[int, ...], rng: RngTree) -> Tensor:
     """Return the simulated noise of a release, of standard deviation 1.
 
-    Whoever has the seed can draw it again and take it off, as tests and audits do.
+    Anyone with the seed can reproduce and subtract it, as tests and audits do.
     """
     return rng.normal(
         shape,

@@ -1,30 +1,30 @@
-r"""Exact Gaussian noise on a grid, from the system's own randomness.
+r"""Exact discrete Gaussian noise on a grid, from the operating system's generator.
 
-Float noise gives itself away: which numbers ``x + noise`` can be depends on x, and who
-knows the seed subtracts the noise. Here a value is rounded to a grid of step g, and
-whole multiples of g are added whose distribution is exactly that of the discrete
-Gaussian, :math:`P(n) \propto e^{-n^2/(2\sigma_g^2)}` on the integers. Integers and
-fractions are the only numbers of the sampler. What is proven:
+Floating-point noise leaks: the set of possible values of ``x + noise`` depends on x,
+and anyone who knows the seed can subtract the noise. Here a value is rounded to a grid
+of spacing g, and integer multiples of g are added that follow the discrete Gaussian
+exactly, :math:`P(n) \propto e^{-n^2/(2\sigma_g^2)}`. The sampler uses only integers and
+fractions. The following is proven:
 
-* *Sampler*, after Canonne, Kamath and Steinke. A coin of probability
-  :math:`e^{-\gamma}` with :math:`\gamma \le 1` is the parity of the first lost coin in
-  a row with chances :math:`\gamma, \gamma/2, \gamma/3, \dots`. From it come the
-  discrete Laplace distribution and, by rejection, the Gaussian one.
-* *Many at once.* A coin of chance c compares a uniform number with c, bit by bit. Its
-  first 62 bits are compared for a whole array with :math:`\lfloor 2^{62} c \rfloor`;
-  where they are equal, one number at a time goes on with exact fractions. For
-  :math:`c = \gamma/k` the floor is :math:`\lfloor\lfloor 2^{62}\gamma\rfloor/k\rfloor`
-  (floors of divisions by integers nest), so nothing is ever rounded.
-* *Cost.* Between two values that differ by an integer vector s, the Rényi divergence
-  of order :math:`\alpha` is at most :math:`\alpha |s|^2/(2\sigma_g^2)`, as for real
-  Gaussians: completing the square leaves
-  :math:`\sum_n e^{-(n-x)^2/(2\sigma_g^2)} / \sum_n e^{-n^2/(2\sigma_g^2)}`, which is at
-  most 1 for every real x, since the Fourier coefficients of the upper sum are positive.
-* *Rounding* moves each of p coordinates by at most g/2 in both worlds, so a shift
-  :math:`\Delta` becomes at most :math:`\Delta + g\sqrt p`.
+**Sampler** (Canonne, Kamath and Steinke). A Bernoulli draw with probability
+  :math:`e^{-\gamma}`, :math:`\gamma \le 1`, is the parity of the first failure among
+  draws with probabilities :math:`\gamma, \gamma/2, \gamma/3, \dots`. It yields the
+  discrete Laplace distribution and, by rejection, the discrete Gaussian.
+**Vectorization.** A Bernoulli draw with probability c compares a uniform number with c,
+  bit by bit. The first 62 bits are compared with :math:`\lfloor 2^{62} c \rfloor` for
+  an entire array; ties are resolved one at a time with exact fractions. For :math:`c =
+  \gamma/k` the floor is :math:`\lfloor\lfloor 2^{62}\gamma\rfloor/k\rfloor` (floors of
+  integer divisions nest), so nothing is ever rounded.
+**Privacy cost.** Between two values that differ by an integer vector s, the Rényi
+  divergence of order :math:`\alpha` is at most :math:`\alpha |s|^2/(2\sigma_g^2)`, as
+  for continuous Gaussians. Completing the square leaves :math:`\sum_n
+  e^{-(n-x)^2/(2\sigma_g^2)} / \sum_n e^{-n^2/(2\sigma_g^2)}`, which is at most 1 for
+  every real x, since the Fourier coefficients of the numerator are positive.
+**Rounding** moves each of p coordinates by at most g/2 under both datasets, so a
+  sensitivity :math:`\Delta` becomes at most :math:`\Delta + g\sqrt p`.
 
-Not covered: how long rejection takes, what stays in memory, and the quality of the
-system's generator.
+Not covered: timing and memory side channels, and the quality of the operating system's
+generator.
 
 References:
     Canonne, Kamath and Steinke (2020), The discrete Gaussian for differential privacy.
@@ -49,15 +49,15 @@ from dfl_unlearn.errors import (
 )
 
 RandomBytes: TypeAlias = Callable[[int], bytes]
-"""Gives so many independent, uniform bytes."""
+"""Returns the requested number of independent, uniform bytes."""
 
 STEPS_PER_STD = 2**10
-"""A grid has at least so many steps in one standard deviation."""
+"""Minimum number of grid steps per standard deviation."""
 
 MOST_STEPS_PER_STD = 2**40
-"""More would be wider than the sampler draws."""
+"""Maximum number of grid steps per standard deviation that the sampler supports."""
 
-_BITS = 62  # compared at once: floors of chances in [0, 1] fit a signed 64-bit integer
+_BITS = 62  # bits compared at once; the scaled probabilities fit an int64
 _BUFFER = 2**16
 _BATCH = 2**17
 _LARGEST_VARIANCE = MOST_STEPS_PER_STD**2  # draws stay far below 2**63
@@ -72,13 +72,12 @@ def discrete_gaussian(
     Args:
         variance: v, a fraction in (0, 2**80]. The distribution's own variance is a
             little less (by less than a millionth from v = 1 on).
-        size: How many.
-        random_bytes: Where uniform bytes come from. The system's generator is the only
-            one fit for release; another one is for tests.
+        size: Number of draws.
+        random_bytes: Source of uniform bytes. Only the operating system's generator is
+            fit for a release; others are for tests.
 
     Returns:
-        Independent draws, shape ``(size,)``. With ``os.urandom`` no two calls agree:
-        such noise is not repeatable.
+        Independent draws, shape ``(size,)``; not reproducible with ``os.urandom``.
 
     Raises:
         InvalidTypeError: If the variance is a float; its square root is not exact.
@@ -100,11 +99,11 @@ def discrete_gaussian(
             f"{validate.show(variance)}; use a coarser grid"
         )
     validate.integer(at_least=0, size=size)
-    words = _Words(random_bytes)  # of its own: a kept buffer would be copied by a fork
+    words = _Words(random_bytes)  # per call: a fork would copy a shared buffer
     found = [np.empty(0, dtype=np.int64)]
     missing = size
     while missing > 0:
-        # Three of four pass for large variances; what is over at the end is dropped.
+        # For large variances 3 of 4 proposals are accepted; the surplus is dropped.
         batch = _gaussian_batch(words, variance, min(_BATCH, missing * 4 // 3 + 64))
         found.append(batch[:missing])
         missing -= len(found[-1])
@@ -126,9 +125,9 @@ def grid_of(noise_std: float) -> float:
 
 
 def grid_sensitivity(sensitivity: float, grid: float, coordinates: int) -> float:
-    r"""Return the shift of values that were rounded to a grid.
+    r"""Return the sensitivity after rounding to a grid.
 
-    - returns: :math:`\Delta + g\sqrt p`, rounded up; 0 for a value that never changes.
+    It is :math:`\Delta + g\sqrt p`, rounded up, or 0 if the sensitivity is 0.
     """
     if sensitivity == 0:
         return 0.0
@@ -136,11 +135,7 @@ def grid_sensitivity(sensitivity: float, grid: float, coordinates: int) -> float
 
 
 def to_grid(value: NDArray[np.float64], grid: float) -> NDArray[np.int64]:
-    """Return a value in steps of a grid, rounded half to even; no other rounding.
-
-    - value: Any shape, finite.
-    - returns: Integers of the same shape.
-    """
+    """Convert finite values to integer grid steps, rounding half to even."""
     with np.errstate(over="ignore"):
         steps = np.rint(value / grid)
     _check_exact(steps, grid)
@@ -148,10 +143,7 @@ def to_grid(value: NDArray[np.float64], grid: float) -> NDArray[np.int64]:
 
 
 def from_grid(steps: NDArray[np.int64], grid: float) -> NDArray[np.float64]:
-    """Return the float64 numbers that are exactly so many steps of a grid.
-
-    - steps: Integers, any shape.
-    """
+    """Convert integer grid steps to float64 values, exactly."""
     _check_exact(steps, grid)
     with np.errstate(over="ignore"):
         value = steps.astype(np.float64) * grid
@@ -170,11 +162,9 @@ def grid_noise(
     *,
     random_bytes: RandomBytes = os.urandom,
 ) -> NDArray[np.int64]:
-    """Draw discrete Gaussian noise in steps of a grid.
+    """Draw discrete Gaussian noise in integer grid steps.
 
-    - noise_std: Its parameter in the value's units, taken as the exact fraction that
-      the float is.
-    - returns: Integers of that shape.
+    ``noise_std`` is in the value's units and is treated as an exact fraction.
     """
     variance = (Fraction(noise_std) / Fraction(grid)) ** 2
     draws = discrete_gaussian(variance, math.prod(shape), random_bytes=random_bytes)
@@ -203,35 +193,35 @@ class _Words:
 
 
 class _Chances:
-    r"""Exact numbers :math:`\gamma = a / b` in [0, 1], one per place of an array.
+    r"""An array of exact rationals :math:`\gamma = a / b` in [0, 1].
 
     Attributes:
         floors: :math:`\lfloor 2^{62} \gamma \rfloor`.
     """
 
     def __init__(self, numerators: list[int], which: NDArray[np.intp], b: int) -> None:
-        """Take ``numerators[which[i]] / b`` as the number at place i."""
+        """Set element i to ``numerators[which[i]] / b``."""
         self._numerators, self._which, self._b = numerators, which, b
         floors = [(a << _BITS) // b for a in numerators]
         self.floors = np.array(floors, dtype=np.int64)[which]
 
     def exact(self, place: int) -> Fraction:
-        """Return the number at a place."""
+        """Return one element as a fraction."""
         return Fraction(self._numerators[self._which[place]], self._b)
 
 
 def _gaussian_batch(
     words: _Words, variance: Fraction | int, tries: int
 ) -> NDArray[np.int64]:
-    """Return the draws that pass out of so many tries (algorithm 3)."""
+    """Return the accepted draws out of ``tries`` proposals (algorithm 3)."""
     p, q = variance.numerator, variance.denominator
     t = math.isqrt(p // q) + 1
     drawn = _laplace(words, t, tries)
-    # Each passes with chance exp(-gamma), gamma = (|y| - v/t)^2 / (2 v) = a / b.
+    # Accept with probability exp(-gamma), gamma = (|y| - v/t)^2 / (2 v) = a / b.
     sizes, which = np.unique(np.abs(drawn), return_inverse=True)
     b = 2 * p * q * t * t
     parts = [divmod((y * t * q - p) ** 2, b) for y in sizes.tolist()]
-    # A coin of exp(-1) for every whole of gamma, one more for the rest.
+    # One Bernoulli(exp(-1)) draw per unit of gamma, and one for the remainder.
     whole = np.array([one for one, _ in parts], dtype=np.int64)[which]
     alive = np.ones(tries, dtype=np.bool_)
     while (trial := np.flatnonzero(alive & (whole > 0))).size:
@@ -259,13 +249,13 @@ def _laplace(words: _Words, t: int, size: int) -> NDArray[np.int64]:
 
 
 def _uniform(words: _Words, t: int, tries: int) -> NDArray[np.int64]:
-    """Draw uniform integers in 0 .. t-1, as many as pass out of so many tries."""
+    """Return the accepted uniform draws in 0 .. t-1 out of ``tries`` proposals."""
     drawn = words.take(tries, max(1, (t - 1).bit_length()))
     return drawn[drawn < t]
 
 
 def _geometric(words: _Words, size: int) -> NDArray[np.int64]:
-    """Count, for each place, coins of chance 1/e won before the first lost one."""
+    """Count the Bernoulli(1/e) successes before the first failure, per element."""
     count = np.zeros(size, dtype=np.int64)
     live = np.arange(size)
     while live.size:
@@ -275,12 +265,12 @@ def _geometric(words: _Words, size: int) -> NDArray[np.int64]:
 
 
 def _coins_of_one(words: _Words, size: int) -> NDArray[np.bool_]:
-    """Toss coins of chance exp(-1)."""
+    """Draw Bernoulli(exp(-1)) variables."""
     return _exp_coins(words, _Chances([1], np.zeros(size, dtype=np.intp), 1))
 
 
 def _exp_coins(words: _Words, gamma: _Chances) -> NDArray[np.bool_]:
-    r"""Toss a coin of chance :math:`e^{-\gamma}` at each place (algorithm 1)."""
+    r"""Draw a Bernoulli(:math:`e^{-\gamma}`) variable per element (algorithm 1)."""
     won = np.empty(len(gamma.floors), dtype=np.bool_)
     live = np.arange(len(won))
     k = 1
@@ -297,7 +287,7 @@ def _exp_coins(words: _Words, gamma: _Chances) -> NDArray[np.bool_]:
 
 
 def _below_rest(words: _Words, chance: Fraction) -> bool:
-    """Tell whether a uniform number whose first bits equal a chance's is below it."""
+    """Return whether a uniform number is below a probability after a tie."""
     while True:
         chance = chance * 2**_BITS
         chance -= math.floor(chance)

@@ -1,14 +1,14 @@
 r"""One Kronecker-factored Fisher step away from a forget set; nothing bounds its error.
 
 Per layer, :math:`A = \sum_r w_r a_r a_r^\top` of its inputs (the mean over positions)
-and :math:`S = \sum_r w_r s_r s_r^\top` of the loss's derivatives in its outputs (the
-sum over positions), as in ``curvature.kfac``. Each sample's label is drawn from the
-model by a number of its own, so that the same terms can be subtracted later.
+and :math:`S = \sum_r w_r s_r s_r^\top` of the loss gradients in its outputs (the sum
+over positions), as in ``curvature.kfac``. Each sample's label is drawn from the model
+with a fixed per-sample random number, so that the same terms can be subtracted later.
 
-The step is :math:`v = (S \otimes A + \gamma I)^{-1} g`, with g the forget set's
-gradient. Training that stops acts like an l2 term of about 1/T, T being the sum of its
-learning rates, so the damping :math:`\gamma` is chosen among multiples of 1/T. Work is
-counted in per-sample gradients.
+The step is :math:`v = (S \otimes A + \gamma I)^{-1} g`, where g is the forget set's
+gradient. Early stopping acts like an l2 term of about 1/T, where T is the sum of the
+learning rates, so the damping :math:`\gamma` is chosen among multiples of 1/T. Costs
+are measured in per-sample gradients.
 """
 
 import math
@@ -30,10 +30,10 @@ from dfl_unlearn.models.layers import MatrixLayer, matrix_layers, traced
 
 _CHUNK = 128
 _DAMPINGS = 6.4 * 2 ** (-np.arange(20) / 2)  # times 1/T, largest first
-_USUAL = 8  # index of the damping that is taken where the forget set decides nothing
+_USUAL = 8  # index of the default damping
 _TRUST = 0.6  # predicted rise of the retained loss, over the forget set's weight
-# Median losses of flipped samples, over the loss of guessing: ordinary samples stay
-# below the first, and memorized ones count as forgotten at the second.
+# Median loss of flipped samples, relative to the loss of random guessing: ordinary
+# samples stay below the first value; memorized ones count as unlearned at the second.
 _MEMORIZED, _FORGOTTEN = 2.0, 3.0
 _FURTHER = 3  # smaller dampings that may follow,
 _GAIN = 0.015  # each if it flips this fraction of the forget set more
@@ -45,12 +45,12 @@ def corrected_layers(model: FlatModel) -> tuple[MatrixLayer, ...]:
 
 
 def factor_sides(model: FlatModel) -> list[int]:
-    """Return the sides of A and S of every layer, in the order of the sums."""
+    """Return the dimensions of A and S of every layer, in storage order."""
     return [side for layer in corrected_layers(model) for side in factor_shape(layer)]
 
 
 def check_calls(model: FlatModel, sample: Tensor, dtype: torch.dtype) -> None:
-    """Refuse layers that are not called once, samples first; ``sample`` is (1, ...)."""
+    """Check that each layer is called once, batch first; ``sample`` is (1, ...)."""
     layers, theta = corrected_layers(model), torch.zeros(model.size, dtype=dtype)
     got = ""
     for count in (2, 3):
@@ -72,11 +72,11 @@ def check_calls(model: FlatModel, sample: Tensor, dtype: torch.dtype) -> None:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class FactorSums:
-    """Both factors of all layers over some samples.
+    """The Kronecker factors of all layers, summed over a set of samples.
 
     Attributes:
-        sums: Their upper triangles, one after the other, float64.
-        work: What they took.
+        sums: Their concatenated upper triangles, float64.
+        work: Cost of computing them, in per-sample gradients.
         gradient_products: Multiplications of one per-sample gradient.
     """
 
@@ -86,10 +86,10 @@ class FactorSums:
 
 
 def factor_sums(objective: Objective, theta: Tensor, draws: Tensor) -> FactorSums:
-    """Sum the factors over an objective's samples, with its weights.
+    """Sum the Kronecker factors over an objective's weighted samples.
 
-    - theta: The point, in the type that the network is run in.
-    - draws: One number in [0, 1) for every stored sample, shape ``(R,)``.
+    ``theta`` has the dtype in which the model is run. ``draws`` holds one number in
+    [0, 1) per stored sample, shape ``(R,)``.
     """
     model = objective.model
     layers = corrected_layers(model)
@@ -132,18 +132,21 @@ def fisher_step(
     retained_weight: float,
     step_sizes: float,
 ) -> tuple[Tensor, int]:
-    """Return the step, shape ``(P,)`` float64, and its work.
+    """Return the step, shape ``(P,)`` float64, and its cost.
 
-    Dampings fall until the step leaves the trust region. A step *flips* a forgotten
-    sample if it misclassifies it and ``theta`` does not. Take the samples of the step
-    that flips most. If their median loss can rise far above that of guessing, they were
-    memorized, as a backdoor is: the shortest step that raises it so far is taken, or a
-    slightly longer one while that flips more. Otherwise a fixed damping is taken.
+    The damping is lowered until the step leaves the trust region. A step *flips* a
+    forget sample if it misclassifies it and ``theta`` does not. Consider the samples
+    flipped by the step that flips the most. If their median loss can rise far above
+    that of random guessing, they were memorized, like a backdoor. Then the shortest
+    step that raises it that far is taken, or a slightly longer one as long as it flips
+    more samples. Otherwise a default damping is used.
 
-    - forget: The forget set, with the weights that it had in the sums.
-    - retained: The factors of the retain set, whose weights add up to
-      ``retained_weight``.
-    - step_sizes: T.
+    Args:
+        forget: The forget set, with the weights that it had in the sums.
+        theta: The current parameters, shape ``(P,)``.
+        retained: The factors of the retain set.
+        retained_weight: Total weight of the retain set.
+        step_sizes: T, the sum of the learning rates of training.
     """
     model, weight = forget.model, float(forget.weights.sum())
     share = weight / retained_weight
@@ -163,7 +166,7 @@ def fisher_step(
 
 
 class _Inverse:
-    """Divides one gradient by the damped Kronecker products, in their eigenbases."""
+    """Applies the damped inverse Kronecker products to one gradient."""
 
     def __init__(self, model: FlatModel, sums: Tensor, gradient: Tensor) -> None:
         sides = factor_sides(model)
@@ -223,7 +226,7 @@ def _chunks(objective: Objective) -> Iterator[Tensor]:
 
 
 def _drawn_labels(outputs: Tensor, draws: Tensor) -> Tensor:
-    """Return labels from the model's own distribution; see ``samples.label_law``."""
+    """Draw labels from the predictive distribution; see ``samples.label_law``."""
     if outputs.ndim == 1:
         return outputs + 1
     below = outputs.double().softmax(dim=1).cumsum(dim=1) < draws[:, None]

@@ -27,26 +27,26 @@ from dfl_unlearn.curvature.stored.triangles import packed, triangle_size, unpack
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.models.flat import FlatModel
 
-_HOPELESS = 50.0  # a range of logits above which the bound is taken as infinite
+_HOPELESS = 50.0  # logit range above which the bound is treated as infinite
 
 
 def sums_size(model: FlatModel) -> int:
-    """Return the length of what ``hessian_sums`` gives."""
+    """Return the length of the vector that ``hessian_sums`` returns."""
     return model.size + triangle_size(model.size)
 
 
 def sample_work(model: FlatModel) -> int:
-    """Return the work of one sample's sums, in gradients of 2 P multiplications."""
+    """Return the cost of one sample's sums, in gradients of 2 P multiplications."""
     return 1 + math.ceil((model.size + 1) / 4)
 
 
 def step_work(model: FlatModel) -> int:
-    """Return the work of ``newton_step`` in the same unit."""
+    """Return the cost of ``newton_step``, in gradients of 2 P multiplications."""
     return math.ceil(model.size**2 / 12) + model.size
 
 
 def rounding_of(model: FlatModel, samples: int) -> float:
-    """Bound the rounding error of a weighted mean of sums, over its largest term.
+    """Bound the rounding error of the weighted sums, relative to the largest term.
 
     Each addition errs by at most 2^-53 of the magnitudes that it adds; the factor 8
     covers the sum over peers, and the products and the softmax within a term.
@@ -59,11 +59,13 @@ def hessian_sums(
 ) -> tuple[Tensor, Tensor]:
     """Sum gradients and Hessians of the selected samples, without the l2 term.
 
-    - selected: Mask of shape ``(R,)``; no other sample is read.
-    - returns: The gradient followed by the Hessian's upper triangle, float64; and two
-      maxima over the samples: the norm B of the outputs' derivative in the parameters
-      (of the input with its bias column), and that of the loss's derivative in the
-      outputs.
+    ``selected`` is a mask of shape ``(R,)``; no other sample is read.
+
+    Returns:
+        The gradient followed by the Hessian's upper triangle, float64; and two maxima
+        over the samples: the norm B of the Jacobian of the outputs (for a linear model,
+        of the input with its bias column), and the norm of the loss gradient in the
+        outputs.
     """
     objective = Objective(
         model=model,
@@ -95,11 +97,11 @@ def hessian_sums(
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class NewtonStep:
-    """A step and what is known of it.
+    """A Newton step and its error bound.
 
     Attributes:
         move: v, shape ``(P,)``; zero where the system could not be solved.
-        gradient_norm: Of the objective before the step.
+        gradient_norm: Gradient norm of the objective before the step.
         distance: Delta, the bound on the distance to the minimizer after it.
     """
 
@@ -111,12 +113,12 @@ class NewtonStep:
 def newton_step(
     model: FlatModel, sums: Tensor, theta: Tensor, maxima: Tensor, *, rounding: float
 ) -> NewtonStep:
-    """Take the step from weighted sums at ``theta``, and bound its error.
+    """Compute the Newton step from weighted sums at ``theta``, and bound its error.
 
-    - sums: As of ``hessian_sums``, with the objective's weights.
-    - maxima: As of ``hessian_sums``, over at least these samples.
-    - rounding: Bound on the error of ``sums`` over the largest term of one sample.
-      Subtracting samples that dominate the sums leaves this error, not the retain set.
+    ``sums`` and ``maxima`` are as returned by ``hessian_sums``: the sums with the
+    objective's weights, the maxima over at least these samples. ``rounding`` bounds the
+    error of ``sums`` relative to the largest term of one sample. It matters because
+    subtracting samples that dominate the sums leaves this error, not the retain set.
     """
     size, l2 = model.size, model.l2
     gradient, hessian = sums[:size] + l2 * theta, unpacked(sums[size:], size)

@@ -5,7 +5,7 @@ Features are truncated to a fixed-point grid, so :math:`A = X^\top X` and
 retain set's sums bit for bit, and :math:`W = (C/n)(A/n + \lambda I)^{-1}` is the model
 that retraining gives (``docs/derivations.md`` D28).
 
-Work is counted in per-sample gradients of 2 P multiplications each.
+Costs are measured in per-sample gradients of 2 P multiplications each.
 """
 
 import math
@@ -23,7 +23,7 @@ from dfl_unlearn.errors import DataError, NumericalError
 
 _STEPS = 2**16  # grid steps up to the public bound on a feature
 _LARGEST = 2**20  # grid steps that a feature may have
-_CHUNK = 4096  # so many products of 40 bits add up exactly in float64
+_CHUNK = 4096  # this many products of 40 bits add up exactly in float64
 _DIGITS = 2.0 ** np.arange(-32, 48, 16)  # a regression target is written in base 2^16
 
 
@@ -60,11 +60,11 @@ class RidgeSums:
 
     @property
     def per_class(self) -> bool:
-        """Whether every class has a Gram matrix of its own."""
+        """Whether there is a separate Gram matrix per class."""
         return len(self.gram) > 1
 
     def __sub__(self, other: "RidgeSums") -> "RidgeSums":
-        """Return the sums without those of some of their samples."""
+        """Subtract the sums of a subset of the samples."""
         return RidgeSums(gram=self.gram - other.gram, cross=self.cross - other.cross)
 
     def without_class(self, label: int) -> "RidgeSums":
@@ -93,7 +93,7 @@ class RidgeSums:
 
 @dataclass(frozen=True)
 class RidgeCost:
-    """Bytes and work of ridge regression with so many features and classes."""
+    """Communication and computation costs of ridge regression for one data shape."""
 
     width: int
     num_classes: int
@@ -115,19 +115,19 @@ class RidgeCost:
 
     @property
     def per_sample(self) -> int:
-        """Work of adding one sample to the sums."""
+        """Cost of adding one sample to the sums."""
         return math.ceil((self.width + 1) / (4 * (self.num_classes or 1)) + 0.5)
 
     @property
     def solve(self) -> int:
-        """Work of the Cholesky factor and the two triangular solves."""
+        """Cost of the Cholesky factorization and the two triangular solves."""
         return math.ceil(
             self.width**2 / (12 * (self.num_classes or 1)) + self.width / 2
         )
 
 
 def check_range(data: PeerData) -> None:
-    """Refuse samples that are too large for exact sums, before any are taken."""
+    """Reject samples that are too large for exact sums, before summing any."""
     for chunk in torch.from_numpy(np.flatnonzero(data.keep)).split(_CHUNK):
         _on_grid(data, chunk, total=len(data.store))
         _targets(data.store.labels[chunk], data.num_classes)
@@ -141,7 +141,7 @@ def _grid_step(data: PeerData) -> float:
 
 
 def _on_grid(data: PeerData, indices: Tensor, *, total: int) -> Tensor:
-    """Return features as whole numbers of grid steps, ``(B, d)`` float64."""
+    """Return features in integer grid steps, ``(B, d)`` float64."""
     step = _grid_step(data)
     x = as_features(data.store.inputs[indices], torch.float64).flatten(1)
     x = (x / step).trunc_()

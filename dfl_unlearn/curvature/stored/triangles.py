@@ -1,4 +1,4 @@
-"""Symmetric matrices as their upper triangles, as they are stored and sent."""
+"""Packing of symmetric matrices as upper triangles, for storage and transmission."""
 
 import torch
 from torch import Tensor
@@ -15,7 +15,7 @@ def packed(matrix: Tensor) -> Tensor:
 
 
 def unpacked(triangle: Tensor, side: int) -> Tensor:
-    """Return the symmetric matrix that ``packed`` was given, ``(side, side)``."""
+    """Rebuild the symmetric ``(side, side)`` matrix from the result of ``packed``."""
     matrix = triangle.new_zeros(side, side).masked_scatter_(_upper(side), triangle)
     return matrix + matrix.triu(1).T
 

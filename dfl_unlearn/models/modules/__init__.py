@@ -1,1 +1,1 @@
-"""Modules of others: what is tried, refused and replaced when one is taken."""
+"""Validation and adaptation of user-supplied torch modules."""

@@ -1,9 +1,9 @@
-"""Dropout that draws from a given generator, and only while one is given.
+"""Dropout that uses an explicit generator and is active only while one is set.
 
-A model stays a function of its parameters: wherever it is called without ``dropping``,
-that is everywhere but in the steps of training, it leaves nothing out. Layers of torch
-and of other libraries draw in training mode, from torch's global generator: inside
-``dropping`` a module is put into that mode and its draws come from the given one.
+A model stays a deterministic function of its parameters: outside ``dropping``, that is,
+everywhere but in training steps, dropout is disabled. Layers of torch and other
+libraries draw from torch's global generator in training mode; inside ``dropping`` the
+module is put in that mode and its draws come from the given generator.
 """
 
 from collections.abc import Iterator, Sequence
@@ -23,10 +23,7 @@ _TURNS: ContextVar[Sequence[torch.Generator]] = ContextVar("turns", default=())
 
 @contextmanager
 def dropping(generator: torch.Generator) -> Iterator[None]:
-    """Let models that are called inside leave numbers out.
-
-    - generator: Draws which ones; on the CPU.
-    """
+    """Enable dropout, with masks drawn from a CPU generator."""
     token = _GENERATOR.set(generator)
     try:
         yield
@@ -36,9 +33,9 @@ def dropping(generator: torch.Generator) -> Iterator[None]:
 
 @contextmanager
 def dropping_by_turns(generators: Sequence[torch.Generator]) -> Iterator[None]:
-    """Let models of several peers leave numbers out, each by its own draws.
+    """Enable dropout for several peers, each with its own generator.
 
-    - generators: One per peer, in the order of ``peer_turn``; none leaves nothing out.
+    ``peer_turn`` indexes ``generators``; an empty sequence disables dropout.
     """
     token = _TURNS.set(generators)
     try:
@@ -48,13 +45,13 @@ def dropping_by_turns(generators: Sequence[torch.Generator]) -> Iterator[None]:
 
 
 def peer_draws() -> Sequence[torch.Generator]:
-    """Return the generators that ``dropping_by_turns`` was given; none outside it."""
+    """Return the generators set by ``dropping_by_turns``; empty outside it."""
     return _TURNS.get()
 
 
 @contextmanager
 def peer_turn(peer: int) -> Iterator[None]:
-    """Call the model for one of the peers that ``dropping_by_turns`` was given."""
+    """Activate one peer's generator from those set by ``dropping_by_turns``."""
     generators = _TURNS.get()
     if not generators:
         yield
@@ -67,13 +64,12 @@ def peer_turn(peer: int) -> Iterator[None]:
 def acting(
     module: nn.Module, device: torch.device, *, own: bool = False
 ) -> Iterator[None]:
-    """Let a module's random layers draw, if a generator is given.
+    """Put a module in training mode if a dropout generator is set.
 
-    Statistics of batches stay the constants that they are.
-
-    - module: In evaluation mode; it is in that mode again afterwards.
-    - own: Whether it is called in no other way. Then it keeps its mode until a call
-      needs the other one, since changing it takes a tenth of a small model's step.
+    Batch normalization statistics stay frozen, and the module returns to evaluation
+    mode afterwards. With ``own``, the module is used only through this context, so it
+    keeps its mode until a call needs the other one: switching takes a tenth of a small
+    model's step.
     """
     generator = _GENERATOR.get()
     if generator is None:
@@ -89,7 +85,7 @@ def acting(
     try:
         with drawing_from(generator, device):
             yield
-            # What was drawn here is not drawn again.
+            # Advance the generator past these draws.
             generator.set_state(torch.get_rng_state())
     finally:
         if not own:
@@ -97,25 +93,25 @@ def acting(
 
 
 class Dropout(nn.Module):
-    """Set a share of the numbers to 0 and scale the others up, in training only.
+    """Inverted dropout, active only in training steps.
 
     Attributes:
-        rate: Share in [0, 1).
+        rate: Fraction of the activations set to 0, in [0, 1).
     """
 
     def __init__(self, rate: float) -> None:
-        """Take the share."""
+        """Store the dropout rate."""
         super().__init__()
         validate.number(rate=rate, at_least=0, below=1)
         self.rate = rate
 
     @property
     def draws(self) -> torch.Generator | None:
-        """Where masks come from; None where nothing is left out."""
+        """The generator of the masks; None if dropout is inactive."""
         return _GENERATOR.get() if self.rate else None
 
     def forward(self, x: Tensor) -> Tensor:
-        """Return the numbers that are left, same shape."""
+        """Apply dropout; the shape is unchanged."""
         generator = self.draws
         if generator is None:
             return x

@@ -1,7 +1,7 @@
-"""Dropout under ``vmap``: every peer leaves out what it would if it were alone.
+"""Dropout under ``vmap``, with the masks that each peer would draw on its own.
 
-The masks come from the generators of ``dropping_by_turns``. ``vmap`` refuses every
-other draw, so a module that makes any stays with the loop.
+The masks come from the generators of ``dropping_by_turns``. ``vmap`` rejects all other
+random draws, so a module that makes any falls back to the loop.
 """
 
 from collections.abc import Callable, Iterator
@@ -18,19 +18,19 @@ from dfl_unlearn.models.modules.dropout import acting, dropping, peer_draws
 
 @contextmanager
 def training_together(module: nn.Module) -> Iterator[None]:
-    """Put a module that is called in no other way into the mode of the peers' steps."""
+    """Put an exclusively used module in the mode for the peers' batched steps."""
     unused = dropping(torch.Generator()) if peer_draws() else nullcontext()
     with unused, acting(module, torch.device("cpu"), own=True):
         yield
 
 
 class DropoutOfPeers(TorchFunctionMode):
-    """Takes the call that ``nn.Dropout`` makes, inside one ``vmap`` over peers."""
+    """Intercepts the call made by ``nn.Dropout`` inside a ``vmap`` over peers."""
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
     ) -> Any:
-        """Return what the function does."""
+        """Apply per-peer dropout, and pass other functions through."""
         if func is functional.dropout and kwargs["training"] and 0 < kwargs["p"] < 1:
             (x,) = args
             mask = _Mask.apply(x.detach(), 1 - kwargs["p"])
@@ -39,7 +39,7 @@ class DropoutOfPeers(TorchFunctionMode):
 
 
 class _Mask(torch.autograd.Function):
-    """Gives 0, or one over the share that is kept; it is there for its ``vmap``."""
+    """A mask of 0 or 1 / keep probability, defined only through its ``vmap`` rule."""
 
     @staticmethod
     def forward(x: Tensor, kept: float) -> Tensor:
@@ -52,7 +52,7 @@ class _Mask(torch.autograd.Function):
     @staticmethod
     def vmap(info: Any, axes: Any, x: Tensor, kept: float) -> tuple[Tensor, int]:
         peers = x.movedim(axes[0], 0)
-        one = torch.empty_like(peers[0])  # torch draws in the order of its memory
+        one = torch.empty_like(peers[0])  # torch draws in memory order
         masks = x.new_empty_strided(peers.shape, (one.numel(), *one.stride()))
         for mask, generator in zip(masks, peer_draws()[: len(masks)], strict=True):
             mask.bernoulli_(kept, generator=generator)

@@ -1,9 +1,9 @@
-"""What a module brings along from before training, and whether data made it.
+"""Assumptions about the provenance of a module's existing weights and constants.
 
-Fresh draws tell nothing of earlier data; a module's own weights, from which training
-may start, can. And some numbers always stay: running statistics that are frozen,
-buffers, and parameters of layers that cannot draw their own. If rows of the peers went
-into them, no retraining takes these out, and no program can tell from the numbers.
+Freshly drawn parameters reveal nothing about earlier data, but a module's existing
+weights can. Some values always persist: frozen running statistics, buffers, and
+parameters of layers without an initializer. If they depend on the peers' samples,
+retraining does not remove that dependence, and it cannot be detected from the values.
 """
 
 from collections.abc import Iterator
@@ -18,16 +18,16 @@ Saw = Literal["no_data", "other_data", "these_data"]
 _NOTES: dict[Saw | None, tuple[State, str]] = {
     None: (
         "unknown",
-        "nobody said what they were made from; for an untrained module give "
+        "their origin was not stated; for an untrained module use "
         'FlatModel.from_module(..., saw="no_data")',
     ),
     "other_data": (
         "held",
-        "stated, not checked: none of the peers' rows went into them",
+        "stated, not checked: they do not depend on the peers' samples",
     ),
     "these_data": (
         "violated",
-        "rows of the peers went into them and stay there whatever is forgotten",
+        "they depend on the peers' samples, which unlearning does not change",
     ),
 }
 
@@ -35,12 +35,16 @@ _NOTES: dict[Saw | None, tuple[State, str]] = {
 def inherited(
     module: nn.Module, saw: Saw | None, *, start: bool = False
 ) -> Assumption | None:
-    """Return what a claim takes on trust of numbers that came with a module.
+    """Return the assumption about a module's existing values, if one is needed.
 
-    - saw: What they were made from, as the caller says; None where it does not.
-    - start: Whether training starts from the module's own weights. Claims that compare
-      with the one minimum of a convex objective do not rest on those.
-    - returns: None where there are none, or no data went into them.
+    Args:
+        module: The module.
+        saw: The data that produced the values, or None if not stated.
+        start: Whether training starts from the module's weights. Guarantees relative
+            to the unique minimum of a convex objective do not depend on them.
+
+    Returns:
+        None if there are no such values, or they do not depend on data.
     """
     names = list(_kept(module, start))
     if not names or saw == "no_data":
@@ -50,13 +54,13 @@ def inherited(
 
 
 def with_start(known: Assumption | None, saw: Saw | None) -> Assumption | None:
-    """Return what claims on a model rest on once it was given weights to start from.
+    """Return the worse of ``known`` and the assumption on new initial weights.
 
-    - saw: What the weights were made from; None where nobody says.
+    ``saw`` is the data that produced the weights, or None if not stated.
     """
     if saw == "no_data":
         return known
-    told = _assumed(saw, "a given start", start=True)
+    told = _assumed(saw, "user-supplied initial parameters", start=True)
     states = ("held", "unknown", "violated")
     if known is None or states.index(told.state) >= states.index(known.state):
         return told
@@ -64,14 +68,14 @@ def with_start(known: Assumption | None, saw: Saw | None) -> Assumption | None:
 
 
 def undropped() -> Assumption:
-    """Return what claims on a model with dropout lack: gradients without draws."""
+    """Return the violated assumption of deterministic gradients, for dropout."""
     return Assumption(
         name="repeatable gradients",
         value="dropout in training",
         source="proven",
         state="violated",
-        note="no bound here is about steps that leave numbers out; train with a rate "
-        "of 0 for a claim",
+        note="no bound here covers steps with dropout; train with a dropout rate of 0 "
+        "for a guarantee",
     )
 
 
@@ -89,9 +93,9 @@ def _assumed(saw: Saw | None, shown: str, *, start: bool) -> Assumption:
 
 
 def _kept(module: nn.Module, start: bool) -> Iterator[str]:
-    """Yield the names of numbers that data may have made and training does not redraw.
+    """Yield the names of values that may depend on data and are not reinitialized.
 
-    All zeros or all ones, with which layers begin, are none; a mask may be one.
+    All-zero and all-one tensors, the defaults of layers, are skipped; a mask is not.
     """
     for name, layer in module.named_modules():
         draws = not start and (

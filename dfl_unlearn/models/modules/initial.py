@@ -1,6 +1,6 @@
-"""Where training starts: at a module's own weights, or at fresh parameters.
+"""Initial parameters: a module's existing weights, or freshly drawn ones.
 
-Fresh ones are drawn by the layers' own rules from a given generator.
+Fresh parameters are drawn by the layers' initializers from a given generator.
 """
 
 from collections.abc import Iterator
@@ -16,10 +16,9 @@ Start = Literal["own", "fresh"]
 
 
 def own_start(module: nn.Module) -> Tensor:
-    """Return a module's parameters as one vector, to start from.
+    """Return a module's parameters as one vector of initial parameters.
 
-    - returns: A copy on the CPU, shape ``(P,)``, float32, or float64 where one of them
-      is.
+    It is a CPU copy of shape ``(P,)``: float32, or float64 if any parameter is.
     """
     parts = []
     for name, parameter in module.named_parameters():
@@ -37,14 +36,12 @@ def own_start(module: nn.Module) -> Tensor:
 def drawing_from(
     generator: torch.Generator, device: torch.device | None = None
 ) -> Iterator[None]:
-    """Let code that takes no generator draw from one.
+    """Make code that takes no generator argument draw from the given generator.
 
-    Layers of torch and of other libraries read torch's global generator. So this, and
-    nothing else in the package, puts a generator's state in the global one's place and
-    restores it afterwards.
-
-    - generator: On the CPU; its own state stays as it is.
-    - device: A GPU on which the code draws as well, or None.
+    Layers of torch and other libraries use torch's global generator. This is the only
+    place in the package that swaps the global state, and it restores it afterwards.
+    ``generator`` is on the CPU and is not advanced. ``device`` is a GPU on which the
+    code also draws, or None.
     """
     elsewhere = device is not None and device.type == "cuda"
     with torch.random.fork_rng(devices=[device] if elsewhere else []):
@@ -56,14 +53,7 @@ def drawing_from(
 
 
 def unwrapped(module: nn.Module) -> nn.Module:
-    """Return the module itself of one that torch compiles or runs on several devices.
-
-    Args:
-        module: Any module.
-
-    Returns:
-        The module inside, or the given one.
-    """
+    """Unwrap a module from ``torch.compile`` or data-parallel wrappers."""
     wraps = nn.DataParallel, nn.parallel.DistributedDataParallel
     while True:
         inside = module.module if isinstance(module, wraps) else None
@@ -74,10 +64,7 @@ def unwrapped(module: nn.Module) -> nn.Module:
 
 
 def with_constants(module: nn.Module) -> nn.Module:
-    """Make constants of the parameters that are not to be trained.
-
-    - module: It is changed: what has ``requires_grad=False`` becomes a buffer.
-    """
+    """Convert parameters with ``requires_grad=False`` to buffers, in place."""
     for layer in module.modules():
         for name, parameter in list(layer.named_parameters(recurse=False)):
             if not parameter.requires_grad:
@@ -87,7 +74,7 @@ def with_constants(module: nn.Module) -> nn.Module:
 
 
 def reset_parameters(module: nn.Module, generator: torch.Generator) -> None:
-    """Let every layer draw its parameters from a generator, children first."""
+    """Reinitialize every layer from a generator, children first."""
     with drawing_from(generator):
         for layer in reversed(list(module.modules())):
             reset = getattr(layer, "reset_parameters", None) or getattr(

@@ -1,8 +1,8 @@
-"""The spectral norm of every row's Jacobian, computed once and remembered.
+"""Cached spectral norms of per-sample Jacobians.
 
-It takes a backward pass for each output, where a step of training takes one in all.
-Norms are rounded up to 20 bits: the rows that one is computed together with change its
-last bits, and must not change a run's.
+A norm needs one backward pass per output, whereas a training step needs one in total.
+Norms are rounded up to 20 bits, because their last bits depend on the other samples in
+the batch and must not affect a run's results.
 """
 
 from hashlib import sha256
@@ -14,8 +14,8 @@ from torch.func import jacrev, vmap
 
 from dfl_unlearn.models.modules.jacobian_products import outputs_at, plain_operations
 
-_CHUNK_FLOATS = 2**20  # of Jacobians that are held at once, or those of one row
-_MOST_ROWS = 2**20  # that are remembered: about 130 MB
+_CHUNK_FLOATS = 2**20  # Jacobian entries in memory at once (at least one sample)
+_MOST_ROWS = 2**20  # cached norms: about 130 MB
 _BITS = 20
 
 
@@ -23,22 +23,22 @@ class JacobianNorms:
     """Upper bounds on ``||J(x)||`` of a network whose float64 weights never change."""
 
     def __init__(self, network: nn.Module, *, batched: bool) -> None:
-        """Take the network, and whether ``vmap`` is known to take its layers."""
+        """Store the network, and whether its layers are known to support ``vmap``."""
         self._network = network
         self._batched = batched
         self._known: dict[bytes, float] = {}
 
     def __call__(self, inputs: Tensor) -> Tensor:
-        """Return the norms of rows ``(B, ...)``: ``(B,)`` float64, no gradients."""
+        """Return norms for inputs ``(B, ...)``: ``(B,)`` float64, no gradients."""
         found: Tensor = _Untransformed.apply(inputs.detach(), self)
         return found
 
     def __getstate__(self) -> dict[str, Any]:
-        """Leave digests of rows behind when the model is sent to another process."""
+        """Drop the cache of sample digests when pickled for another process."""
         return {**vars(self), "_known": {}}
 
     def looked_up(self, inputs: Tensor) -> Tensor:
-        """Return the norms of rows that no transform of ``torch.func`` wraps."""
+        """Return the norms of inputs that no ``torch.func`` transform wraps."""
         if len(self._known) > _MOST_ROWS:
             self._known.clear()
         keys = row_digests(inputs)
@@ -69,7 +69,7 @@ class JacobianNorms:
 
 
 def row_digests(inputs: Tensor) -> list[bytes]:
-    """Return the SHA-256 of every row of floats, the same in every type."""
+    """Return the SHA-256 of every sample, independent of the float dtype."""
     rows = inputs.double()[:, None].flatten(1).contiguous().numpy()
     return [sha256(row).digest() for row in rows]
 
@@ -80,7 +80,7 @@ def _rounded_up(norms: Tensor) -> Tensor:
 
 
 class _Untransformed(torch.autograd.Function):
-    """Hands rows over as plain tensors, also from inside ``vmap`` and ``grad``."""
+    """Passes inputs on as plain tensors, even inside ``vmap`` and ``grad``."""
 
     @staticmethod
     def forward(inputs: Tensor, norms: JacobianNorms) -> Tensor:

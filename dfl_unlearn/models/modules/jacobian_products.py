@@ -1,7 +1,7 @@
-"""A network's outputs, and its Jacobian times a change of weights, in one pass.
+"""Outputs and Jacobian-vector products of a neural network in one pass.
 
-The network itself always computes in float64, so that the side of a kink on which a row
-lies is the same in training, in a correction and where the Jacobian's norm is taken.
+The network always computes in float64, so that a sample falls on the same side of each
+ReLU kink in training, in a correction and in the Jacobian norm.
 """
 
 import warnings
@@ -22,13 +22,13 @@ def by_layers(
 ) -> tuple[Tensor, Tensor]:
     """Return f(x) and J(x) w of a network that ``models.stacks`` recognizes.
 
-    Every layer of ``change`` is called once, on what the network's layer reads, so that
-    curvature by layers (``models.layers``) holds for it as for any network.
+    Each layer of ``change`` is called once, on the input of the network's layer, so
+    layer-wise curvature (``models.layers``) applies as it does to any network.
 
-    - change: The same layers, with w as their parameters, in the type of the inputs.
+    ``change`` has the same layers, with w as their parameters, in the input dtype.
     """
     value = inputs.double()
-    moved: Tensor | None = None  # nothing moves before the first weights
+    moved: Tensor | None = None  # zero before the first layer with weights
     for layer, step in zip(_layers(network), _layers(change), strict=True):
         if isinstance(layer, nn.Linear | nn.Conv2d):
             own = step(value.to(inputs.dtype))
@@ -41,7 +41,7 @@ def by_layers(
         elif isinstance(layer, nn.MaxPool2d):
             value, largest = functional.max_pool2d(value, 2, return_indices=True)
             moved = moved.flatten(2).gather(2, largest.flatten(2)).view(value.shape)
-        else:  # another shape of the same numbers
+        else:  # a reshape
             value, moved = layer(value), layer(moved)
     assert moved is not None
     return value, moved
@@ -62,7 +62,7 @@ def outputs_at(
     network: nn.Module, weights: dict[str, Tensor], inputs: Tensor
 ) -> Tensor:
     """Return a network's outputs for float64 weights, shape ``(B, C)``."""
-    # A first layer that works in place must not write to the caller's rows.
+    # An in-place first layer must not modify the caller's inputs.
     rows = inputs.to(torch.float64, copy=True)
     return logits_in(functional_call(network, weights, rows)).reshape(len(inputs), -1)
 
@@ -74,7 +74,7 @@ def plain_operations() -> Iterator[None]:
     torch.backends.mha.set_fastpath_enabled(False)
     try:
         with sdpa_kernel(SDPBackend.MATH), warnings.catch_warnings():
-            # Torch's own rules for the forward mode are loaded through it.
+            # Torch loads its forward-mode rules through torch.jit.script.
             warnings.filterwarnings("ignore", message=".*torch.jit.script")
             yield
     finally:

@@ -1,8 +1,8 @@
-"""Modules whose code has constants of one type, in runs that compute in another.
+"""Support for modules with float32 constants in float64 computations.
 
-``torch.zeros`` in ``forward`` is float32 whatever the parameters are, while curvature,
-influence and the figures at a run's end are float64. Such a module computes in float32
-there, and what it gives has the type that was asked for.
+``torch.zeros`` in ``forward`` is float32 regardless of the parameters, while curvature,
+influence and the final metrics use float64. Such a module is run in float32, and its
+outputs are cast to the requested dtype.
 """
 
 from collections.abc import Mapping
@@ -18,23 +18,24 @@ _PLAIN = (torch.float32, torch.float64)
 
 
 class Typed(nn.Module):
-    """A module whose outputs have the type of its inputs.
+    """Wrapper that casts a module's outputs to the dtype of its inputs.
 
     Attributes:
-        module: A copy of the module; its parameters may be given other memory.
+        module: A copy of the module; its parameters may be rebound to other storage.
         only_float32: Whether it has to compute in float32.
-        random: Whether it has layers that draw while ``dropout.dropping`` lets them.
+        random: Whether it has layers that draw random numbers inside
+            ``dropout.dropping``.
     """
 
     def __init__(self, module: nn.Module, *, only_float32: bool, random: bool) -> None:
-        """Take the module."""
+        """Store the module."""
         super().__init__()
         self.module = module
         self.only_float32 = only_float32
         self.random = random
 
     def forward(self, inputs: Tensor) -> Tensor:
-        """Return the outputs, type of the inputs."""
+        """Return the outputs in the dtype of the inputs."""
         if not self.random:
             return self._called(inputs)
         with acting(self.module, inputs.device, own=True):
@@ -50,10 +51,7 @@ class Typed(nn.Module):
 def in_float32(
     module: nn.Module, named: Mapping[str, Tensor], inputs: Tensor
 ) -> Tensor:
-    """Return a module's outputs, computed in float32.
-
-    - inputs: Shape ``(B, ...)``, of any floating-point type.
-    """
+    """Run a module in float32 and cast its outputs to the input dtype."""
     single = {
         name: value.float() if value.is_floating_point() else value
         for name, value in named.items()
@@ -63,7 +61,7 @@ def in_float32(
 
 
 def of_type(outputs: Tensor, like: Tensor) -> Tensor:
-    """Return outputs in the type of ``like``, where both are float32 or float64."""
+    """Cast outputs to the dtype of ``like``, if both are float32 or float64."""
     if outputs.dtype in _PLAIN and like.dtype in _PLAIN:
         return outputs.to(like.dtype)
     return outputs

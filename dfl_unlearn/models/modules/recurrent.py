@@ -1,7 +1,8 @@
-"""Recurrent layers whose gradients ``vmap`` can take row by row, as clipping does.
+"""Support for per-sample gradients of recurrent layers under ``vmap``.
 
-Torch's cells add the input's part to the state's part in place. Under ``vmap`` a first
-state that was not made from the input is one for all rows, and that sum fails.
+Torch's cells add the input term to the state term in place. Under ``vmap`` an initial
+state that is not derived from the input is shared by all samples, and that addition
+fails.
 """
 
 from typing import Any
@@ -12,7 +13,7 @@ _IN_PLACE = (nn.RNN, nn.GRU, nn.RNNCell, nn.GRUCell)
 
 
 def give_states(module: nn.Module) -> None:
-    """Let recurrent layers make their first state from the input; no number changes."""
+    """Derive recurrent layers' initial state from the input; values are unchanged."""
     for layer in module.modules():
         if any(type(layer).forward is kind.forward for kind in _IN_PLACE):
             layer.register_forward_pre_hook(_with_state, with_kwargs=True)

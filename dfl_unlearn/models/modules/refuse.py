@@ -1,4 +1,4 @@
-"""Which modules cannot be a function of one sample and one flat vector."""
+"""Rejection of modules that are not a function of one sample and one flat vector."""
 
 from typing import Literal
 
@@ -18,7 +18,7 @@ _HIDDEN_DROPOUT = (nn.MultiheadAttention, nn.RNNBase)
 
 
 def has_dropout(module: nn.Module) -> bool:
-    """Tell whether a module has layers of torch that draw in training mode."""
+    """Return whether a module has torch layers that are random in training mode."""
     return any(
         isinstance(layer, nn.RReLU)
         or (isinstance(layer, _DropoutNd) and layer.p > 0)
@@ -28,17 +28,18 @@ def has_dropout(module: nn.Module) -> bool:
 
 
 def check_module(module: nn.Module, batch_norm: BatchNorm) -> None:
-    """Refuse cross-sample state, randomness, and parameters that cannot be a vector.
+    """Reject cross-sample state, randomness, and parameters that cannot be flattened.
 
-    - batch_norm: ``refuse`` batch normalization, or ``freeze`` its statistics; of
-      layers that were to be replaced none is left.
-    - raises UnsupportedModelError: If a layer or parameter does not fit; names it and
-      what to use instead.
+    Batch normalization is rejected unless ``batch_norm`` is ``freeze``; with
+    ``replace`` it has already been removed.
+
+    Raises:
+        UnsupportedModelError: Naming the layer or parameter and an alternative.
     """
     if isinstance(module, torch.jit.ScriptModule):
         raise UnsupportedModelError(
-            f"module: must be a plain module, got {type(module).__name__}; give what "
-            "torch.jit made it of"
+            f"module: must be a plain module, got {type(module).__name__}; pass the "
+            "module from before torch.jit"
         )
     for name, layer in module.named_modules():
         needed, remedy = _objection(layer, batch_norm)
@@ -69,8 +70,8 @@ def check_module(module: nn.Module, batch_norm: BatchNorm) -> None:
 
 
 def _objection(layer: nn.Module, batch_norm: BatchNorm) -> tuple[str, str]:
-    """Return what a layer must do and the remedy, or empty strings."""
-    per_sample = "treat every sample by itself"
+    """Return the requirement that a layer violates and a remedy, or two ""."""
+    per_sample = "process every sample independently"
     if isinstance(layer, _InstanceNorm):
         if layer.track_running_stats:
             return per_sample, "use track_running_stats=False or GroupNorm"
@@ -80,9 +81,9 @@ def _objection(layer: nn.Module, batch_norm: BatchNorm) -> tuple[str, str]:
         if batch_norm == "refuse":
             return (
                 per_sample,
-                "use GroupNorm, which FlatModel.from_module(..., batch_norm='replace') "
-                "puts there, or batch_norm='freeze' to make its running statistics "
-                "constants",
+                "use GroupNorm, which FlatModel.from_module(..., "
+                "batch_norm='replace') substitutes, or batch_norm='freeze' to make "
+                "its running statistics constants",
             )
     elif type(layer).__name__ in ("_SpectralNorm", "SpectralNorm"):
         return "keep no state between calls", "use a plain layer with an l2 term"

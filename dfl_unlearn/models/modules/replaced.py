@@ -1,7 +1,8 @@
-"""Batch normalization replaced by layers that treat every row by itself.
+"""Replacement of batch normalization by group normalization.
 
-Classifiers of torchvision and timm are full of it, and a peer's batch statistics are no
-function of one row. Opacus has the replacement: group normalization (Wu and He, 2018).
+Most torchvision and timm classifiers use batch normalization, whose statistics are not
+a function of one sample. Opacus provides the replacement, group normalization (Wu and
+He, 2018).
 """
 
 import copy
@@ -12,18 +13,16 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from dfl_unlearn._opacus import load_opacus
 
-_GROUPS, _CHANNELS = 32, 4  # at most; in each at least
+_GROUPS, _CHANNELS = 32, 4  # most groups; fewest channels per group
 
 _log = logging.getLogger(__name__)
 
 
 def without_batch_norm(module: nn.Module) -> tuple[nn.Module, tuple[str, ...]]:
-    """Return a copy of a module with group normalization in place of batch statistics.
+    """Return a copy with group instead of batch normalization, and the layer names.
 
-    The new layers begin with scale 1 and shift 0; what a trained network knew of its
-    statistics is lost, so it has to be trained on.
-
-    - module: The module; it is left as it is.
+    The new layers start with scale 1 and shift 0. The statistics of a trained network
+    are lost, so it needs further training.
     """
     found = copy.deepcopy(module)
     names = [
@@ -49,9 +48,9 @@ def without_batch_norm(module: nn.Module) -> tuple[nn.Module, tuple[str, ...]]:
 
 
 def _replacement(layer: _BatchNorm) -> nn.Module:
-    """Return the layer that stands in for one of batch normalization."""
+    """Return the replacement for one batch normalization layer."""
     fix = load_opacus().validators.ModuleValidator.fix
-    # Where no pixels are left, a group of one channel would be 0 whatever the row.
+    # Without spatial dimensions, a one-channel group would be 0 for every sample.
     features = layer.num_features
     flat = isinstance(layer, nn.BatchNorm1d)
     most = 1 if flat else min(_GROUPS, features // _CHANNELS)
@@ -59,7 +58,7 @@ def _replacement(layer: _BatchNorm) -> nn.Module:
     new: nn.Module = fix(nn.BatchNorm2d(features), num_groups=groups)
     if not layer.affine:
         new = nn.GroupNorm(groups, features, affine=False)
-    # Layers of timm have what follows the normalization inside them.
+    # Normalization layers of timm contain the dropout and activation that follow.
     after = [getattr(layer, name, None) for name in ("drop", "act")]
     more = [part for part in after if isinstance(part, nn.Module)]
     return nn.Sequential(new, *more) if more else new

@@ -1,7 +1,7 @@
-"""One output per row, read as everything that reads predictions expects it.
+"""Conversion of a single output per sample to the standard prediction format.
 
-Accuracies, attacks and methods want one score per class, or ``(B,)`` numbers of a
-regression. With a loss of the user's own only the loss says what the one output means.
+Metrics, attacks and methods expect one score per class, or ``(B,)`` values for a
+regression. With a custom loss, only the loss determines what a single output means.
 """
 
 from collections.abc import Mapping
@@ -18,12 +18,12 @@ Meaning = Literal["logit", "probability", "number", "target"]
 
 @dataclass(frozen=True, kw_only=True)
 class OneOutput:
-    """What the one output of a row means, and its shape.
+    """The meaning and shape of a model's single output per sample.
 
     Attributes:
-        meaning: ``logit``: above 0 it is class 1. ``probability`` of class 1, and
-            ``number``, trained towards the labels 0 and 1: above 1/2. ``target``: of a
-            regression.
+        meaning: ``logit``: class 1 if above 0. ``probability`` of class 1, or
+            ``number`` trained towards the labels 0 and 1: class 1 if above 1/2.
+            ``target``: a regression value.
         column: Whether outputs are ``(B, 1)``; else ``(B,)``.
     """
 
@@ -31,10 +31,10 @@ class OneOutput:
     column: bool
 
     def read(self, outputs: Tensor) -> Tensor:
-        """Return logits ``[0, z]`` of the classes 0 and 1, or targets.
+        """Convert outputs to logits ``[0, z]``, or to regression values.
 
-        - outputs: Shape ``(..., B, 1)`` or ``(..., B)``.
-        - returns: Shape ``(..., B, 2)``, or ``(..., B)`` for a regression.
+        Outputs are ``(..., B, 1)`` or ``(..., B)``; the result is ``(..., B, 2)``, or
+        ``(..., B)`` for a regression.
         """
         z = outputs[..., 0] if self.column else outputs
         if self.meaning == "target":
@@ -46,7 +46,7 @@ class OneOutput:
         return torch.stack([torch.zeros_like(z), z], dim=-1)
 
     def written(self, found: Tensor) -> Tensor:
-        """Return the outputs that ``read`` was given."""
+        """Convert predictions back to raw outputs; the inverse of ``read``."""
         z = found if self.meaning == "target" else found[..., 1]
         if self.meaning == "probability":
             z = z.sigmoid()
@@ -56,10 +56,10 @@ class OneOutput:
 
 
 def logits_in(answer: Any) -> Tensor:
-    """Return the logits of what a module gave back.
+    """Extract the logits from a module's return value.
 
-    - answer: A tensor; an object or a mapping with ``logits``, as models of
-      transformers give; or a tuple, whose first tensor it is.
+    It may be a tensor, an object or mapping with ``logits`` (as in transformers), or a
+      tuple whose first element is the logits.
     """
     if isinstance(answer, Tensor):
         return answer

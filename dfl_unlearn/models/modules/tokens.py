@@ -1,7 +1,7 @@
-"""Embeddings of modules whose inputs are numbers of tokens or categories.
+"""Support for embedding layers, whose inputs are token or category indices.
 
-Rows are stored as floats, which hold every whole number up to 2^24. An embedding gets
-them back as the whole numbers that they were.
+Samples are stored as floats, which represent every integer up to 2^24. They are
+converted back to integers before an embedding.
 """
 
 from collections.abc import Iterator
@@ -17,7 +17,7 @@ _CHECKING: ContextVar[bool] = ContextVar("tokens", default=False)
 
 
 def take_tokens(module: nn.Module) -> None:
-    """Let a module's embeddings take whole numbers that come as floats."""
+    """Make a module's embeddings accept integer indices stored as floats."""
     for layer in module.modules():
         if type(layer).forward in (nn.Embedding.forward, nn.EmbeddingBag.forward):
             layer.register_forward_pre_hook(_as_tokens)
@@ -25,7 +25,7 @@ def take_tokens(module: nn.Module) -> None:
 
 @contextmanager
 def checking_tokens() -> Iterator[None]:
-    """Refuse fractions as tokens in a block; batched steps cannot look at values."""
+    """Reject non-integer tokens in this block; batched steps cannot check values."""
     token = _CHECKING.set(True)
     try:
         yield
@@ -39,7 +39,7 @@ def _as_tokens(_: nn.Module, given: tuple[Any, ...]) -> tuple[Any, ...]:
     tokens = given[0].long()
     if _CHECKING.get() and len(others := given[0][tokens != given[0]]):
         raise InvalidArgumentError(
-            f"inputs: must be whole numbers for an embedding, got {float(others[0]):g}"
-            "; give the numbers of tokens as int64, not scaled and not as bytes"
+            f"inputs: must be integers for an embedding, got {float(others[0]):g}; "
+            "give token indices as int64, not scaled and not as bytes"
         )
     return tokens, *given[1:]

@@ -1,8 +1,8 @@
-"""A model tried on a few rows, before a run of hours rests on it.
+"""Dry run of a custom model on a few samples, before a long run depends on it.
 
-Whatever a run needs up to its last figure is called here: outputs, losses and
-gradients, in float32 and in float64. What a loss of the user's own makes of one output,
-and what differs once rows come together, is not seen in the code, but in the numbers.
+It exercises everything that a run needs: outputs, losses and gradients, in float32 and
+float64. How a custom loss interprets a single output, and whether samples in a batch
+interact, cannot be read from the code, so both are tested numerically.
 """
 
 import logging
@@ -30,17 +30,17 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 
 _ROWS = 3
-_LARGE = 100.0  # makes logits of any network leave [0, 1]
-_ALIKE = 1e-3  # of the largest number: rounding is far below, mixed rows far above
+_LARGE = 100.0  # scale that pushes the logits of any network outside [0, 1]
+_ALIKE = 1e-3  # relative tolerance: far above rounding, far below sample mixing
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Trial:
-    """Some rows, and where a model is tried on them.
+    """A dry run of a model on a few samples.
 
     Attributes:
         model: The model.
-        inputs: A few rows, shape ``(B, ...)``.
+        inputs: A few samples, shape ``(B, ...)``.
         labels: Shape ``(B,)``; zeros where they are not known.
         num_classes: 0 is a regression.
     """
@@ -54,11 +54,9 @@ class Trial:
     def of(
         cls, model: "FlatModel", inputs: Tensor, labels: Tensor | None, num_classes: int
     ) -> "Trial":
-        """Take rows from all over a store, of two classes where it has them.
+        """Select a few evenly spaced samples, from two classes if possible.
 
-        - inputs: Shape ``(R, ...)``.
-        - labels: Shape ``(R,)``, or None.
-        - returns: A few rows, ready to be tried.
+        ``inputs`` has shape ``(R, ...)``, and ``labels`` ``(R,)`` or is None.
         """
         index = torch.linspace(0, len(inputs) - 1, _ROWS).long().unique()
         if labels is None:
@@ -75,11 +73,11 @@ class Trial:
 
     @cached_property
     def _params(self) -> Tensor:
-        """Where it is tried: where training would start with the seed 0."""
+        """The parameters to test with: the initial parameters for seed 0."""
         return self.model.init(RngTree(0)).float()
 
     def run(self) -> None:
-        """Call all that a run calls."""
+        """Exercise every call that a run makes."""
         params = self._params
         outputs = self._outputs(params)
         alone = torch.cat([self._outputs(params, row) for row in self._each[:2]])
@@ -90,7 +88,7 @@ class Trial:
         self._losses(params.double(), self._each[0])
         if self.model.only_float32:
             _log.info(
-                "model: has constants in float32 and computes in that type where a run "
+                "model: has float32 constants, so it computes in float32 where a run "
                 "needs float64"
             )
         self._doubt(params)
@@ -98,7 +96,7 @@ class Trial:
             self.model.notes_dropout()
 
     def one_output(self) -> OneOutput | None:
-        """Return how a loss of the user's own reads one output; None for several."""
+        """Infer how a custom loss reads a single output; None for several outputs."""
         params = self._params
         shape = tuple(self._outputs(params).shape[1:])
         single = shape in ((), (1,))
@@ -115,18 +113,18 @@ class Trial:
                 else "change its last layer, or give classes as int64 labels"
             )
             raise InvalidArgumentError(
-                f"model: must give {needed} per row for {kind}, got rows of shape "
-                f"{shape}; {remedy}"
+                f"model: must give {needed} per sample for {kind}, got outputs of "
+                f"shape {shape}; {remedy}"
             )
         return None
 
     def _outputs(self, params: Tensor, rows: slice = slice(None)) -> Tensor:
-        """Return what the module itself gives, without gradients."""
+        """Return the module's raw outputs, without gradients."""
         with torch.no_grad(), _quiet():
             return self.model.outputs(params, self.inputs[rows])
 
     def _losses(self, params: Tensor, rows: slice = slice(None)) -> Tensor:
-        """Return the losses of some rows; their gradient is taken, too."""
+        """Return the losses of some samples, and test the backward pass."""
         leaves = {
             name: part.detach().requires_grad_()
             for name, part in self.model.named(params).items()
@@ -161,17 +159,18 @@ class Trial:
         if together.shape == apart.shape:
             size = float(apart.abs().max()) if apart.numel() else 0.0
             gap = float((together - apart).abs().max()) if apart.numel() else 0.0
-            if not gap > _ALIKE * max(size, 1e-6):  # NaN is for training to find
+            if not gap > _ALIKE * max(size, 1e-6):  # NaN is left for training to report
                 return
         raise InvalidArgumentError(
-            f"{what} must be the same for a row alone and in a batch, got others; "
-            "treat every row by itself (a column (B, 1) less labels (B,) is a matrix: "
-            "use outputs.squeeze(-1); layers must average over no rows, and draw in "
-            "training only, as by dropout(x, training=self.training))"
+            f"{what} must be the same for a sample alone and in a batch, got "
+            "different ones; process every sample independently (a column (B, 1) "
+            "minus labels (B,) broadcasts to a matrix: use outputs.squeeze(-1); "
+            "layers must not average over the batch, and may be random only in "
+            "training, as in dropout(x, training=self.training))"
         )
 
     def _draws(self, params: Tensor) -> bool:
-        """Tell whether code draws in training mode, as ``functional.dropout`` may."""
+        """Return whether training mode is random, e.g. by ``functional.dropout``."""
         generator = RngTree(0).torch("dropout")
         before = generator.get_state()
         self.model.random = True
@@ -179,19 +178,19 @@ class Trial:
             with dropping(generator):
                 self._outputs(params, self._each[0])
         except (DflUnlearnError, RuntimeError, ValueError, TypeError):
-            return False  # it cannot be called in that mode, and never is
+            return False  # it fails in training mode, so that mode is never used
         finally:
             self.model.random = False
         return not torch.equal(before, generator.get_state())
 
     def meaning(self) -> Meaning:
-        """Return what one output says of two classes, as the loss takes it."""
+        """Infer what a single output means to the loss, for two classes."""
         if self._bounded(self._params):
             return "probability"
         return "logit" if self._takes_logits(self._params) else "number"
 
     def takes_signs(self) -> bool:
-        """Tell whether the loss is one of label times output, as the hinge is."""
+        """Return whether the loss depends on label times output, like the hinge."""
         outputs = self._outputs(self._params, slice(0, 1))
         if outputs.numel() != 1:
             return False
@@ -210,7 +209,7 @@ class Trial:
             return False
 
     def _bounded(self, params: Tensor) -> bool:
-        """Tell whether outputs are probabilities, however large parameters are."""
+        """Return whether the outputs are probabilities, even for large parameters."""
         ends = []
         for factor in (1.0, _LARGE, -_LARGE):
             end = self._outputs(factor * params)
@@ -224,7 +223,7 @@ class Trial:
         return several or not torch.equal(ends[1], ends[2])
 
     def _takes_logits(self, params: Tensor) -> bool:
-        """Tell whether the loss still falls beyond the probabilities 0 and 1."""
+        """Return whether the loss keeps falling for outputs outside [0, 1]."""
         outputs = self._outputs(params, slice(0, 1))
         edge, beyond = torch.zeros_like(outputs), torch.full_like(outputs, -1.0)
         if outputs.ndim == 2 and outputs.shape[1] > 1:
@@ -240,7 +239,7 @@ class Trial:
         return 0 <= after < at
 
     def _doubt(self, params: Tensor) -> None:
-        """Warn of probabilities under a loss that takes logits."""
+        """Warn if the model outputs probabilities but the loss expects logits."""
         if self.num_classes and self._bounded(params) and self._takes_logits(params):
             layer, instead = (
                 ("sigmoid", "one logit")
@@ -249,23 +248,23 @@ class Trial:
             )
             warnings.warn(
                 "model: its outputs are probabilities, but the loss "
-                f"({self.model.loss_name}) takes logits and applies a {layer} itself: "
-                f"training is slow and never sure; leave out the last {layer} and "
-                f"return {instead}",
+                f"({self.model.loss_name}) takes logits and applies a {layer} itself, "
+                "so training is slow and predictions stay unconfident; remove the "
+                f"last {layer} and return {instead}",
                 UserWarning,
                 stacklevel=2,
             )
 
 
 def check_shapes(model: "FlatModel", inputs: Tensor, num_classes: int) -> None:
-    """Refuse inputs that a model does not take, and outputs for other labels.
+    """Check that a model accepts the inputs and that its outputs fit the labels.
 
-    - inputs: Shape ``(R, ...)``; the first row is tried.
+    ``inputs`` has shape ``(R, ...)``; only the first sample is used.
     """
     try:
         with torch.no_grad(), checking_tokens():
             found = model.outputs(torch.zeros(model.size), inputs[:1])
-    except DflUnlearnError as error:  # of the outputs' shape; it says what to do
+    except DflUnlearnError as error:  # about the output shape; includes a remedy
         raise InvalidArgumentError(str(error)) from error
     except Exception as error:
         remedy = input_remedy(error) or "build it for the data's shape"
@@ -292,24 +291,24 @@ def check_shapes(model: "FlatModel", inputs: Tensor, num_classes: int) -> None:
 
 @contextmanager
 def _quiet() -> Iterator[None]:
-    """Leave warnings of the user's own code to training, which calls it again."""
+    """Suppress warnings from user code; training will emit them again."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")
         yield
 
 
 def brief(error: Exception) -> str:
-    """Return the first line of an error's text, fit for a message."""
+    """Return the sanitized first line of an error message."""
     lines = str(error).splitlines() or [type(error).__name__]
     return validate.clean(lines[0])[:200]
 
 
 def input_remedy(error: Exception) -> str:
-    """Return what helps where a module refused rows, unless it is another shape."""
+    """Return a remedy if a module needs several inputs, else ""."""
     if isinstance(error, TypeError) and "required positional" in str(error):
         return (
-            "for several inputs give SeveralInputs(module, shape, shape) and the rows "
-            "joined(a, b), both from dfl_unlearn.models.several"
+            "for several inputs use SeveralInputs(module, shape, shape) and the "
+            "samples joined(a, b), both from dfl_unlearn.models.several"
         )
     return ""
 

@@ -1,1 +1,1 @@
-"""What is known of stacks of layers: their shape, constants and smoothness."""
+"""Recognition of layer structures, and their constants and smoothness."""

@@ -1,4 +1,4 @@
-"""Calls of torch's functions, written down as the layers of a ``Program``.
+"""Translation of torch function calls into the layers of a ``Program``.
 
 Each public method of ``Calls`` has the name and the arguments of torch's function.
 """
@@ -12,17 +12,17 @@ from dfl_unlearn.models.stacks.program import NONE, Kind, Operation, Pair
 
 
 class Unlisted(Exception):
-    """A module does something that no layer of a program does."""
+    """A module uses an operation that no ``Program`` layer supports."""
 
 
 @dataclass(frozen=True)
 class Value:
-    """What stands for a tensor of rows.
+    """A symbolic batch tensor.
 
     Attributes:
-        layer: Number of the one that made it.
-        shape: Of one row, as torch sees it.
-        image: Whether it lies channels last; else in torch's order.
+        layer: Index of the layer that produced it.
+        shape: Shape of one sample, as torch sees it.
+        image: Whether it is stored channels-last rather than in torch's order.
     """
 
     layer: int
@@ -40,15 +40,15 @@ def _pair(given: Any) -> Pair:
 
 
 class Calls:
-    """Collects layers. Rows are given as ``Value``, parameters as ``Segment``.
+    """Records layers; activations are ``Value`` and parameters ``Segment`` objects.
 
     Attributes:
-        operations: So far.
-        shape: Of one row of what torch returned for the call that comes next.
+        operations: The layers recorded so far.
+        shape: Per-sample shape of torch's result for the next call.
     """
 
     def __init__(self, shape: tuple[int, ...]) -> None:
-        """Begin with the input, of which a row has this shape."""
+        """Start with the input layer, given the shape of one sample."""
         self.operations = [Operation(kind=Kind.INPUT, shape=(prod(shape), 1, 1))]
         self.shape = shape
 
@@ -67,7 +67,7 @@ class Calls:
         return self._append(x, self.shape, kind=kind, **fields)
 
     def _laid(self, x: Value, *, image: bool) -> Value:
-        """Return the same numbers channels last, or in torch's order."""
+        """Convert a value to channels-last or to torch's layout."""
         if x.image == image:
             return x
         _need(not image or len(x.shape) == 3, "of something else than images")
@@ -85,7 +85,7 @@ class Calls:
         )
 
     def reshape(self, x: Value, *_: Any, **__: Any) -> Value:
-        """See the same numbers in another shape."""
+        """Reshape a value."""
         if self.shape == x.shape:
             return x
         return replace(self._laid(x, image=False), shape=self.shape)
@@ -93,11 +93,11 @@ class Calls:
     view = flatten = unflatten = squeeze = unsqueeze = reshape
 
     def contiguous(self, x: Value) -> Value:
-        """Change nothing."""
+        """Return the value unchanged."""
         return x
 
     def linear(self, x: Value, weight: Any, bias: Any = None) -> Value:
-        """Multiply a vector by weights."""
+        """Apply a linear layer."""
         _need(len(x.shape) == len(self.shape) == 1, "of sequences")
         _need(bias is None or bias.shape == self.shape, "with a bias that is broadcast")
         return self._layer(Kind.LINEAR, x, weight, bias)
@@ -217,17 +217,17 @@ class Calls:
         bias: Any = None,
         eps: float = 1e-5,
     ) -> Value:
-        """Normalize a row as one group."""
+        """Normalize each sample as one group."""
         _need(tuple(normalized_shape) == x.shape, "of something else than whole rows")
         x = self._laid(x, image=False)
         return self._layer(Kind.NORM, x, weight, bias, groups=1, constants=(eps, 0))
 
     def dropout(self, x: Value, p: float = 0.5, training: bool = True) -> Value:
-        """Leave out numbers."""
+        """Apply dropout to elements."""
         return self._dropout(x, p) if training and p else x
 
     def dropout2d(self, x: Value, p: float = 0.5, training: bool = True) -> Value:
-        """Leave out channels."""
+        """Apply dropout to channels."""
         return self._dropout(self._laid(x, image=True), p, 1) if training and p else x
 
     def _dropout(self, x: Value, rate: float, channels: int = 0) -> Value:
@@ -239,7 +239,7 @@ class Calls:
         return self._each(Kind.RELU, x)
 
     def leaky_relu(self, x: Value, negative_slope: float = 0.01) -> Value:
-        """Scale what is negative."""
+        """Apply leaky ReLU."""
         return self._each(Kind.LEAKY_RELU, x, negative_slope)
 
     def hardtanh(self, x: Value, min_val: float = -1, max_val: float = 1) -> Value:
@@ -255,7 +255,7 @@ class Calls:
         return self._each(Kind.SMELU, x, beta)
 
     def elu(self, x: Value, alpha: float = 1) -> Value:
-        """Take alpha (exp x - 1) of what is negative."""
+        """Apply ELU."""
         return self._each(Kind.ELU, x, alpha)
 
     def tanh(self, x: Value) -> Value:

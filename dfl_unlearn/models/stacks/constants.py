@@ -14,10 +14,10 @@ change the third central moment, of a random entry of ``v = u x``, whose entries
 within ``sqrt(2) B`` of each other; on an interval of length r a variance is at most
 ``r^2/4`` and a third central moment at most ``r^3 / (6 sqrt 3)``.
 
-Clipping per-sample gradients to norm C of a single-output model only truncates the
-derivative of the loss in z: strong convexity and smoothness stay true of the truncated
-objective, the Hessian is no longer continuous. For softmax, clipped gradients are no
-gradients of a convex function, and only their bound remains.
+For a single-output model, clipping per-sample gradients to norm C only truncates the
+derivative of the loss in z: the truncated objective stays strongly convex and smooth,
+but its Hessian is not continuous. For softmax, clipped gradients are not the gradients
+of a convex function, and only their bound remains.
 """
 
 from math import sqrt
@@ -37,9 +37,9 @@ def convex_constants(
 ) -> dict[str, Assumption]:
     """Return the constants of a linear model with a convex loss.
 
-    - clip_norm: Per-sample clipping norm used in training, or None.
-    - returns: Name to constant: ``strong_convexity`` (if lambda > 0), ``smoothness``,
-      ``gradient_bound`` (data term) and ``hessian_lipschitz``, as far as they hold.
+    The keys are ``strong_convexity`` (if lambda > 0), ``smoothness``,
+    ``gradient_bound`` (of the data term) and ``hessian_lipschitz``, as far as they hold
+    under per-sample clipping to ``clip_norm``.
     """
     b = radius
     slope: float | None
@@ -54,7 +54,7 @@ def convex_constants(
     else:
         slope, curvature, change = None, b**2, 0.0
         if param_norm is not None and label_bound is not None:
-            # That parameters and labels stay inside is the caller's claim.
+            # The caller asserts that parameters and labels stay within these bounds.
             slope, source = b * (b * param_norm + label_bound), "assumed"
         formula = "squared error: L = B (B R + Y), B^2 + lambda, M = 0"
     note = f"{formula}; B = {b:g}"

@@ -1,4 +1,4 @@
-"""Small convolutional networks as layers, so that they can be computed by hand."""
+"""Recognition of small convolutional networks, for hand-written kernels."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -16,10 +16,10 @@ from dfl_unlearn.models.stacks.linear import (
 
 
 class AsImage(nn.Module):
-    """Gives every sample the shape (C, H, W)."""
+    """Reshape every sample to (C, H, W)."""
 
     def __init__(self, shape: tuple[int, int, int]) -> None:
-        """Take the shape."""
+        """Store the shape."""
         super().__init__()
         self.shape = shape
 
@@ -50,12 +50,12 @@ class ConvLayer:
 
 @dataclass(frozen=True, kw_only=True)
 class ConvStack:
-    """Convolutions with max-pooling and ReLU, then linear layers, and a known loss.
+    """Convolutions with max-pooling and ReLU, then linear layers and a built-in loss.
 
     Attributes:
         image: (C, H, W) of one input.
         layers: The convolutions, first to last.
-        head: What reads their flattened outputs.
+        head: The linear layers on their flattened outputs.
     """
 
     image: tuple[int, int, int]
@@ -68,11 +68,9 @@ def conv_stack(
 ) -> ConvStack | None:
     """Recognize ``reshape (Conv2d MaxPool2d(2) ReLU)+ Flatten Linear (ReLU Linear)*``.
 
-    ReLU and pooling may change places, which changes nothing. The reshape is
-    ``AsImage`` or ``nn.Unflatten``: it says how large the images are.
-
-    - loss: Name of the loss; with ``custom`` nothing is recognized.
-    - returns: The layers, or None for any other structure.
+    ReLU and pooling commute, so either order is accepted. The reshape is ``AsImage`` or
+    ``nn.Unflatten`` and gives the image size. Return None for any other structure or a
+    ``custom`` loss.
     """
     children = list(module.named_children())
     if type(module) is not nn.Sequential or has_hooks(module) or len(children) < 6:
@@ -110,7 +108,7 @@ def _image(reshape: nn.Module) -> tuple[int, int, int] | None:
 def _layer(
     name: str, conv: nn.Conv2d, segments: Mapping[str, Segment]
 ) -> ConvLayer | None:
-    """Return a square convolution with stride 1 whose parameters are its own."""
+    """Recognize a square convolution with stride 1 and unshared parameters."""
     padding = conv.padding
     plain = (
         conv.stride == (1, 1)

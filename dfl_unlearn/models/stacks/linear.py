@@ -1,4 +1,4 @@
-"""Where a parameter lies in the flat vector, and which layers a model consists of."""
+"""Parameter positions in the flat vector, and recognition of linear layer stacks."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -20,7 +20,7 @@ _ACTIVATIONS: dict[type, Activation] = {
 
 @dataclass(frozen=True)
 class Segment:
-    """One parameter's place in the flat vector.
+    """One parameter's position in the flat vector.
 
     Attributes:
         offset: Index of its first entry.
@@ -36,11 +36,7 @@ class Segment:
         return prod(self.shape)
 
     def view(self, params: Tensor) -> Tensor:
-        """Return the parameter as a view.
-
-        - params: Flat vectors, shape ``(..., P)``.
-        - returns: Shape ``(..., *shape)``.
-        """
+        """Return a view ``(..., *shape)`` of flat vectors ``(..., P)``."""
         part = params[..., self.offset : self.offset + self.size]
         if len(self.shape) == 1:
             return part
@@ -56,7 +52,7 @@ class LinearLayer:
     Attributes:
         weight: Shape (out, in).
         bias: Shape (out,), or None.
-        activation: What follows the sum.
+        activation: The activation function.
     """
 
     weight: Segment
@@ -66,12 +62,12 @@ class LinearLayer:
 
 @dataclass(frozen=True, kw_only=True)
 class LinearStack:
-    """Linear layers with ReLU between them, on flattened inputs, and a known loss.
+    """Linear layers with ReLU between them, on flattened inputs, and a built-in loss.
 
     Attributes:
         layers: First to last; the last has no activation. For other activations see
             ``perceptron``.
-        loss: Which loss follows.
+        loss: Name of the loss.
     """
 
     layers: tuple[LinearLayer, ...]
@@ -81,11 +77,7 @@ class LinearStack:
 def linear_stack(
     module: nn.Module, segments: Mapping[str, Segment], loss: LossName
 ) -> LinearStack | None:
-    """Recognize ``[Flatten] Linear (ReLU Linear)*`` with a known loss.
-
-    - loss: Name of the loss; with ``custom`` nothing is recognized.
-    - returns: The layers, or None for any other structure.
-    """
+    """Recognize ``[Flatten] Linear (ReLU Linear)*`` with a built-in loss, or None."""
     if has_hooks(module) or repeats_a_layer(module):
         return None
     children = (
@@ -97,16 +89,16 @@ def linear_stack(
 
 
 def repeats_a_layer(module: nn.Module) -> bool:
-    """Tell whether a sequence holds a layer twice; ``named_children`` has it once."""
+    """Return whether a sequence holds a layer twice, which ``named_children`` hides."""
     return type(module) is nn.Sequential and len(set(module)) < len(module)
 
 
 def perceptron(
     module: nn.Module, segments: Mapping[str, Segment], loss: LossName
 ) -> LinearStack | None:
-    """Recognize a stack with ReLU, sigmoid or tanh after its layers, the last too.
+    """Recognize linear layers followed by ReLU, sigmoid or tanh, including the last.
 
-    Only the stacked kernel takes these; no constant of the theory holds for them.
+    Only the stacked kernel supports these; no theoretical constant holds for them.
     """
     if type(module) is not nn.Sequential or any(map(has_hooks, module.modules())):
         return None
@@ -131,11 +123,7 @@ def linear_layers(
     segments: Mapping[str, Segment],
     loss: LossName,
 ) -> LinearStack | None:
-    """Recognize ``[Flatten] Linear (ReLU Linear)*`` among a sequence's modules.
-
-    - loss: Name of the loss; with ``custom`` nothing is recognized.
-    - returns: The layers, or None for any other structure.
-    """
+    """Recognize a linear stack in a list of named modules; see ``linear_stack``."""
     children = list(children)
     if children and isinstance(children[0][1], nn.Flatten):
         flatten = children.pop(0)[1]
@@ -171,9 +159,7 @@ def linear_layers(
 def stack_outputs(stack: LinearStack, params: Tensor, features: Tensor) -> Tensor:
     """Return the outputs of several peers for the same inputs, without gradients.
 
-    - params: Shape ``(n, P)``.
-    - features: Shape ``(B, F)``.
-    - returns: Shape ``(n, B, out)`` of the last layer.
+    ``params`` is ``(n, P)``, ``features`` ``(B, F)`` and the result ``(n, B, out)``.
     """
     # All peers share the inputs: the first layer is one product, in NumPy, whose BLAS
     # is about 1.4 times as fast as torch's here on some CPUs.
@@ -195,5 +181,5 @@ def stack_outputs(stack: LinearStack, params: Tensor, features: Tensor) -> Tenso
 
 
 def has_hooks(module: nn.Module) -> bool:
-    """Tell whether something else than ``forward`` runs when it is called."""
+    """Return whether a module has forward hooks."""
     return bool(module._forward_hooks or module._forward_pre_hooks)

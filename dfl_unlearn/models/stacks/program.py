@@ -1,4 +1,4 @@
-"""A model as a list of layers that can be computed by hand."""
+"""A model as a list of layers, for hand-written kernels."""
 
 from collections import Counter
 from collections.abc import Sequence
@@ -8,12 +8,12 @@ from math import prod
 
 from dfl_unlearn.models.stacks.linear import LossName
 
-Pair = tuple[int, int]  # down, across
+Pair = tuple[int, int]  # vertical, horizontal
 NONE = -1
 
 
 class Kind(IntEnum):
-    """What a layer does; from ``RELU`` on they are activations."""
+    """The type of a layer; members from ``RELU`` on are activations."""
 
     INPUT = 0
     LINEAR = auto()
@@ -23,8 +23,8 @@ class Kind(IntEnum):
     MEAN_POOL = auto()
     NORM = auto()
     ADD = auto()
-    TRANSPOSE = auto()  # between torch's order of an image and channels last
-    WIDEN = auto()  # by channels of zeros
+    TRANSPOSE = auto()  # between torch's image layout and channels-last
+    WIDEN = auto()  # append zero channels
     LOG_SOFTMAX = auto()
     DROPOUT = auto()
     RELU = auto()
@@ -43,21 +43,21 @@ class Kind(IntEnum):
 
 @dataclass(frozen=True, kw_only=True)
 class Operation:
-    """One layer, for one row.
+    """One layer, described for a single sample.
 
     Attributes:
-        kind: What it does.
-        source: Number of the layer that it reads.
-        other: Of the second one, in a sum.
-        weight: Offset in the flat vector.
-        bias: Likewise.
-        shape: (C, H, W) of its outputs, which lie channels last; a vector is (n, 1, 1).
-        window: Of a convolution or of pooling.
-        stride: Of the window.
+        kind: The layer type.
+        source: Index of its input layer.
+        other: Index of the second input of a sum.
+        weight: Offset of the weight in the flat vector.
+        bias: Offset of the bias.
+        shape: (C, H, W) of its outputs, stored channels-last; a vector is (n, 1, 1).
+        window: Kernel size of a convolution or pooling.
+        stride: Stride of the window.
         padding: Zeros around a convolution's input.
-        groups: Of a norm; rows of what is transposed; 1 where whole channels drop out.
-        constants: An activation's, in the order of torch's arguments; a norm's epsilon;
-            the rate of dropout.
+        groups: Groups of a normalization; rows of a transpose; 1 for channel dropout.
+        constants: An activation's parameters in torch's order, a normalization's
+            epsilon, or the dropout rate.
     """
 
     kind: Kind
@@ -80,12 +80,12 @@ class Operation:
 
 @dataclass(frozen=True, kw_only=True)
 class Program:
-    """All that a module does to a row.
+    """The forward pass of a module, as a list of layers.
 
     Attributes:
-        operations: The input first; the loss reads the last.
-        loss: A known one.
-        size: P; each parameter is read by one layer.
+        operations: The layers, from the input to the one that feeds the loss.
+        loss: A built-in loss.
+        size: P; each parameter is used by exactly one layer.
     """
 
     operations: tuple[Operation, ...]
@@ -94,7 +94,7 @@ class Program:
 
     @property
     def products(self) -> int:
-        """Multiplications by weights that take one row forward."""
+        """Number of weight multiplications in the forward pass of one sample."""
         count = 0
         for op in self.operations:
             read = self.operations[op.source]
@@ -107,7 +107,7 @@ class Program:
 
 
 def fused(operations: Sequence[Operation]) -> tuple[Operation, ...]:
-    """Return the same function with pooling before ReLU, and inside convolutions."""
+    """Move max-pooling before ReLU and fuse it into convolutions."""
     ops = dict(enumerate(operations))
     readers = Counter(i for op in operations for i in (op.source, op.other))
 

@@ -1,8 +1,8 @@
 """A rectifier with a Lipschitz derivative, for bounds that need smoothness.
 
-Certificates of rewinding need losses whose gradients are Lipschitz; with ReLU, whose
-slope jumps, no constant exists. SmeLU is ReLU outside of a band around 0 and a parabola
-inside it, so its derivative is continuous and changes at rate ``1/(2 beta)`` at most.
+Rewind-to-delete certificates need losses with Lipschitz gradients, which ReLU does not
+give. SmeLU equals ReLU outside a band around 0 and is a parabola inside it, so its
+derivative is continuous and ``1/(2 beta)``-Lipschitz.
 
 References:
     Shamir, Lin and Coviello (2020), Smooth activations and reproducibility in deep
@@ -33,20 +33,20 @@ class SmeLU(nn.Module):
     """
 
     def __init__(self, beta: float = 0.5) -> None:
-        """Take the band."""
+        """Store the half-width of the band."""
         validate.number(beta=beta, above=0)
         super().__init__()
         self.beta = beta
 
     def forward(self, inputs: Tensor) -> Tensor:
         """Return the activation, shape and type of ``inputs``."""
-        # The parabola sees only its band, so that nothing overflows outside of it.
+        # Clamp first, so that the parabola cannot overflow outside the band.
         band = inputs.clamp(-self.beta, self.beta)
         inside = (band + self.beta).square() / (4 * self.beta)
         return torch.where(inputs.abs() < self.beta, inside, inputs.clamp(min=0.0))
 
     def extra_repr(self) -> str:
-        """Return what ``print`` shows."""
+        """Return the parameters shown by ``repr``."""
         return f"beta={self.beta:g}"
 
 

@@ -1,1 +1,1 @@
-"""Methods that act on one model, one file each; see ``unlearning.one_model.local``."""
+"""Single-model unlearning methods; see ``unlearning.one_model.local``."""

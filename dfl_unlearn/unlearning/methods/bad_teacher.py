@@ -1,14 +1,14 @@
-"""Bad teacher: imitate an untrained network on what goes, oneself on what stays.
+"""Bad teacher: distillation from an untrained network on the forget set.
 
 Chundawat, Tarun, Mandal and Kankanhalli (2023), *Can bad teaching induce forgetting?*
-On batches of all rows, mixed, the student minimizes ``KL(teacher || student)``: the
-teacher of a forgotten row is a network with fresh parameters, that of a retained row
-the model as it was. SGD with rate 0.02, 10 epochs, temperature 1 [code:
+On mixed batches of all samples, the student minimizes ``KL(teacher || student)``. The
+teacher is a randomly initialized network for the forget set and the original model for
+the retain set. SGD with learning rate 0.02, 10 epochs, temperature 1 [code:
 K1nght/Unified-Unlearning-w-Remain-Geometry ``unlearn/bad_teacher.py``].
 
-Deviations: the divergence is a mean over rows; that code's is a mean over rows and
-classes, so our steps are C times its steps. Batches have 128 rows and the default rate
-is 0.05, with momentum, for small models.
+Deviations: the divergence is a mean over samples, whereas the reference code averages
+over samples and classes, so our steps are C times as large. For small models, the
+defaults are batches of 128 and a learning rate of 0.05 with momentum.
 """
 
 from dataclasses import dataclass, field
@@ -38,13 +38,13 @@ from dfl_unlearn.unlearning.one_model.work import LocalWork
 @methods.register("bad-teacher")
 @dataclass(frozen=True, kw_only=True)
 class BadTeacher:
-    """Distil an untrained network into the forgotten rows; no claim.
+    """Distil an untrained network on the forget set; no guarantee.
 
     Attributes:
-        epochs: Passes over all rows.
-        batch_size: Rows per step; None is all of them.
+        epochs: Number of epochs over all samples.
+        batch_size: Samples per step; None is the full batch.
         temperature: Divides the logits of teachers and student.
-        optimizer: What takes the steps.
+        optimizer: The optimizer.
     """
 
     epochs: int = 10
@@ -59,7 +59,7 @@ class BadTeacher:
     )
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
         check_passes(
             epochs=self.epochs, batch_size=self.batch_size, optimizer=self.optimizer
@@ -98,10 +98,10 @@ class BadTeacher:
 
     @torch.no_grad()
     def _targets(self, task: LocalTask[TensorBatch], rng: RngTree) -> Tensor:
-        """Return the teachers' probabilities, forgotten rows first, ``(n, C)``."""
+        """Return the teachers' probabilities, forget set first, ``(n, C)``."""
         assert task.forget is not None
         assert task.retain is not None
-        # Not the start of training: the draws of "init" are the same there.
+        # Use a child stream: the "init" stream would repeat training's initialization.
         untrained = untrained_params(task, rng.child(f"bad-teacher/{task.peer}"))
         logits = torch.cat(
             [

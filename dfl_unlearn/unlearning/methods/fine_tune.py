@@ -1,8 +1,9 @@
-"""Fine-tuning: go on training on what is kept, and hope that the rest is forgotten.
+"""Fine-tuning on the retain set, which relies on catastrophic forgetting.
 
-Learning rate 0.01, 10 epochs, constant, batches of 128, momentum 0.9 [code:
-OPTML-Group/Unlearn-Sparse ``unlearn/FT.py``]; rates up to 0.1 forget more. Deviation:
-that code's weight decay of 5e-4 is left out; the model's own l2 stays.
+Constant learning rate 0.01, 10 epochs, batches of 128, momentum 0.9 [code:
+OPTML-Group/Unlearn-Sparse ``unlearn/FT.py``]; learning rates up to 0.1 unlearn more.
+Deviation: the reference code's weight decay of 5e-4 is omitted; the model's l2 term is
+kept.
 """
 
 from dataclasses import dataclass, field
@@ -24,12 +25,12 @@ from dfl_unlearn.unlearning.one_model.work import LocalWork, descend
 @methods.register("fine-tune")
 @dataclass(frozen=True, kw_only=True)
 class FineTune:
-    """Train on the retained rows for some epochs; no claim.
+    """Train on the retain set for some epochs; no guarantee.
 
     Attributes:
-        epochs: Passes over the retained rows.
-        batch_size: Rows per step; None is all of them.
-        optimizer: What takes the steps.
+        epochs: Number of epochs over the retain set.
+        batch_size: Samples per step; None is the full batch.
+        optimizer: The optimizer.
     """
 
     epochs: int = 10
@@ -41,7 +42,7 @@ class FineTune:
     uses: ClassVar[frozenset[TaskPart]] = frozenset({"retain_inputs", "retain_labels"})
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         check_passes(
             epochs=self.epochs, batch_size=self.batch_size, optimizer=self.optimizer
         )

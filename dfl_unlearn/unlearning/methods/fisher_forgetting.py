@@ -1,16 +1,16 @@
-"""Fisher forgetting: noise where the retained rows do not need a weight.
+"""Fisher forgetting: add noise to the weights that the retain set does not need.
 
 Golatkar, Achille and Soatto (2020), *Eternal sunshine of the spotless net*, as run by
-the SalUn benchmark [code: OPTML-Group/Unlearn-Saliency ``unlearn/fisher.py``]. With F
-the diagonal of the Fisher information on the retained rows (expectation over the
-model's own labels), every weight gets noise of variance
-``alpha min(1 / (F + 1e-8), 1e3)``; the last layer's bound is 1e2; a weight matrix takes
-the mean over each row; variances of the last layer and of one-dimensional parameters
-are ten times that. Of a forgotten class the last layer's row becomes noise around 0
-with variance 1e-4, ten times that as well.
+the SalUn benchmark [code: OPTML-Group/Unlearn-Saliency ``unlearn/fisher.py``]. Let F be
+the diagonal Fisher information on the retain set, with labels from the model. Every
+weight gets noise of variance ``alpha min(1 / (F + 1e-8), 1e3)``, with the bound 1e2 in
+the last layer. In a weight matrix the variance is averaged over each row. Variances of
+the last layer and of one-dimensional parameters are multiplied by ten. In class
+unlearning, the class's row of the last layer is replaced by zero-mean noise of variance
+1e-4, also multiplied by ten.
 
-The noise is no privacy mechanism: nothing bounds what it has to hide, no ledger knows
-of it and no epsilon belongs to it.
+The noise is not a privacy mechanism: there is no sensitivity bound, no ledger entry and
+no epsilon.
 """
 
 from dataclasses import dataclass
@@ -40,11 +40,11 @@ _CLASS_VARIANCE = 1e-4
 @methods.register("fisher-forgetting")
 @dataclass(frozen=True, kw_only=True)
 class FisherForgetting:
-    """Add noise to weights in inverse proportion to their Fisher information; no claim.
+    """Add weight noise inversely proportional to Fisher information; no guarantee.
 
     Attributes:
-        alpha: Variance of the noise per inverse Fisher information; published values
-            lie between 1e-8 and 3e-6.
+        alpha: Noise variance per inverse Fisher information; published values are
+            between 1e-8 and 3e-6.
     """
 
     alpha: float = 1e-6
@@ -52,7 +52,7 @@ class FisherForgetting:
     uses: ClassVar[frozenset[TaskPart]] = frozenset({"retain_inputs", "class_count"})
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         validate.number(alpha=self.alpha, above=0, error=InvalidHyperparameterError)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
@@ -95,7 +95,7 @@ class FisherForgetting:
                 spread = rows.view(-1, *[1] * (spread.ndim - 1)).expand(spread.shape)
             spread = spread.clone()
             gone = task.request.class_id
-            # One logit for two classes has no row of its own for either.
+            # With one logit for two classes, neither class has its own row.
             if in_last and gone is not None and len(spread) == task.num_classes:
                 segment.view(mean)[gone] = 0
                 spread[gone] = _CLASS_VARIANCE

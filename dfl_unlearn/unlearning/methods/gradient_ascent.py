@@ -1,12 +1,11 @@
-"""Gradient ascent on what goes, with brakes.
+"""Gradient ascent on the forget set, with early stopping.
 
-The oldest recipe: raise the loss of the forgotten rows, nothing else. Too small a step
-changes nothing and one slightly too large ruins the model, so two guards stop it: the
-mean loss on the forgotten rows above ``ln C``, the loss of guessing, and a drop of the
-accuracy on retained rows, where those may be seen.
+The method only maximizes the forget loss. Too small a step changes nothing and a
+slightly too large one ruins the model, so there are two stopping criteria: a mean
+forget loss above ``ln C``, the loss of random guessing, and a drop in retain accuracy,
+if the retain set is available.
 
-Deviation: the step that crosses a guard is taken back, so that what is returned
-satisfies both.
+Deviation: the step that triggers a criterion is undone, so the result satisfies both.
 """
 
 import math
@@ -36,16 +35,16 @@ PROBE = 16
 @methods.register("gradient-ascent")
 @dataclass(frozen=True, kw_only=True)
 class GradientAscent:
-    """Raise the loss of the forgotten rows until a guard stops it; no claim.
+    """Maximize the forget loss, with early stopping; no guarantee.
 
     Attributes:
-        epochs: Passes over the forgotten rows.
-        batch_size: Rows per step; None is all of them.
-        optimizer: What takes the steps.
-        stop_at_chance: Stop before the mean loss on forgotten rows exceeds ``ln C``.
-        max_retain_drop: Stop before the accuracy on retained rows drops by more, in
-            (0, 1]; None looks at no retained row.
-        probe_rows: How many retained rows are looked at.
+        epochs: Number of epochs over the forget set.
+        batch_size: Samples per step; None is the full batch.
+        optimizer: The optimizer.
+        stop_at_chance: Stop before the mean forget loss exceeds ``ln C``.
+        max_retain_drop: Stop before retain accuracy drops by more than this, in (0, 1];
+            with None the retain set is not used.
+        probe_rows: Number of retained samples on which accuracy is measured.
     """
 
     epochs: int = 10
@@ -58,7 +57,7 @@ class GradientAscent:
     probe_rows: int = 256
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
         check_passes(
             epochs=self.epochs, batch_size=self.batch_size, optimizer=self.optimizer
@@ -72,7 +71,7 @@ class GradientAscent:
 
     @property
     def uses(self) -> frozenset[TaskPart]:
-        """The forgotten rows; retained rows only for the guard that looks at them."""
+        """The forget set, and the retain set only with ``max_retain_drop``."""
         parts: set[TaskPart] = {"forget_inputs", "forget_labels"}
         if self.stop_at_chance or self.max_retain_drop is not None:
             parts.add("class_count")
@@ -81,7 +80,7 @@ class GradientAscent:
         return frozenset(parts)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
-        """Return the parameters after the epochs, or before a guard is crossed."""
+        """Return the parameters after the epochs, or at the early stop."""
         same = unchanged(self, task)
         if same is not None:
             return same
@@ -107,7 +106,7 @@ class GradientAscent:
         return work.outcome(trace={"forget_loss": losses}, notes=notes)
 
     def _guards(self, work: LocalWork) -> Callable[[], str]:
-        """Return what says which guard the current parameters cross, if any."""
+        """Return a function that describes the violated criterion, or returns ""."""
         task = work.task
         probe = self._probe(work)
         floor = -math.inf
@@ -119,13 +118,13 @@ class GradientAscent:
                 loss, chance = _mean_loss(work, task.forget), math.log(task.num_classes)
                 if loss > chance:
                     return (
-                        f"the loss on forgotten rows was {loss:.3g}, that of guessing "
-                        f"is {chance:.3g}"
+                        f"the forget loss was {loss:.3g}, that of random guessing is "
+                        f"{chance:.3g}"
                     )
             if self.max_retain_drop is not None:
                 accuracy = _accuracy(work, probe)
                 if accuracy < floor:
-                    return f"the accuracy on retained rows was {accuracy:.3g}"
+                    return f"the retain accuracy was {accuracy:.3g}"
             return ""
 
         return crossed

@@ -1,20 +1,20 @@
-"""Influence unlearning (IU, WoodFisher): one Newton-like step away from what goes.
+"""Influence unlearning (IU, WoodFisher): one Newton-like step off the forget set.
 
 Koh and Liang (2017), *Understanding black-box predictions via influence functions*;
 Singh and Alistarh (2020), *WoodFisher*; as run by the l1-sparse benchmark [code:
-OPTML-Group/Unlearn-Sparse ``unlearn/Wfisher.py``]. With m of n rows going,
+OPTML-Group/Unlearn-Sparse ``unlearn/Wfisher.py``]. To unlearn m out of n samples,
 
-    v = (m / n) (mean gradient of forgotten rows - mean gradient of retained rows),
+    v = (m / n) (mean gradient on the forget set - mean gradient on the retain set),
     params += scale F^-1 v,
 
-F the empirical Fisher information of the retained rows plus damping 1. At a minimizer
-of training's objective v is minus the retained rows' gradient, so that with
-their Hessian, no damping and scale 1 this is a Newton step: exact on a quadratic.
+where F is the empirical Fisher information of the retain set plus damping 1. At a
+minimizer of the training objective, v is minus the retain gradient, so with the retain
+Hessian, no damping and scale 1 this is a Newton step, which is exact on a quadratic.
 
-Deviations: damping is 0.1, since with 1 a small model hardly moves. That code's
-recursion carries one auxiliary vector where the Woodbury identity has F^-1 g; on a
-random test in 20 dimensions it is farther from the inverse than no solve at all. Ours
-is the identity itself.
+Deviations: the damping is 0.1, since a small model hardly moves with 1. The reference
+code's recursion carries a single auxiliary vector where the Woodbury identity has F^-1
+g; in a random test in 20 dimensions it was farther from the true solution than no solve
+at all. This implementation uses the exact identity.
 """
 
 from collections.abc import Iterator
@@ -47,24 +47,24 @@ from dfl_unlearn.unlearning.one_model.local import (
 )
 from dfl_unlearn.unlearning.one_model.work import LocalWork
 
-_MOST_FLOATS = 2**25  # gradients of all rows that may be held at once: 256 MB
+_MOST_FLOATS = 2**25  # limit on per-sample gradients in memory: 256 MB
 
 
 @methods.register("influence-unlearning")
 @dataclass(frozen=True, kw_only=True)
 class InfluenceUnlearning:
-    """Step away from the forgotten rows by their influence; no claim.
+    """Subtract the estimated influence of the forget set; no guarantee.
 
     Attributes:
         scale: Factor on the step.
-        curvature: ``fisher``: the empirical Fisher information; ``hessian``: the
-            Hessian; both of the retained rows, with the model's l2.
+        curvature: ``fisher`` (the empirical Fisher information) or ``hessian``, both on
+            the retain set and with the model's l2 term.
         damping: Added to its diagonal.
-        solver: ``woodbury``: exact, holds every retained row's gradient (``fisher``
-            only); ``cg``: conjugate gradients; ``auto``: the first where the gradients
-            fit into 256 MB.
+        solver: ``woodbury`` is exact and stores every retained sample's gradient
+            (``fisher`` only); ``cg`` uses conjugate gradients; ``auto`` picks
+            ``woodbury`` if the gradients fit into 256 MB.
         tolerance: Relative residual of ``cg``.
-        max_iterations: Most products of ``cg``.
+        max_iterations: Maximum number of ``cg`` iterations.
     """
 
     scale: float = 1.0
@@ -79,7 +79,7 @@ class InfluenceUnlearning:
     )
 
     def __post_init__(self) -> None:
-        """Check the fields.
+        """Validate the hyperparameters.
 
         Raises:
             InvalidHyperparameterError: If a value is out of bounds, or the solver does
@@ -95,11 +95,11 @@ class InfluenceUnlearning:
         if self.curvature == "hessian" and self.solver == "woodbury":
             raise InvalidHyperparameterError(
                 "solver: must be 'cg' or 'auto' for curvature='hessian', got "
-                "'woodbury'; a Hessian is no sum of outer products"
+                "'woodbury'; a Hessian is not a sum of outer products"
             )
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
-        """Return the parameters one step away."""
+        """Return the parameters after the influence step."""
         same = unchanged(self, task)
         if same is not None:
             return same
@@ -155,12 +155,12 @@ class InfluenceUnlearning:
 
 
 class _SpentError(Exception):
-    """The budget ended before the step was known."""
+    """The budget ran out before the step was computed."""
 
 
 @dataclass(frozen=True, eq=False)
 class _Counted:
-    """A curvature whose products are counted, two gradients per row."""
+    """A curvature operator whose products count as two gradients per sample."""
 
     operator: LinearOperator
     work: LocalWork
@@ -177,7 +177,7 @@ class _Counted:
 
 
 def _mean(task: LocalTask[TensorBatch], data: TensorBatch) -> Objective:
-    """Return the mean loss over some rows."""
+    """Return the mean-loss objective of some samples."""
     weights = np.full(len(data), 1 / len(data))
     return Objective(
         model=task.model, inputs=data.inputs, labels=data.labels, weights=weights
@@ -185,7 +185,7 @@ def _mean(task: LocalTask[TensorBatch], data: TensorBatch) -> Objective:
 
 
 def _gradients(work: LocalWork, data: TensorBatch) -> Iterator[Tensor]:
-    """Yield the data term's gradients of single rows, few at a time, ``(B, P)``."""
+    """Yield per-sample gradients of the data term in chunks, ``(B, P)``."""
     objective = _mean(work.task, data)
     for part, _ in sample_gradients(objective, work.params.double(), "data"):
         if work.spent():
@@ -195,7 +195,7 @@ def _gradients(work: LocalWork, data: TensorBatch) -> Iterator[Tensor]:
 
 
 def _sum(parts: Iterator[Tensor]) -> Tensor:
-    """Return the sum of all rows, ``(P,)``, without holding them."""
+    """Return the sum of all gradients, ``(P,)``, without storing them."""
     total = torch.zeros(())
     for part in parts:
         total = total + part.sum(dim=0)

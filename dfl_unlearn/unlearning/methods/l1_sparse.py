@@ -1,4 +1,4 @@
-"""l1-sparse: fine-tuning with a fading l1 penalty, on the view that sparse forgets.
+"""l1-sparse unlearning: fine-tuning with a decaying l1 penalty.
 
 Jia, Liu, Ram, Yao, Liu, Liu, Sharma and Liu (2023), *Model sparsity can simplify
 machine unlearning*. In epoch e of E the penalty on all parameters is
@@ -31,14 +31,14 @@ from dfl_unlearn.unlearning.one_model.work import LocalWork, descend
 @methods.register("l1-sparse")
 @dataclass(frozen=True, kw_only=True)
 class L1Sparse:
-    """Train on the retained rows with an l1 penalty that fades; no claim.
+    """Train on the retain set with a decaying l1 penalty; no guarantee.
 
     Attributes:
         alpha: Penalty a of the first epoch, on the sum of absolute parameters.
-        epochs: Passes E over the retained rows.
-        plain_epochs: Last passes E0 without the penalty, fewer than ``epochs``.
-        batch_size: Rows per step; None is all of them.
-        optimizer: What takes the steps.
+        epochs: Number E of epochs over the retain set.
+        plain_epochs: Number E0 of final epochs without the penalty, below ``epochs``.
+        batch_size: Samples per step; None is the full batch.
+        optimizer: The optimizer.
     """
 
     alpha: float = 5e-4
@@ -52,7 +52,7 @@ class L1Sparse:
     uses: ClassVar[frozenset[TaskPart]] = frozenset({"retain_inputs", "retain_labels"})
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
         validate.number(alpha=self.alpha, at_least=0, error=wrong)
         check_passes(
@@ -101,5 +101,5 @@ class L1Sparse:
 
 
 def _l1(work: LocalWork) -> Tensor:
-    """Return the sum of absolute parameters, with its graph."""
+    """Return the differentiable l1 norm of the parameters."""
     return torch.stack([leaf.abs().sum() for leaf in work.leaves.values()]).sum()

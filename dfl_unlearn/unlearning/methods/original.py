@@ -1,4 +1,4 @@
-"""Original: the model as it is; the control that every comparison needs."""
+"""The original model, unchanged: the control in every comparison."""
 
 from dataclasses import dataclass
 
@@ -16,14 +16,14 @@ from dfl_unlearn.unlearning.one_model.work import LocalWork
 @methods.register("original")
 @dataclass(frozen=True, kw_only=True)
 class Original:
-    """Do nothing: the control in every table, so that a small gap says something.
+    """Leave the model unchanged, as a control for other methods.
 
-    Where this already has a small gap to retraining, the setting cannot tell methods
-    apart.
+    If the original model is already close to the retrained one, the experiment cannot
+    distinguish between methods.
     """
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
-        """Return the parameters as they are, without a claim."""
+        """Return the parameters unchanged, without a guarantee."""
         same = unchanged(self, task)
         if same is not None:
             return same

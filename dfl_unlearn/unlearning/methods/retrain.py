@@ -1,9 +1,9 @@
-"""Retraining one model from its start on what is kept: the yardstick of all others.
+"""Retraining one model from scratch on the retain set: the reference for all methods.
 
-Recipe: fresh parameters and training's own recipe, without the forgotten rows; two
-seeds at least, since the distance between two of them is the noise floor of every
-comparison. As in the engine the forgotten rows' places in the batches stay empty, so
-that a coupled run differs from training in the data alone.
+It uses fresh parameters and the original training recipe, without the forget set. Use
+at least two seeds, since the distance between two of them is the noise floor of every
+comparison. As in the engine, the batch positions of the forget samples stay empty, so
+that a coupled run differs from training only in the data.
 """
 
 from collections.abc import Callable
@@ -39,22 +39,23 @@ from dfl_unlearn.unlearning.one_model.training import (
 from dfl_unlearn.unlearning.one_model.work import LocalWork
 
 _PUBLIC = (
-    "the forgotten rows' places in the batches stay empty: how many rows there were, "
-    "and which of them are gone, is taken as public"
+    "the forget samples' positions in the batches stay empty: the number of samples, "
+    "and which of them were removed, is treated as public"
 )
 
 
 @methods.register("retrain")
 @dataclass(frozen=True, kw_only=True)
 class Retrain:
-    """Train again from the start without the forgotten rows: exact, and dear.
+    """Retrain from scratch without the forget set: exact, but expensive.
 
     Attributes:
-        coupled: Whether initial parameters and batches are those of training, so that
-            only the data differ; with a recipe of its own, those of the draws given.
-            Without it the distance to retraining is mostly that between two seeds.
-        seed_offset: Names other draws where they are not coupled, >= 1.
-        recipe: How to train; None is as recorded.
+        coupled: Whether to reuse the initial parameters and batches of training, so
+            that only the data differ; with a ``recipe``, they come from the given
+            random streams. Uncoupled, the distance to the retrained model is mostly
+            that between two seeds.
+        seed_offset: Selects other random streams if not coupled, >= 1.
+        recipe: The training recipe; None repeats the recorded training.
     """
 
     coupled: bool = True
@@ -64,7 +65,7 @@ class Retrain:
     claim: ClassVar[Literal["exact"]] = "exact"
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         validate.of_type(bool, coupled=self.coupled)
         validate.integer(
             seed_offset=self.seed_offset,
@@ -77,7 +78,7 @@ class Retrain:
 
     @property
     def uses(self) -> frozenset[TaskPart]:
-        """Retained rows; the history unless there is a recipe; a start of its own."""
+        """The retain set, and the history or fresh parameters where needed."""
         used: set[TaskPart] = {"retain_inputs", "retain_labels"}
         if self.recipe is None:
             used.add("history")
@@ -87,7 +88,7 @@ class Retrain:
 
     @property
     def needs(self) -> frozenset[RecordPart]:
-        """The initial parameters where training's own are taken."""
+        """The recorded initial parameters, if they are reused."""
         return frozenset({"initial_state"} if self._from_record else ())
 
     @property
@@ -95,18 +96,19 @@ class Retrain:
         return self.coupled and self.recipe is None
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
-        """Return the parameters of a model that never had the rows.
+        """Return the parameters of a model that never saw the forget set.
 
         Args:
             task: The task.
-            rng: The draws.
+            rng: The random streams.
 
         Returns:
-            Certificate ``exact``; ``heuristic`` where the budget ended training early,
-            or training was not descent on this model's own rows alone.
+            An outcome with an ``exact`` certificate; ``heuristic`` if the budget ended
+            training early, or the original training was not plain descent on the local
+            samples alone.
 
         Raises:
-            MissingRecordError: If training's initial parameters were not kept.
+            MissingRecordError: If the initial parameters were not recorded.
         """
         same = unchanged(self, task)
         if same is not None:
@@ -155,9 +157,9 @@ class Retrain:
         assumptions = [
             Assumption(
                 name="training data",
-                value="retained rows only",
+                value="retain set only",
                 source="proven",
-                note="started again from parameters that no data went into",
+                note="retrained from initial parameters that depend on no data",
             )
         ]
         history = None if self.recipe is not None else task.history
@@ -188,15 +190,7 @@ class Retrain:
 def _other_rows(
     work: LocalWork, history: LocalHistory
 ) -> Callable[[int], NDArray[np.int64]]:
-    """Return batches of training's shape over the same places, in orders of their own.
-
-    Args:
-        work: Gives the draws.
-        history: Batch size and number of places.
-
-    Returns:
-        Step -> places.
-    """
+    """Return a map from step to sample indices: batches as in training, reshuffled."""
     each, size = steps_per_epoch(history), history.batch_size
     everything = np.arange(history.samples)
 

@@ -1,27 +1,28 @@
-"""SISA: an ensemble that forgets by training a part of one member again.
+"""SISA: an ensemble that unlearns by partially retraining one member.
 
 Bourtoule, Chandrasekaran, Choquette-Choo, Jia, Travers, Zhang, Lie and Papernot (2021),
-*Machine unlearning* (sharded, isolated, sliced, aggregated). The rows are dealt to S
-shards and each shard's rows to R slices. A member is trained per shard, in R stages,
-stage i on the slices 0..i, and its state before every stage is kept. When a row of
-slice j goes, its member returns to its state before stage j, which never saw the row,
-and takes the stages from there again. The members' mean probability (or their vote) is
-the prediction.
+*Machine unlearning* (sharded, isolated, sliced, aggregated). The samples are
+partitioned into S shards, and each shard into R slices. One member is trained per shard
+in R stages, stage i on the slices 0..i, with a checkpoint before every stage. To
+unlearn a sample of slice j, its member returns to the checkpoint before stage j, which
+never saw the sample, and repeats the remaining stages. The prediction is the members'
+mean probability or their vote.
 
-With equal slices and the same passes in every stage, one uniformly drawn row costs
-``(2 R + 1) / (3 R)`` of a member's training in expectation (the mean over j of
-``sum_{i >= j} i``, over ``R (R + 1) / 2``), and 1 / S of that of the whole.
+With equal slices and the same number of epochs in every stage, unlearning one uniformly
+drawn sample costs ``(2 R + 1) / (3 R)`` of a member's training in expectation (the mean
+over j of ``sum_{i >= j} i``, over ``R (R + 1) / 2``), which is 1 / S of that fraction
+of the ensemble's training.
 
-What the ensemble is about: SISA replaces training, so the guarantee is about the
-ensemble it trained, not about the task's ``params``, which it never looks at. An
-outcome's parameters are the mean of the members, one weaker model. The ensemble stays
-with the peer as personal state. Where there is none yet, the first request trains it,
-on what is kept; ``Sisa.train`` makes it before any request.
+SISA replaces training, so the guarantee covers the ensemble that it trained, not the
+task's ``params``, which it never uses. An outcome's parameters are the mean of the
+members, a single and weaker model. The ensemble stays with the peer as personal state.
+If there is none yet, the first request trains it on the retain set; ``Sisa.train``
+builds it before any request.
 
-Row k belongs to shard ``k mod S`` and there to slice ``(k div S) mod R``: the deal
-depends on no other row and on no label, so that a deletion moves nobody. Every stage
-draws its order of rows by key, over the rows that it has; deleting rows therefore gives
-the same bits as training without them under the same draws.
+Sample k belongs to shard ``k mod S`` and, within it, to slice ``(k div S) mod R``. The
+partition depends on no other sample and no label, so a deletion moves no sample. Every
+stage shuffles its samples with a keyed random stream, so unlearning is bitwise
+identical to training without the samples under the same streams.
 """
 
 from collections.abc import Mapping
@@ -59,17 +60,17 @@ COVERS = "SISA ensemble (personal state) and the mean of its members' parameters
 @methods.register("sisa")
 @dataclass(frozen=True, kw_only=True)
 class Sisa:
-    """Keep an ensemble of which a request trains a part again: exact, about itself.
+    """Sharded ensemble with partial retraining; exact for the ensemble it trains.
 
-    ``params`` of the outcome is the mean of the members' parameters, which all start
-    from the same point; it is one model that never saw the rows, and weaker than the
+    The outcome's ``params`` is the mean of the members, which share their initial
+    parameters. It is a single model that never saw the forget set, and weaker than the
     ensemble (``SisaEnsemble.of(task.model, outcome.personal)``).
 
     Attributes:
-        shards: Members S.
-        slices: Stages R of every member.
-        recipe: How a member is trained; ``epochs`` counts passes over its rows in all
-            stages together.
+        shards: Number S of members.
+        slices: Number R of training stages per member.
+        recipe: Training recipe of a member; ``epochs`` counts passes over its shard,
+            summed over all stages.
     """
 
     shards: int = 4
@@ -82,7 +83,7 @@ class Sisa:
     claim: ClassVar[Literal["exact"]] = "exact"
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
         validate.integer(shards=self.shards, at_least=1, error=wrong)
         validate.integer(slices=self.slices, at_least=1, error=wrong)
@@ -90,19 +91,20 @@ class Sisa:
 
     @property
     def stage_epochs(self) -> int:
-        """Passes of every stage: ``2 epochs / (R + 1)``, rounded, at least 1."""
+        """Epochs per stage: ``2 epochs / (R + 1)``, rounded, at least 1."""
         return max(1, round(2 * self.recipe.epochs / (self.slices + 1)))
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
-        """Return the ensemble without the forgotten rows.
+        """Return the ensemble without the forget set.
 
         Args:
-            task: The task; an ensemble among its companions is taken up.
-            rng: The draws.
+            task: The task; an ensemble in its ``companions`` is reused.
+            rng: The random streams.
 
         Returns:
-            The ensemble as personal state. Certificate ``exact``, ``heuristic`` where
-            the budget was spent before every stage was trained; a later call goes on.
+            An outcome with the ensemble as personal state. The certificate is
+            ``exact``, or ``heuristic`` if the budget ran out before every stage was
+            trained; a later call resumes.
         """
         same = unchanged(self, task)
         if same is not None:
@@ -111,22 +113,22 @@ class Sisa:
         return self._trained(task, rng, task.retain, task.retain_rows)
 
     def train(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
-        """Train the ensemble on all of a task's rows, before anything is forgotten.
+        """Train the ensemble on all samples of a task, before any unlearning.
 
         Args:
-            task: Its forgotten rows are used like the others.
-            rng: The draws.
+            task: The task; its forget set is trained on too.
+            rng: The random streams.
 
         Returns:
             The ensemble as personal state; no certificate.
 
         Raises:
-            MissingInputError: If the task hides rows.
+            MissingInputError: If the task hides samples.
         """
         if task.forget is None or task.retain is None or task.fresh is None:
             raise MissingInputError(
-                "task: must show all rows and a fresh start for Sisa.train, got "
-                f"{', '.join(sorted(task.parts()))}; use local_task(run, request)"
+                "task: must provide all samples and fresh parameters for Sisa.train, "
+                f"got {', '.join(sorted(task.parts()))}; use local_task(run, request)"
             )
         places = np.concatenate([task.forget_rows, task.retain_rows])
         order = np.argsort(places)
@@ -145,7 +147,7 @@ class Sisa:
         data: TensorBatch,
         places: NDArray[np.int64],
     ) -> LocalOutcome:
-        """Train all stages that have not seen exactly the given rows."""
+        """Train all stages that have not seen exactly the given samples."""
         states, done = self._taken_up(task, rng, places)
         before = int(done.sum())
         work = LocalWork(task, rng, params=states[0, 0])
@@ -193,16 +195,17 @@ class Sisa:
     def _deal(
         self, places: NDArray[np.int64]
     ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-        """Return the shard and the slice of every place."""
+        """Return the shard and the slice of every sample index."""
         return places % self.shards, places // self.shards % self.slices
 
     def _taken_up(
         self, task: LocalTask[TensorBatch], rng: RngTree, places: NDArray[np.int64]
     ) -> tuple[Tensor, Tensor]:
-        """Return every member's states that rows outside ``places`` never entered.
+        """Return the checkpoints that depend on no sample outside ``places``.
 
-        - returns: States before every stage and after the last, ``(S, R + 1, P)``,
-          zeros where there is none; number of stages done, ``(S,)``.
+        Returns:
+            The states before every stage and after the last, ``(S, R + 1, P)``, zero
+            where there is none; and the number of completed stages, ``(S,)``.
         """
         if not self._fits(task):
             assert task.fresh is not None
@@ -215,13 +218,13 @@ class Sisa:
         known = task.companions["sisa-rows"].numpy()
         for s, j in zip(*self._deal(np.setxor1d(known, places)), strict=True):
             done[s] = min(int(done[s]), int(j))
-        for s in range(self.shards):  # later states saw rows that are gone
+        for s in range(self.shards):  # later states saw removed samples
             states[s, int(done[s]) + 1 :] = 0
         return states, done
 
     def _fits(self, task: LocalTask[TensorBatch]) -> bool:
-        """Tell whether the companions have an ensemble of these fields and model."""
-        kept = task.companions  # from a file, it may be: nothing is taken for granted
+        """Return whether the stored ensemble matches these settings and the model."""
+        kept = task.companions  # may come from a file, so validate everything
         if not {"sisa-states", "sisa-done", "sisa-rows", "sisa-fields"} <= set(kept):
             return False
         states, done, rows = (kept[f"sisa-{n}"] for n in ("states", "done", "rows"))
@@ -238,7 +241,7 @@ class Sisa:
         )
 
     def _fingerprint(self) -> Tensor:
-        """Return a number that tells these fields from others, shape ``(1,)``."""
+        """Return a hash of the hyperparameters, shape ``(1,)``."""
         digest = sha256(repr(self).encode()).digest()
         return torch.tensor([int.from_bytes(digest[:8], signed=True)])
 
@@ -246,9 +249,9 @@ class Sisa:
         assumptions = [
             Assumption(
                 name="training data",
-                value="retained rows only",
+                value="retain set only",
                 source="proven",
-                note="every stage that a row took part in is trained again without it",
+                note="every stage that used a forget sample is retrained without it",
             )
         ]
         if int(done.min()) < self.slices:
@@ -266,16 +269,16 @@ class Sisa:
 
 
 def _order(draws: RngTree, epoch: int) -> torch.Generator:
-    """Return the draws of one pass of a stage; no request has a part in them."""
+    """Return the generator of one epoch's order, independent of the request."""
     return draws.torch("method", round=epoch)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class SisaEnsemble:
-    """The members of a SISA ensemble and what they say together.
+    """The members of a SISA ensemble and their aggregated predictions.
 
     Attributes:
-        model: What every member is.
+        model: The architecture of every member.
         members: Parameters, shape ``(S, P)``.
     """
 
@@ -296,19 +299,13 @@ class SisaEnsemble:
     def mean(self, inputs: Tensor) -> Tensor:
         """Return the members' mean prediction.
 
-        - inputs: Shape ``(B, ...)``.
-        - returns: Mean class probabilities ``(B, C)``; mean outputs ``(B,)`` of a
-          regression.
+        It is class probabilities ``(B, C)``, or outputs ``(B,)`` for a regression.
         """
         outputs = self.model.predict_all(self.members, inputs)
         return (outputs.softmax(dim=2) if outputs.ndim == 3 else outputs).mean(dim=0)
 
     def vote(self, inputs: Tensor) -> Tensor:
-        """Return the share of members that name each class, ``(B, C)``.
-
-        - inputs: Shape ``(B, ...)``.
-        - returns: Shares; a tie goes to the smaller class where ``argmax`` is taken.
-        """
+        """Return the fraction of members that predict each class, ``(B, C)``."""
         outputs = self.model.predict_all(self.members, inputs)
         named = functional.one_hot(outputs.argmax(dim=2), outputs.shape[2])
         return named.to(self.members).mean(dim=0)

@@ -1,17 +1,17 @@
-"""Selective synaptic dampening: shrink the weights that matter to what goes.
+"""Selective synaptic dampening: shrink the weights important to the forget set.
 
-Foster, Schoepf and Brintrup (2024), *Fast machine unlearning without retraining
-through selective synaptic dampening* [code]. With importances I (the mean over rows
-of squared gradients) of all rows D and of the forgotten ones f, every weight with
-``I_f > alpha I_D`` is multiplied by ``min(lambda I_D / I_f, 1)``; nothing is trained.
+Foster, Schoepf and Brintrup (2024), *Fast machine unlearning without retraining through
+selective synaptic dampening* [code]. Let I be the importance (the mean squared
+per-sample gradient) on all samples D and on the forget set f. Every weight with ``I_f >
+alpha I_D`` is multiplied by ``min(lambda I_D / I_f, 1)``; nothing is trained.
 
-Since I_D is a mean over all n rows, the m forgotten ones included,
-``I_f / I_D <= n / m``: alpha at or above n / m selects nothing. The published
-alpha 10, lambda 1 is for classes that are a hundredth of the data; our default of 5
-leaves room for a tenth. On a model that fits all its rows the retained rows' gradients
-vanish and every weight comes near that bound, so that the whole model is dampened
-(digits, 10 % mislabelled: retained accuracy falls from 100 to 17 %); a lambda of 8
-holds it there, and forgets little.
+Since I_D is a mean over all n samples, including the m to forget, ``I_f / I_D <= n /
+m``, and an alpha at or above n / m selects nothing. The published alpha 10, lambda 1 is
+for classes that are a hundredth of the data; the default of 5 allows for a tenth. If
+the model fits all its samples, the retain gradients vanish and every weight approaches
+that bound, so the entire model is dampened (digits, 10 % mislabelled: retain accuracy
+falls from 100 to 17 %). A lambda of 8 preserves the accuracy there, but unlearns
+little.
 """
 
 from dataclasses import dataclass
@@ -37,11 +37,11 @@ from dfl_unlearn.unlearning.one_model.work import LocalWork
 @methods.register("ssd")
 @dataclass(frozen=True, kw_only=True)
 class Ssd:
-    """Dampen the weights that matter more to forgotten rows than to all; no claim.
+    """Dampen the weights that matter mostly to the forget set; no guarantee.
 
     Attributes:
-        alpha: A weight is dampened where the forgotten rows' importance is more than
-            this times that of all rows.
+        alpha: A weight is dampened if its importance on the forget set exceeds
+            ``alpha`` times that on all samples.
         dampening: lambda; smaller dampens more.
     """
 
@@ -53,7 +53,7 @@ class Ssd:
     )
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
         validate.number(alpha=self.alpha, above=0, error=wrong)
         validate.number(dampening=self.dampening, above=0, error=wrong)
@@ -79,7 +79,7 @@ class Ssd:
         if self.alpha >= n / m:
             notes.append(
                 f"alpha {self.alpha:g} selects nothing: the importance of {m} of {n} "
-                f"rows is at most {n / m:.3g} times that of all"
+                f"samples is at most {n / m:.3g} times that of all"
             )
         return work.outcome(
             params=task.params * factor.to(task.params),

@@ -1,1 +1,1 @@
-"""The bench for methods that make a single model forget."""
+"""Shared infrastructure of single-model unlearning methods."""

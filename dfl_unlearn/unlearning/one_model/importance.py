@@ -1,4 +1,4 @@
-"""What single rows' gradients say about each weight, counted, within a budget."""
+"""Weight importance from per-sample gradients, computed within a budget."""
 
 import torch
 from torch import Tensor
@@ -9,29 +9,26 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.unlearning.one_model.work import LocalWork
 
-CUT = (
-    "the budget was spent in preparation, before anything was known: nothing was "
-    "changed"
-)
+CUT = "the budget was spent during preparation: nothing was changed"
 
 
 def mean_squared_gradients(
     work: LocalWork, data: TensorBatch, *, labels: Labels = "data"
 ) -> Tensor | None:
-    """Return the mean over rows of the squared gradients of single rows.
+    """Return the mean squared per-sample gradient of the data term.
 
-    - work: Where; its count and budget are used.
-    - labels: ``data``: a row's own label; ``model``: the expectation over labels drawn
-      from the model, exact, one gradient per class and row.
-    - returns: The data term's diagonal, shape ``(P,)`` float64; None where the budget
-      was spent before the last row.
+    ``labels="data"`` uses the true labels. ``"model"`` takes the exact expectation over
+    labels drawn from the model, at one gradient per class and sample.
+
+    Returns:
+        Shape ``(P,)`` float64; None if the budget of ``work`` ran out first.
     """
     model, theta = work.model, work.params.double()
     if labels == "model" and model.loss_name == "custom":
         raise UnsupportedModelError(
-            "loss: must be a known one where labels are drawn from the model, got a "
-            "function of your own; name it, or use a method that reads labels, such as "
-            "ssd"
+            "loss: must be a built-in one where labels are drawn from the model, got "
+            "a custom function; use a named loss, or a method that reads labels, "
+            "such as ssd"
         )
     per_sample = PerSample(model, theta)
     total = torch.zeros_like(theta)

@@ -1,7 +1,7 @@
-"""What a method for one model takes and gives, and the registry it joins.
+"""The interface and registry of single-model unlearning methods.
 
-The same call serves a peer of a network and a single model; see ``at_peer/at_peer``
-for the first and ``local_tasks`` for both.
+The same call works for a peer in a network and for a standalone model; see
+``at_peer/at_peer`` for the first and ``local_tasks`` for both.
 """
 
 from collections.abc import Callable, Mapping
@@ -52,13 +52,13 @@ M = TypeVar("M")
 
 @dataclass(frozen=True, kw_only=True)
 class Budget:
-    """Limits on what a method may do; the first one that is hit stops it.
+    """Compute limits of a method; the first one that is reached stops it.
 
-    A method stops after the step that reaches a limit, and returns what it has.
+    A method stops after the step that reaches a limit, and returns its current result.
 
     Attributes:
         max_steps: Optimizer steps.
-        max_epochs: Passes of the method's outer loop.
+        max_epochs: Epochs of the method's outer loop.
         max_seconds: Elapsed time; makes a result depend on the machine.
         max_sample_gradients: Per-sample gradients, preprocessing included.
     """
@@ -69,7 +69,7 @@ class Budget:
     max_sample_gradients: int | None = None
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         for name in ("max_steps", "max_epochs", "max_sample_gradients"):
             if getattr(self, name) is not None:
                 validate.integer(at_least=0, **{name: getattr(self, name)})
@@ -79,27 +79,28 @@ class Budget:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class LocalTask(Generic[Data]):
-    """One model and what is to be forgotten of its data; nothing in it is written to.
+    """The read-only input of a method: one model, its forget set and its retain set.
 
     Attributes:
         model: The model.
         params: Its parameters, shape ``(P,)``.
-        forget: Rows that go, or None where they may not be seen.
-        retain: Rows that stay, or None where they may not be seen; may be empty.
-        forget_rows: Places of the first in the data of training, ascending, ``(m,)``.
-        retain_rows: Places of the second, shape ``(n - m,)``.
-        request: What was asked for.
-        peer: Whose model it is.
+        forget: The forget set, or None if the method may not see it.
+        retain: The retain set, possibly empty, or None if the method may not see it.
+        forget_rows: Indices of the forget set in the training data, ascending,
+            ``(m,)``.
+        retain_rows: Indices of the retain set, shape ``(n - m,)``.
+        request: The forget request.
+        peer: The peer that owns the model.
         num_classes: 0 for a regression.
-        history: What training left, or None.
+        history: The recorded training history, or None.
         fresh: Draws new initial parameters ``(P,)``, or None.
-        budget: Limits.
+        budget: Compute limits.
         companions: Personal state from earlier outcomes, by name.
-        ledger: Where a method that adds noise writes it down first.
-        conditions: What every claim about this data rests on, whatever the method.
-        allowed: Parts that the method may look at; see ``only``.
-        elsewhere: Whether the rows that go are another peer's, so that a method works
-            though none of its peer's own go.
+        ledger: The ledger in which a method records noise before adding it.
+        conditions: Assumptions of every guarantee about these data, for any method.
+        allowed: Parts that the method may access; see ``only``.
+        elsewhere: Whether the forget set belongs to another peer, so that the method
+            runs although the local forget set is empty.
     """
 
     model: FlatModel
@@ -122,16 +123,16 @@ class LocalTask(Generic[Data]):
 
     @property
     def forget_size(self) -> int:
-        """Number m of rows that go."""
+        """Size m of the forget set."""
         return len(self.forget_rows)
 
     @property
     def retain_size(self) -> int:
-        """Number of rows that stay."""
+        """Size of the retain set."""
         return len(self.retain_rows)
 
     def parts(self) -> frozenset[TaskPart]:
-        """Return what the task has to offer, of the allowed parts."""
+        """Return the allowed parts that the task provides."""
         there: set[TaskPart] = {"class_count"} if self.num_classes else set()
         if self.forget is not None:
             there |= {"forget_inputs", "forget_labels"}
@@ -145,9 +146,9 @@ class LocalTask(Generic[Data]):
 
 
 def untrained_params(task: LocalTask[TensorBatch], rng: RngTree) -> Tensor:
-    """Return random parameters, also where training began with a trained module.
+    """Return random parameters, even if training began from a pretrained module.
 
-    - returns: Shape ``(P,)``, of the task's type.
+    They have shape ``(P,)`` and the task's dtype.
     """
     assert task.fresh is not None
     trained = task.model.start is not None
@@ -158,15 +159,14 @@ def untrained_params(task: LocalTask[TensorBatch], rng: RngTree) -> Tensor:
 def only(
     task: LocalTask[TensorBatch], uses: frozenset[TaskPart]
 ) -> LocalTask[TensorBatch]:
-    """Return the task as a method that says what it uses may see it.
+    """Restrict a task to the parts that a method declares in ``uses``.
 
     Args:
         task: The task.
         uses: The method's ``uses``.
 
     Returns:
-        A task without other parts; labels that are not to be seen are -1 (NaN in a
-        regression).
+        A task without the other parts; hidden labels are -1 (NaN in a regression).
     """
     allowed = task.allowed & uses
 
@@ -190,20 +190,18 @@ def only(
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class LocalOutcome:
-    """What a method gives back.
+    """The result of a single-model unlearning method.
 
     Attributes:
         params: New parameters, shape ``(P,)``, of the task's type.
-        certificate: The claim, or None where the method makes none.
-        cost: What it took.
-        model: The task's model, or another one where layers were added; None is the
-            task's.
+        certificate: The certificate, or None if the method gives no guarantee.
+        cost: The computational cost.
+        model: A new model if layers were added; None means the task's model.
         personal: Tensors that stay with the peer, by name.
         trace: Name -> values per step or epoch.
-        info: For readers only.
+        info: Diagnostic values for display.
         notes: Sentences for the report.
-        evidence: What was measured on the forgotten rows behind the certificate, or
-            None.
+        evidence: The values measured on the forget set for the certificate, or None.
     """
 
     params: Tensor
@@ -218,13 +216,13 @@ class LocalOutcome:
 
 
 class UnlearningMethod(Protocol[Data]):
-    """Acts on one model: the same call for a single model and at a peer.
+    """An unlearning method for one model, standalone or at a peer.
 
-    A method may also have the class attributes ``needs`` (parts of the training
-    record), ``uses`` (parts of the task that it reads), ``kinds`` (requests it serves;
-    all by default), ``data_types`` (``TensorBatch`` by default), ``claim`` (what its
-    certificate can be at best) and ``keeps`` (names of the personal state that stands
-    in for ``needs`` at later requests). Where fields decide, they are properties.
+    Optional class attributes are ``needs`` (required parts of the training record),
+    ``uses`` (parts of the task that it reads), ``kinds`` (supported request kinds; all
+    by default), ``data_types`` (``TensorBatch`` by default), ``claim`` (the best status
+    of its certificate) and ``keeps`` (names of the personal state that replaces
+    ``needs`` in later requests). Those that depend on hyperparameters are properties.
     """
 
     def unlearn(self, task: LocalTask[Data], rng: RngTree) -> LocalOutcome:
@@ -245,12 +243,12 @@ methods: Registry[UnlearningMethod[TensorBatch]] = Registry(
 
 
 def takes_rows(method: object) -> bool:
-    """Tell whether a method works on rows; others are for graphs, see ``graph``."""
+    """Return whether a method works on samples rather than graphs (``graph``)."""
     return TensorBatch in getattr(method, "data_types", (TensorBatch,))
 
 
 def row_methods() -> tuple[str, ...]:
-    """Return the names of the registered methods that work on rows of any kind."""
+    """Return the names of the registered methods that work on any kind of sample."""
     return tuple(
         name
         for name in methods
@@ -259,22 +257,22 @@ def row_methods() -> tuple[str, ...]:
 
 
 def takes_texts(method: object) -> bool:
-    """Tell whether a method, or its class, works on rows that stand for texts."""
+    """Return whether a method, or its class, works on text documents."""
     uses = getattr(method, "uses", ())
     return isinstance(uses, frozenset) and "texts" in uses
 
 
 def uses_of(method: object) -> frozenset[TaskPart]:
-    """Return the parts of a task that a method says it reads."""
+    """Return the parts of a task that a method declares it reads."""
     uses: frozenset[TaskPart] = getattr(method, "uses", frozenset())
     return uses
 
 
 def kinds_of(method: object) -> frozenset[ForgetKind]:
-    """Return the requests that a method can serve at a peer.
+    """Return the request kinds that a method supports at a peer.
 
-    A peer that gives up all its rows has no retained ones, so that a method which reads
-    those serves no whole peer.
+    A peer that unlearns all its samples has no retain set, so a method that needs one
+    does not support ``peer`` requests.
     """
     every: frozenset[ForgetKind] = frozenset(get_args(RowKind))
     said: frozenset[ForgetKind] = getattr(method, "kinds", every)
@@ -282,7 +280,7 @@ def kinds_of(method: object) -> frozenset[ForgetKind]:
 
 
 def why_not(method: object, kind: ForgetKind) -> str:
-    """Return why a method does not serve a kind of request, and what to do."""
+    """Explain why a method does not support a request kind, with a remedy."""
     name, others = methods.name_of(method), "such as fine-tune"
     if kind == "peer":
         others = "such as gradient-ascent, or retrain the network"
@@ -290,12 +288,13 @@ def why_not(method: object, kind: ForgetKind) -> str:
         if kinds_of(method) == {"class"}:
             return (
                 f"{name} unlearns a class: ask for one (--class C, "
-                f"ForgetRequest.class_), or use a method that serves {kind}, {others}"
+                f"ForgetRequest.class_), or use a method that supports {kind}, "
+                f"{others}"
             )
-        return f"use a method that serves {kind}, {others}"
+        return f"use a method that supports {kind}, {others}"
     return (
-        f"{name} needs retained rows and a peer that gives up all has none: use a "
-        f"method that needs none, {others}"
+        f"{name} needs a retain set, and a peer that unlearns all its samples has "
+        f"none: use a method that needs none, {others}"
     )
 
 
@@ -304,7 +303,7 @@ def named(method: M | str, field: str) -> "M | UnlearningMethod[TensorBatch]":
 
     Args:
         method: A method or a name.
-        field: The field that holds it, for the message.
+        field: Name of the setting, for the error message.
 
     Returns:
         The method.
@@ -322,7 +321,7 @@ def named(method: M | str, field: str) -> "M | UnlearningMethod[TensorBatch]":
 
 
 def check_model(method: object, model: FlatModel, num_classes: int) -> None:
-    """Refuse a model that lacks what a method uses, whatever training gives.
+    """Check before training that a model has what a method uses.
 
     Args:
         method: The method.
@@ -345,7 +344,7 @@ def check_model(method: object, model: FlatModel, num_classes: int) -> None:
 
 
 def _model_parts(model: FlatModel) -> frozenset[TaskPart]:
-    """Return what a model offers to a method by itself."""
+    """Return the task parts that the model itself provides."""
     there: set[TaskPart] = set()
     if model.feature_layer is not None:
         there.add("features")
@@ -355,7 +354,7 @@ def _model_parts(model: FlatModel) -> frozenset[TaskPart]:
 
 
 def check_task(method: object, task: LocalTask[TensorBatch]) -> None:
-    """Refuse a task that lacks what a method uses, before anything is computed.
+    """Check, before any computation, that a task has what a method uses.
 
     Args:
         method: The method.
@@ -363,8 +362,8 @@ def check_task(method: object, task: LocalTask[TensorBatch]) -> None:
 
     Raises:
         MissingInputError: Naming what is missing.
-        UnsupportedRequestError: If the method does not serve the kind of request, or
-            the request keeps the old divisor.
+        UnsupportedRequestError: If the method does not support the request kind, or the
+            request's normalization is not ``local_mean``.
         InvalidArgumentError: If parameters and model do not fit.
     """
     name = methods.name_of(method)
@@ -376,14 +375,14 @@ def check_task(method: object, task: LocalTask[TensorBatch]) -> None:
     kinds = getattr(method, "kinds", None)
     if kinds is not None and task.request.kind not in kinds:
         raise UnsupportedRequestError(
-            f"request: {name} serves {', '.join(sorted(kinds))}, got kind "
+            f"request: {name} supports {', '.join(sorted(kinds))}, got kind "
             f"{task.request.kind!r}; {why_not(method, task.request.kind)}"
         )
     if task.request.normalization != "local_mean":
         raise UnsupportedRequestError(
             f"normalization: must be 'local_mean' for {name}, got "
-            f"{task.request.normalization!r}; methods for one model train on the mean "
-            "over what is left"
+            f"{task.request.normalization!r}; single-model methods train on the mean "
+            "over the retain set"
         )
     missing = uses_of(method) - task.parts()
     if missing:
@@ -395,7 +394,7 @@ def check_task(method: object, task: LocalTask[TensorBatch]) -> None:
 
 
 def _remedy(missing: frozenset[TaskPart]) -> str:
-    """Return what to do about the first missing part."""
+    """Return the remedy for the first missing part."""
     remedies: dict[TaskPart, str] = {
         "retain_inputs": "use a method that needs no retained data, such as "
         "gradient-ascent, or retrain the network",
@@ -404,8 +403,8 @@ def _remedy(missing: frozenset[TaskPart]) -> str:
         "history": "train the model here, with record=RecordPlan.for_protocols(method)",
         "features": "name a layer by FlatModel.from_module(..., feature_layer=...), or "
         "use a model with a hidden layer",
-        "texts": "use a method for any rows, or train a model of dfl_unlearn.language",
-        "class_count": "use a method that serves a regression",
+        "texts": "use a general method, or train a model of dfl_unlearn.language",
+        "class_count": "use a method that supports regression",
         "fresh_start": "give the task fresh=model.init",
     }
     for part, remedy in remedies.items():
@@ -415,14 +414,15 @@ def _remedy(missing: frozenset[TaskPart]) -> str:
 
 
 def unchanged(method: object, task: LocalTask[TensorBatch]) -> LocalOutcome | None:
-    """Check a task; return a method's outcome where there is nothing to forget.
+    """Validate a task, or return the trivial outcome if its forget set is empty.
 
     Args:
         method: The method; its task is checked unless there is nothing to forget.
         task: The task.
 
     Returns:
-        An exact copy at no cost, certificate ``exact``; None where there is work.
+        An exact copy at no cost, with an ``exact`` certificate; None if there is
+        something to unlearn.
     """
     if task.forget_size or task.elsewhere:
         check_task(method, task)
@@ -436,7 +436,7 @@ def unchanged(method: object, task: LocalTask[TensorBatch]) -> LocalOutcome | No
                 name="forgotten rows",
                 value="none at this peer",
                 source="proven",
-                note="the model is the one that was there before",
+                note="the model is unchanged",
             ),
         ),
         cost=Cost(),
@@ -451,10 +451,10 @@ def exact_certificate(
     Args:
         name: Registered name of the method.
         task: The task.
-        *assumptions: What it rests on, beside the task's conditions.
+        *assumptions: Its assumptions, in addition to the task's conditions.
 
     Returns:
-        ``exact`` where all of them hold.
+        A certificate that is ``exact`` if all of them hold.
     """
     return certify(
         method=name,

@@ -1,4 +1,4 @@
-"""Optimizers of local methods, on one flat vector; torch does the arithmetic."""
+"""Optimizer settings of single-model methods, applied by torch to one flat vector."""
 
 from dataclasses import dataclass
 from typing import Literal
@@ -14,16 +14,16 @@ OptimizerKind = Literal["sgd", "adam", "adamw"]
 
 @dataclass(frozen=True, kw_only=True)
 class LocalOptimizer:
-    """What optimizer takes a method's steps.
+    """The optimizer of an unlearning method.
 
     Attributes:
         kind: ``sgd``, ``adam`` (decay added to the gradient) or ``adamw`` (decay of
             the parameters).
         learning_rate: Step size > 0.
-        momentum: Of ``sgd``, without dampening, in [0, 1).
+        momentum: Momentum of ``sgd``, without dampening, in [0, 1).
         weight_decay: >= 0.
-        betas: Of the other two.
-        eps: Of the other two.
+        betas: Moment decay rates of ``adam`` and ``adamw``.
+        eps: Denominator offset of ``adam`` and ``adamw``.
     """
 
     kind: OptimizerKind = "sgd"
@@ -34,7 +34,7 @@ class LocalOptimizer:
     eps: float = 1e-8
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
         validate.one_of(("sgd", "adam", "adamw"), kind=self.kind)
         validate.number(learning_rate=self.learning_rate, above=0, error=wrong)
@@ -50,8 +50,9 @@ class LocalOptimizer:
 
         Args:
             flat: The leaf.
-            fused: Whether Adam goes through the parameters once and not eight times: a
-                step on a million takes an eighth of the time. Last digits differ.
+            fused: Use fused Adam, which makes one pass over the parameters instead of
+                eight. It is eight times as fast on a million parameters; the last
+                digits differ.
         """
         if self.kind == "sgd":
             return torch.optim.SGD(
@@ -71,18 +72,18 @@ class LocalOptimizer:
         )
 
     def state_floats(self, size: int) -> int:
-        """Return the numbers it keeps for ``size`` parameters."""
+        """Return the size of the optimizer state for ``size`` parameters."""
         if self.kind == "sgd":
             return size if self.momentum else 0
         return 2 * size
 
 
 def check_passes(*, epochs: object, batch_size: object, optimizer: object) -> None:
-    """Check the fields of a method that goes through rows in passes.
+    """Validate the hyperparameters of a method that trains in epochs.
 
     Args:
         epochs: An integer >= 1.
-        batch_size: An integer >= 1, or None for all rows.
+        batch_size: An integer >= 1, or None for the full batch.
         optimizer: A ``LocalOptimizer``.
     """
     wrong = InvalidHyperparameterError

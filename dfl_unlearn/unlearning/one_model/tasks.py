@@ -1,4 +1,4 @@
-"""One peer's task, made from a trained run: what that peer may see, no more."""
+"""Construction of one peer's ``LocalTask`` from a trained run."""
 
 import numpy as np
 import torch
@@ -23,15 +23,17 @@ def local_task(
     budget: Budget | None = None,
     ledger: PrivacyLedger | None = None,
 ) -> LocalTask[TensorBatch]:
-    """Return what one peer brings to a method: its model, its rows, its own past.
+    """Return one peer's task: its model, its samples and its training history.
 
-    Never a neighbour's rows. Of a network of one peer this is the centralized task.
+    It never includes a neighbour's samples. With one peer it is the centralized task.
 
-    - request: What goes; it is resolved first.
-    - peer: Whose task; None is the requester's. Another peer than an owner has nothing
-      to forget.
-    - ledger: Where noise is written down first; None is a fork of the run's.
-    - returns: The task; ``history`` is None where the run has no record.
+    Args:
+        run: The trained run; without a record, the task's ``history`` is None.
+        request: The forget request; it is resolved first.
+        peer: The peer; None is the requester. A peer that owns none of the requested
+            samples has an empty forget set.
+        budget: Compute limits; None for no limits.
+        ledger: Records noise before it is added; None forks the run's ledger.
     """
     request = run.resolved(request)
     peer = request.requester if peer is None else peer

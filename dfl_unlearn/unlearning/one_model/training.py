@@ -1,9 +1,9 @@
-"""Training one model from its start: as its history says, or by a recipe of one's own.
+"""Training one model from scratch, from its recorded history or a custom recipe.
 
-The recorded training is repeated step by step: the same learning rates, momentum and
-decay, the same places in every batch, of which forgotten ones stay empty. A batch is
-the mean over the rows that are left in it; one that is left empty still takes its step
-of momentum and decay, as in the engine.
+Recorded training is replayed step by step, with the same learning rates, momentum,
+weight decay and batch positions; the positions of forget samples stay empty. The loss
+is the mean over the remaining samples of a batch. An empty batch still applies momentum
+and weight decay, as in the engine.
 """
 
 import math
@@ -26,13 +26,14 @@ from dfl_unlearn.unlearning.one_model.work import LocalWork
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingRecipe:
-    """How a model is trained from its start where no record says so.
+    """Settings for training a model from scratch without a recorded history.
 
     Attributes:
-        epochs: Passes over the rows.
-        batch_size: Rows per step; None is all of them.
-        optimizer: What takes the steps.
-        lr_schedule: ``constant``, or ``cosine``: falls to almost 0 in the last pass.
+        epochs: Number of epochs.
+        batch_size: Samples per step; None is the full batch.
+        optimizer: The optimizer.
+        lr_schedule: ``constant``, or ``cosine``, which decays to almost 0 in the last
+            epoch.
     """
 
     epochs: int = 60
@@ -43,14 +44,14 @@ class TrainingRecipe:
     lr_schedule: Literal["constant", "cosine"] = "cosine"
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         check_passes(
             epochs=self.epochs, batch_size=self.batch_size, optimizer=self.optimizer
         )
         validate.one_of(("constant", "cosine"), lr_schedule=self.lr_schedule)
 
     def rate(self, epoch: int, epochs: int) -> float:
-        """Return the learning rate of one of ``epochs`` passes."""
+        """Return the learning rate of one epoch out of ``epochs``."""
         rate = self.optimizer.learning_rate
         if self.lr_schedule == "cosine":
             rate *= 0.5 * (1 + math.cos(math.pi * epoch / epochs))
@@ -67,19 +68,19 @@ def train(
     passes: Iterator[int],
     order: Callable[[int], torch.Generator],
 ) -> bool:
-    """Go through rows for some epochs from where the parameters are.
+    """Train for some epochs, starting from the current parameters.
 
     Args:
-        work: The parameters on their way.
-        optimizer: From ``work.optimizer``, with what it remembers.
+        work: The model state.
+        optimizer: From ``work.optimizer``; its state is kept.
         recipe: Batch size and learning rates.
-        data: The rows; there may be none.
-        epochs: Passes, also of the schedule.
-        passes: ``work.epochs(...)``, one entry per pass that the budget allows.
-        order: Gives the draws of a pass's order.
+        data: The samples; may be empty.
+        epochs: Number of epochs, also the length of the schedule.
+        passes: ``work.epochs(...)``, one entry per epoch that the budget allows.
+        order: Maps an epoch to the generator that shuffles it.
 
     Returns:
-        Whether all of it was done; False where the budget was spent before.
+        Whether training finished before the budget ran out.
     """
     for epoch in range(epochs):
         if next(passes, None) is None:
@@ -106,28 +107,28 @@ def repeat_training(
     *,
     first: int = 0,
 ) -> bool:
-    """Take the recorded steps on the retained rows, from where the parameters are.
+    """Replay the recorded training steps on the retain set.
 
     Args:
-        work: The parameters on their way, where training was before step ``first``.
-        history: What training left.
-        batch_rows: Step -> places of its batch among the rows that training began
-            with; those of rows that are gone stay empty.
-        first: The step to begin with; momentum begins anew there.
+        work: The model state, at the parameters before step ``first``.
+        history: The recorded training history.
+        batch_rows: Maps a step to its batch, as indices into the original training set;
+            removed samples are skipped.
+        first: The first step; momentum restarts there.
 
     Returns:
-        Whether all of it was done; False where the budget was spent before.
+        Whether training finished before the budget ran out.
 
     Raises:
-        UnsupportedRequestError: If training was by another optimizer than sgd.
+        UnsupportedRequestError: If training did not use sgd.
     """
     task = work.task
     assert task.retain is not None
     if history.optimizer != "sgd":
         raise UnsupportedRequestError(
-            "training: must be by sgd for its steps to be taken again, got "
-            f"{history.optimizer}; train with sgd, or give the method a recipe of its "
-            "own where it has one"
+            "training: must be by sgd for its steps to be replayed, got "
+            f"{history.optimizer}; train with sgd, or pass the method a recipe if it "
+            "takes one"
         )
     at = np.full(history.samples, -1, dtype=np.int64)
     at[task.retain_rows] = np.arange(task.retain_size)
@@ -154,22 +155,22 @@ def repeat_training(
 
 
 def steps_per_epoch(history: LocalHistory) -> int:
-    """Return how many recorded steps go once through all rows."""
+    """Return the number of recorded steps per epoch."""
     return -(-history.samples // (history.batch_size or history.samples))
 
 
 def recorded_gradient(
     work: LocalWork, batch: TensorBatch, clip_norm: float | None
 ) -> Tensor:
-    """Return the gradient of training's objective on a batch, ``(P,)``.
+    """Return the gradient of the training objective on a batch, ``(P,)``.
 
     Args:
-        work: The parameters.
-        batch: What is left of a batch; none is the l2 term alone.
+        work: The model state.
+        batch: The remaining samples of a batch; if empty, only the l2 term counts.
         clip_norm: Bound on every sample's gradient of the data term, or None.
 
     Returns:
-        Mean over the rows, each clipped, plus the l2 term.
+        The mean of the clipped per-sample gradients, plus the l2 term.
     """
     if len(batch) and clip_norm is None:
         return work.gradient(work.objective(batch), len(batch))

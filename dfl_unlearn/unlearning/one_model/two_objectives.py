@@ -1,10 +1,10 @@
-"""Methods with two objectives, and the one loop that alternates their steps.
+"""The training loop shared by methods with a forget and a retain objective.
 
-Such a method lowers a loss of the forgotten rows and a loss of the retained rows in
-turn, **forget first, then retain** (DualOptim, arXiv 2504.15827, algorithm 1).
-It declares the two as ``Objectives``; the loop takes the steps, counts them, honours
-masks and the budget, and does not care whether both kinds of steps share an optimizer
-(``with_one_optimizer``) or have one each (``methods/dual_optim``).
+Such a method alternates between a forget loss and a retain loss, **forget first, then
+retain** (DualOptim, arXiv 2504.15827, algorithm 1). It declares both as ``Objectives``.
+The loop takes and counts the steps and applies masks and the budget, whether the two
+kinds of steps share an optimizer (``with_one_optimizer``) or have one each
+(``methods/dual_optim``).
 """
 
 import itertools
@@ -34,11 +34,11 @@ FORGET_ORDER = 1
 
 @dataclass(frozen=True, kw_only=True)
 class Passes:
-    """Every epoch is a pass over the forgotten rows, then one over the retained.
+    """Schedule with a pass over the forget set, then the retain set, in each epoch.
 
     Attributes:
-        epochs: How many.
-        forget_epochs: How many of the first ones have a forget pass; None is all.
+        epochs: Number of epochs.
+        forget_epochs: Number of initial epochs with a forget pass; None means all.
     """
 
     epochs: int
@@ -47,12 +47,12 @@ class Passes:
 
 @dataclass(frozen=True, kw_only=True)
 class Turns:
-    """Every iteration is a retain step, some have a forget step before it.
+    """Schedule of retain steps, some of which are preceded by a forget step.
 
-    An epoch is a pass over the retained rows; the forgotten rows are cycled.
+    An epoch is a pass over the retain set; the forget set is cycled.
 
     Attributes:
-        iterations: How many.
+        iterations: Number of retain steps.
         forget_every: A forget step comes before iterations 0, k, 2k, ...
     """
 
@@ -62,26 +62,26 @@ class Turns:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Objectives:
-    """What a method's steps make smaller, and in which order it takes them.
+    """The forget and retain losses of a method, and the order of their steps.
 
     Attributes:
-        forget: Pass -> the forgotten rows as that pass sees them.
-        retain: The rows of retain steps.
-        forget_loss: Of a batch and the progress in [0, 1) of the whole method.
-        retain_loss: Of a batch.
+        forget: Maps the index of a pass to its (possibly relabelled) forget set.
+        retain: The samples of retain steps.
+        forget_loss: Function of a batch and the overall progress in [0, 1).
+        retain_loss: Function of a batch.
         schedule: The order of steps.
-        batch_size: Rows per retain step; None is all of them.
-        forget_batch_size: Rows per forget step; None is all of them.
-        forget_learning_rate: Of forget steps where both kinds share one optimizer;
-            None is the optimizer's.
-        lr_schedule: ``cosine`` lets both rates fall to 0 with the progress.
+        batch_size: Samples per retain step; None is the full batch.
+        forget_batch_size: Samples per forget step; None is the full batch.
+        forget_learning_rate: Learning rate of forget steps with a shared optimizer;
+            None uses the optimizer's.
+        lr_schedule: ``cosine`` decays both learning rates to 0.
         clip_norm: Bound on the gradient's norm in forget steps.
         forget_mask: Gradients of forget steps are 0 outside it, bool ``(P,)``; retain
             steps move every weight. (``LocalWork.mask`` freezes weights in both.)
         joint: Add both gradients and take one step, counted as a retain step.
         after_epoch: Called after every epoch.
-        finish: Called once after the last; may move the parameters.
-        info: For readers.
+        finish: Called once after the last epoch; may change the parameters.
+        info: Diagnostic values for display.
     """
 
     forget: Callable[[int], TensorBatch]
@@ -107,7 +107,7 @@ class TwoObjectiveMethod(Protocol):
 
     @property
     def optimizer(self) -> LocalOptimizer:
-        """What takes all steps where the method is used alone."""
+        """The optimizer of all steps when the method is used alone."""
 
     def objectives(self, work: LocalWork) -> Objectives:
         """Prepare (set ``work.mask``, count gradients) and declare the objectives."""
@@ -118,11 +118,11 @@ class TwoObjectiveMethod(Protocol):
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Steppers:
-    """The optimizer and the learning rate of either kind of step.
+    """The optimizer and the learning rate of each kind of step.
 
     Attributes:
-        forget: Takes forget steps.
-        retain: Takes retain steps; may be the same object, with one state.
+        forget: Optimizer of forget steps.
+        retain: Optimizer of retain steps; may be the same object.
         forget_rate: Learning rate of the first forget step.
         retain_rate: Learning rate of the first retain step.
     """
@@ -142,10 +142,7 @@ class Steppers:
 def with_one_optimizer(
     method: TwoObjectiveMethod, task: LocalTask[TensorBatch], rng: RngTree
 ) -> LocalOutcome:
-    """Run a method whose two kinds of steps share one optimizer and its state.
-
-    - returns: The outcome; no claim.
-    """
+    """Run a method whose two kinds of steps share one optimizer and its state."""
     same = unchanged(method, task)
     if same is not None:
         return same
@@ -164,10 +161,10 @@ def with_one_optimizer(
 
 
 def alternate(work: LocalWork, aims: Objectives, steppers: Steppers) -> LocalOutcome:
-    """Take the steps of two objectives in turn until the schedule or budget ends.
+    """Alternate forget and retain steps until the schedule or the budget ends.
 
-    - returns: The outcome, without a claim; its trace has the mean loss of either kind
-      of step, an entry per epoch that had such steps.
+    The outcome has no certificate. Its trace holds the mean loss of each kind of step,
+      with one entry per epoch that had such steps.
     """
     trace: dict[str, list[float]] = {"forget_loss": [], "retain_loss": []}
     for epoch in work.epochs(_epochs(aims)):
@@ -215,10 +212,10 @@ def cosine(progress: float) -> float:
 def check_fields(
     *, optimizer: object, lr_schedule: object, rate: object, **counts: Any
 ) -> None:
-    """Check fields that several methods with two objectives have.
+    """Validate the hyperparameters that two-objective methods share.
 
-    - rate: The forget learning rate, > 0 or None.
-    - **counts: Integers >= 1, or None for a batch size.
+    ``rate`` is the forget learning rate, > 0 or None. ``counts`` are integers >= 1; a
+    batch size may be None.
     """
     wrong = InvalidHyperparameterError
     validate.of_type(LocalOptimizer, optimizer=optimizer)
@@ -241,7 +238,7 @@ def _batches(data: TensorBatch, size: int | None) -> int:
 
 
 def _turns(work: LocalWork, aims: Objectives, epoch: int) -> Iterator[Turn]:
-    """Yield the steps of one epoch: whose, on which rows, at what progress."""
+    """Yield the steps of one epoch as (objective, batch, progress)."""
     if isinstance(aims.schedule, Passes):
         yield from _passes(work, aims, aims.schedule, epoch)
     else:
@@ -268,7 +265,7 @@ def _interleaved(
     work: LocalWork, aims: Objectives, schedule: Turns, epoch: int
 ) -> Iterator[Turn]:
     iteration = epoch * _batches(aims.retain, aims.batch_size)
-    # Where the cycle stands follows from how often it was asked before.
+    # The position in the cycle follows from the number of earlier forget steps.
     asked = -(-iteration // schedule.forget_every)
     cycle = _cycle(work, aims, asked)
     order = work.batches(aims.retain, aims.batch_size, epoch=epoch, draw=RETAIN_ORDER)
@@ -288,10 +285,7 @@ def _interleaved(
 
 
 def _cycle(work: LocalWork, aims: Objectives, start: int) -> Iterator[TensorBatch]:
-    """Yield batches of the forgotten rows for ever, from the ``start``-th on.
-
-    It ends where the budget does.
-    """
+    """Cycle through forget batches from index ``start`` until the budget ends."""
     size = aims.forget_batch_size
     round, skip = divmod(start, _batches(aims.forget(0), size))
     while not work.spent():

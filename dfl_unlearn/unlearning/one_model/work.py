@@ -1,7 +1,7 @@
-"""One model while a method works on it: gradients, steps, counts, budget, mask.
+"""The state of a model during unlearning: gradients, steps, costs, budget and mask.
 
-A method makes one ``LocalWork`` per call, draws batches from it, and gives every step
-back to it, so that counting, budgets and frozen weights are the same for all methods.
+A method creates one ``LocalWork`` per call and takes all batches and steps through it,
+so that cost accounting, budgets and frozen weights work the same way for all methods.
 """
 
 import time
@@ -24,20 +24,20 @@ from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
 
 Objective = Literal["forget", "retain"]
 
-_MASKS = 2**16  # names the draws of dropout; see LocalWork.generator
+_MASKS = 2**16  # random stream of dropout; see LocalWork.generator
 
 
 class LocalWork:
-    """The parameters of one task on their way to an outcome.
+    """The mutable parameters and cost counters of one unlearning task.
 
     Attributes:
-        task: The task; never written to.
+        task: The task; never modified.
         model: Its model.
         mask: Weights that may change, bool ``(P,)``; None is all of them.
-        steps_forget: Steps taken on forgotten rows so far.
-        steps_retain: Steps taken on retained rows so far.
+        steps_forget: Steps taken on the forget set so far.
+        steps_retain: Steps taken on the retain set so far.
         sample_gradients: Per-sample gradients computed so far.
-        optimizer_floats: Numbers that optimizers hold beside the parameters.
+        optimizer_floats: Number of floats of optimizer state.
     """
 
     def __init__(
@@ -52,8 +52,8 @@ class LocalWork:
 
         Args:
             task: The task.
-            rng: The method's draws.
-            params: Start elsewhere, e.g. from fresh parameters; shape ``(P,)``.
+            rng: The method's random streams.
+            params: Initial parameters to use instead of the task's, shape ``(P,)``.
             mask: Weights that may change, bool ``(P,)``; None is all of them.
         """
         self.task = task
@@ -80,7 +80,7 @@ class LocalWork:
         return self.flat.detach().clone()
 
     def set(self, params: Tensor) -> None:
-        """Move to other parameters, shape ``(P,)``; frozen weights stay."""
+        """Set the parameters, shape ``(P,)``; frozen weights are unchanged."""
         with torch.no_grad():
             self.flat.copy_(params)
             self._freeze()
@@ -94,7 +94,7 @@ class LocalWork:
         return self.model.named_sample_losses(self.leaves, batch)
 
     def features(self, inputs: Tensor) -> Tensor:
-        """Return what the model's last layer reads, with its graph: ``(B, d)``."""
+        """Return the input of the feature layer, with its graph: ``(B, d)``."""
         return self.model.named_features(self.leaves, inputs)
 
     def decay(self) -> Tensor:
@@ -103,14 +103,14 @@ class LocalWork:
         return self.model.l2 / 2 * total
 
     def objective(self, batch: TensorBatch, logits: Tensor | None = None) -> Tensor:
-        """Return what training minimized, on a batch: mean data term plus l2 term.
+        """Return the training objective on a batch: mean data term plus l2 term.
 
-        Models with dropout leave something out, by the step's own draws.
+        Dropout, if the model has any, uses a random stream specific to the step.
 
         Args:
-            batch: The rows.
-            logits: Theirs from ``logits``, where a loss reads them elsewhere too: one
-                pass through the model, and one back, serve both.
+            batch: The samples.
+            logits: Their result from ``logits``, if another loss term uses it too; one
+                forward and one backward pass then serve both.
 
         Returns:
             Shape ``()``.
@@ -129,7 +129,7 @@ class LocalWork:
 
         Args:
             loss: Made from ``logits``, ``losses``, ``features`` or ``objective``.
-            rows: Samples that it went through, to be counted.
+            rows: Number of samples in the loss, for cost accounting.
 
         Returns:
             A flat vector; 0 where the loss does not depend on a parameter.
@@ -150,14 +150,14 @@ class LocalWork:
         """Return an optimizer of the parameters; its state counts as memory.
 
         Args:
-            spec: Which.
+            spec: The optimizer settings.
             fused: See ``LocalOptimizer.build``.
         """
         self.optimizer_floats += spec.state_floats(self.model.size)
         return spec.build(self.flat, fused=fused)
 
     def holds(self, floats: int) -> None:
-        """Count numbers that an optimizer of something else than the model keeps."""
+        """Count the state of an optimizer of something other than the model."""
         self.optimizer_floats += floats
 
     def step(
@@ -169,14 +169,14 @@ class LocalWork:
         clip_norm: float | None = None,
         learning_rate: float | None = None,
     ) -> None:
-        """Take one step; weights outside the mask stay as they were, to the bit.
+        """Take one step; weights outside the mask stay bitwise identical.
 
         Args:
             optimizer: From ``optimizer``.
             gradient: Shape ``(P,)``.
-            objective: Which rows it was about.
+            objective: Whether it is a forget or a retain step.
             clip_norm: Bound on the norm of the (masked) gradient.
-            learning_rate: Of this step; None is the optimizer's.
+            learning_rate: Learning rate of this step; None uses the optimizer's.
 
         Raises:
             NumericalError: If the parameters are no longer finite.
@@ -196,11 +196,11 @@ class LocalWork:
     def after_step(
         self, objective: Objective, *optimizers: torch.optim.Optimizer
     ) -> None:
-        """Freeze what is masked and count; for steps that ``step`` did not take.
+        """Apply the mask and count a step that was taken outside ``step``.
 
         Args:
-            objective: Which rows the step was about.
-            *optimizers: Whose buffers are masked as well.
+            objective: Whether it was a forget or a retain step.
+            *optimizers: Optimizers whose state is masked as well.
 
         Raises:
             NumericalError: If the parameters are no longer finite.
@@ -232,7 +232,7 @@ class LocalWork:
         return self.steps_forget + self.steps_retain
 
     def spent(self) -> bool:
-        """Tell whether a limit of the budget is reached."""
+        """Return whether a limit of the budget is reached."""
         budget = self.task.budget
         return (
             (budget.max_steps is not None and self.steps >= budget.max_steps)
@@ -247,7 +247,7 @@ class LocalWork:
         )
 
     def epochs(self, count: int) -> Iterator[int]:
-        """Yield the numbers of a method's passes until the budget is spent."""
+        """Yield epoch numbers until the budget is spent."""
         limit = self.task.budget.max_epochs
         for epoch in range(count if limit is None else min(count, limit)):
             if self.spent():
@@ -262,13 +262,13 @@ class LocalWork:
         epoch: int = 0,
         draw: int = 0,
     ) -> Iterator[TensorBatch]:
-        """Yield the rows of a set in a drawn order until the budget is spent.
+        """Yield shuffled batches until the budget is spent.
 
         Args:
-            data: The rows.
-            size: Rows per batch; None is all of them, in their own order.
-            epoch: Names the order, with ``draw``.
-            draw: One per set that a method goes through.
+            data: The samples.
+            size: Batch size; None yields all samples, unshuffled.
+            epoch: Selects the shuffle, together with ``draw``.
+            draw: Stream number; use a different one for each dataset.
 
         Yields:
             Batches; the last one may be smaller.
@@ -283,11 +283,11 @@ class LocalWork:
             yield TensorBatch(data.inputs[index], data.labels[index])
 
     def generator(self, *, round: int = 0, draw: int = 0) -> torch.Generator:
-        """Return the draws of this method, peer and request for one pass.
+        """Return the generator for this method, peer, request and epoch.
 
         Args:
-            round: The pass.
-            draw: What is drawn in it. Numbers below 16 are orders of batches.
+            round: The epoch.
+            draw: Stream number; those below 16 are reserved for batch orders.
 
         Returns:
             A fresh generator of torch.
@@ -310,14 +310,14 @@ class LocalWork:
         info: Mapping[str, float | str] | None = None,
         notes: Sequence[str] = (),
     ) -> LocalOutcome:
-        """Return the outcome at the current parameters, with what was counted.
+        """Return the outcome with the current parameters and the accumulated cost.
 
         Args:
-            certificate: The claim, or None.
-            params: Other parameters than the current ones, shape ``(P,)``.
+            certificate: The certificate, or None.
+            params: Parameters to use instead of the current ones, shape ``(P,)``.
             personal: Tensors that stay with the peer.
             trace: Values per step or epoch.
-            info: For readers.
+            info: Diagnostic values for display.
             notes: Sentences for the report.
 
         Returns:
@@ -358,16 +358,16 @@ def descend(
     draw: int = 0,
     clip_norm: float | None = None,
 ) -> float:
-    """Go through a set once, one step per batch.
+    """Train for one epoch, with one step per batch.
 
     Args:
-        work: The parameters on their way.
+        work: The model state.
         optimizer: From ``work.optimizer``.
-        data: The rows.
-        loss: What a step makes smaller, of a batch.
-        batch_size: Rows per step; None is all.
-        epoch: Names the order of rows.
-        objective: Which rows these are.
+        data: The samples.
+        loss: Maps a batch to the loss to minimize.
+        batch_size: Samples per step; None is the full batch.
+        epoch: Selects the shuffle.
+        objective: Whether these are forget or retain steps.
         draw: As in ``LocalWork.batches``.
         clip_norm: Bound on the gradient's norm.
 

@@ -51,7 +51,7 @@ def test_it_stops_before_the_loss_of_guessing():
     outcome = method.unlearn(task, RngTree(0))
     guarded = float(losses(outcome.params, task.forget).mean())
     assert float(losses(task.params, task.forget).mean()) < guarded <= math.log(3)
-    assert "the loss on forgotten rows" in outcome.notes[0]
+    assert "the forget loss was" in outcome.notes[0]
     assert outcome.cost.steps_forget < 200
     free = GradientAscent(epochs=200, optimizer=FAST, stop_at_chance=False)
     ruined = free.unlearn(task, RngTree(0)).params
@@ -70,7 +70,7 @@ def test_it_stops_before_retained_rows_suffer():
 
     outcome = method.unlearn(task, RngTree(0))
     assert accuracy(outcome.params) >= accuracy(task.params) - 0.1
-    assert "the accuracy on retained rows" in outcome.notes[0]
+    assert "the retain accuracy was" in outcome.notes[0]
     free = GradientAscent(epochs=200, optimizer=FAST, stop_at_chance=False)
     ruined = free.unlearn(task_of(free), RngTree(0)).params
     assert accuracy(ruined) < accuracy(task.params) - 0.1

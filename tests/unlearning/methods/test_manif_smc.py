@@ -253,7 +253,7 @@ def test_fewer_retained_rows_than_neighbours_is_said(run):
     request = ForgetRequest.samples(peer=0, indices=range(27))
     outcome = act(ManifSmc(neighbours=4), local_task(run, request))
     assert outcome.info["neighbours"] == 3
-    assert any("only 3 rows are retained" in note for note in outcome.notes)
+    assert any("only 3 samples are retained" in note for note in outcome.notes)
 
 
 def test_a_reconstruction_says_that_it_is_one(task):

@@ -146,7 +146,7 @@ def test_only_rewinding_looks_at_forgotten_labels_and_only_for_samples():
     assert "forget_labels" in method.uses
     task = task_of(method)
     whole_class = type(task)(**{**vars(task), "request": ForgetRequest.class_(1)})
-    with pytest.raises(UnsupportedRequestError, match="serves samples, got kind 'cla"):
+    with pytest.raises(UnsupportedRequestError, match="supports samples, got kind 'c"):
         method.unlearn(whole_class, RngTree(0))
     Scrub(epochs=1).unlearn(whole_class, RngTree(0))
 

@@ -1,1 +1,1 @@
-"""Methods that move representations or borders of classes."""
+"""Methods that move representations or decision boundaries."""

@@ -1,13 +1,14 @@
-"""Boundary expand: send a class's rows to a class that is then taken away.
+"""Boundary expanding: move a class's samples to a temporary extra class.
 
 Chen, Gao, Liu, Peng and Wang (2023), *Boundary unlearning: rapid forgetting of deep
-networks via shifting the decision boundary*. The model gets one more output, is trained
-to give it to the forgotten rows, and loses it again, so that it has the parameters that
-it had before [code: OPTML-Group/Unlearn-WorstCase ``boundary_ex.py``, which forgets to
-drop the output]. The new output starts as a linear layer does: uniform weights within
+networks via shifting the decision boundary*. The model gets an extra output and is
+trained to predict it on the forget set. The output is then dropped, which restores the
+original architecture [code: OPTML-Group/Unlearn-WorstCase ``boundary_ex.py``, which
+does not drop it]. The extra output is initialized like a linear layer, uniformly within
 ``1 / sqrt(d)``.
 
-Deviation: the default rate is that of small models, larger than the published ones.
+Deviation: the default learning rate suits small models and is larger than the published
+ones.
 """
 
 from dataclasses import dataclass, field
@@ -35,12 +36,12 @@ from dfl_unlearn.unlearning.one_model.work import LocalWork
 @methods.register("boundary-expand")
 @dataclass(frozen=True, kw_only=True)
 class BoundaryExpand:
-    """Train the forgotten class into an output that is dropped; no claim.
+    """Train the forget class into an output that is then dropped; no guarantee.
 
     Attributes:
-        epochs: Passes over the forgotten rows.
-        batch_size: Rows per step; None is all of them.
-        optimizer: What takes the steps, of the new output's weights as well.
+        epochs: Number of epochs over the forget set.
+        batch_size: Samples per step; None is the full batch.
+        optimizer: The optimizer, also used for the extra output's weights.
     """
 
     epochs: int = 10
@@ -55,13 +56,13 @@ class BoundaryExpand:
     kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"class"})
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         check_passes(
             epochs=self.epochs, batch_size=self.batch_size, optimizer=self.optimizer
         )
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
-        """Return the parameters without the new output."""
+        """Return the parameters without the extra output."""
         same = unchanged(self, task)
         if same is not None:
             return same
@@ -88,7 +89,7 @@ class BoundaryExpand:
         return work.outcome(trace={"forget_loss": losses})
 
     def _new_output(self, task: LocalTask[TensorBatch], rng: RngTree) -> Tensor:
-        """Return the new output's weights and last its constant, ``(d + 1,)``."""
+        """Return the extra output's weights followed by its bias, ``(d + 1,)``."""
         assert task.forget is not None
         with torch.no_grad():
             width = task.model.features(task.params, task.forget.inputs[:1]).shape[1]

@@ -1,19 +1,19 @@
-"""Boundary shrink: give a class's rows to their nearest neighbours across the boundary.
+"""Boundary shrink: relabel a class's samples with the nearest other class.
 
 Chen, Gao, Liu, Peng and Wang (2023), *Boundary unlearning: rapid forgetting of deep
-networks via shifting the decision boundary*. A frozen copy of the model is asked what
-it calls ``x' = clip(x + bound sign(grad_x CE), 0, 1)``, x moved away from its label;
-the model is then trained on (x, that answer), on nothing else; bound 0.1, 10 epochs
-[code: OPTML-Group/Unlearn-WorstCase ``boundary_sh.py``].
+networks via shifting the decision boundary*. A frozen copy of the model predicts a
+label for the adversarial example ``x' = clip(x + bound sign(grad_x CE), 0, 1)``. The
+model is then trained only on x with that label; bound 0.1, 10 epochs [code:
+OPTML-Group/Unlearn-WorstCase ``boundary_sh.py``].
 
 Deviations:
 
-* inputs on another scale than [0, 1] are measured by the range of the rows that the
-  method sees: the bound is a share of it, and x' is clipped to it;
+* inputs outside [0, 1] are measured by the range of the samples that the
+  method sees: the bound is a fraction of it, and x' is clipped to it;
 * ``target="other"`` (default) takes the likeliest *wrong* class at x', as the paper's
-  text has it; ``"predicted"`` is that code, where a row that stays on its side of the
+  text says; ``"predicted"`` follows the code, where a sample that does not cross the
   boundary is trained on the label that it should lose;
-* default rates are those of small models: larger, with momentum.
+* the default learning rate suits small models: larger, with momentum.
 """
 
 from dataclasses import dataclass, field
@@ -44,16 +44,16 @@ from dfl_unlearn.unlearning.one_model.work import LocalWork, descend
 @methods.register("boundary-shrink")
 @dataclass(frozen=True, kw_only=True)
 class BoundaryShrink:
-    """Relabel a class by the nearest other ones and train on that; no claim.
+    """Train on a class relabelled with the nearest other classes; no guarantee.
 
     Attributes:
-        epochs: Passes over the forgotten rows.
-        batch_size: Rows per step; None is all of them.
-        bound: How far an input moves in every coordinate, as a share of the inputs'
+        epochs: Number of epochs over the forget set.
+        batch_size: Samples per step; None is the full batch.
+        bound: Size of the perturbation per coordinate, as a fraction of the input
             range.
-        target: ``other``: the likeliest class but the row's own at the moved input;
-            ``predicted``: the likeliest one.
-        optimizer: What takes the steps.
+        target: The new label: the likeliest class at the perturbed input
+            (``predicted``), or the likeliest one other than the true class (``other``).
+        optimizer: The optimizer.
     """
 
     epochs: int = 10
@@ -70,7 +70,7 @@ class BoundaryShrink:
     kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"class"})
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
         check_passes(
             epochs=self.epochs, batch_size=self.batch_size, optimizer=self.optimizer
@@ -117,7 +117,7 @@ class BoundaryShrink:
     def _moved(
         self, work: LocalWork, data: TensorBatch, low: float, high: float
     ) -> Tensor:
-        """Return the inputs one signed gradient step away from their labels."""
+        """Return FGSM adversarial examples: one signed gradient step on the inputs."""
         x = as_features(data.inputs, work.flat.dtype).detach().requires_grad_()
         loss = functional.cross_entropy(work.logits(x), data.labels, reduction="sum")
         work.sample_gradients += len(data)
@@ -127,11 +127,9 @@ class BoundaryShrink:
 
 
 def input_range(inputs: Tensor) -> tuple[float, float]:
-    """Return the range that inputs are on.
+    """Return the value range of the inputs.
 
-    - inputs: Shape ``(R, ...)``.
-    - returns: (0, 1) for images and for features that lie in it; else the least and the
-      largest value of all.
+    It is (0, 1) for images and for features within it, else their minimum and maximum.
     """
     if inputs.dtype == torch.uint8:
         return 0.0, 1.0

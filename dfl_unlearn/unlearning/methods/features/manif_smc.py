@@ -1,19 +1,20 @@
-"""ManiF-SMC: move forgotten rows to their nearest retained neighbours' representation.
+"""ManiF-SMC: move forget samples to the representation of their retained neighbours.
 
 Wang, Tian, Zhang, Chen and Yu (2026), Approximate machine unlearning through manifold
 representation forgetting guided by self mode connectivity, KDD, arXiv 2605.22871. A
-model retrained without a row represents it as it represents what resembles it. So the
-representation of each forgotten row moves to that of its k nearest retained rows and
-away from its own old one, by a triplet loss whose margin comes from a model on a curve
-between the current and the original one ("self mode connectivity"). No label of a
-forgotten row is read.
+model retrained without a sample represents it like similar samples. So a triplet loss
+moves each forget sample's representation towards that of its k nearest retained samples
+and away from its original one. The margin comes from a model on a curve between the
+current and the original model ("self mode connectivity"). Labels of the forget set are
+not used.
 
-What was read: the abstract, the authors' code and two of their replies to reviewers;
-not the body of the paper. Abstract and code disagree, so there are two variants:
+This implementation is based on the abstract, the authors' code and two of their replies
+to reviewers, not on the body of the paper. The abstract and the code disagree, so there
+are two variants:
 
 * ``reference`` [code: wwq5-code/ManiF]:
-  ``max(0, d(z(p_u), c_u) - d(z(x_u), c_u) + alpha_u)``, which keeps a neighbour p_u in
-  the middle c_u of the neighbours and pushes the forgotten row x_u *away* from it.
+  ``max(0, d(z(p_u), c_u) - d(z(x_u), c_u) + alpha_u)``, which keeps a neighbour p_u at
+  the centroid c_u of the neighbours and pushes the forget sample x_u *away* from it.
 * ``pull`` (default), a reconstruction of the abstract:
   ``max(0, d(z(x_u), c_u) - d(z(x_u), o_u) + alpha_u)`` plus ``preservation`` times the
   mean of ``d(z(p), z_o(p))`` over the neighbours p.
@@ -22,16 +23,17 @@ Symbols: z representation, d squared distance, S_k(u) ``neighbours``, c_u mean o
 original representations, o_u ``own_centroid``, alpha_u margin, w control point of
 ``mode_connectivity.bezier``, lambda_pres ``preservation``.
 
-Deviations from the code: one space for representations and centroids (there: raw
-against normalized); squared distances are sums over dimensions, and the loss is divided
-by their number (there: means); a hinge per row (there: of the batch's mean); a margin
-is at least 0; no term with labels of forgotten rows; no variational encoder. The code
-fits no curve: it takes the midpoint to a random network (``margin="midpoint_random"``).
-That the control point is fitted on the neighbours is said in a reply; on which loss
-and by which optimizer is ours.
+Deviations from the code: representations and centroids are in the same space (the code
+compares raw with normalized ones); squared distances are sums over dimensions and the
+loss is divided by their number (the code uses means); the hinge is per sample (the code
+applies it to the batch mean); margins are at least 0; there is no term with forget
+labels and no variational encoder. The code fits no curve: it uses the midpoint to a
+random network (``margin="midpoint_random"``). A reply to reviewers says that the
+control point is fitted on the neighbours; the loss and the optimizer for that are our
+choice.
 
-On digits ``reference`` goes away from retraining. On rows that are labelled well
-neither variant does better than doing nothing.
+On digits, ``reference`` moves away from the retrained model. On correctly labelled
+samples, neither variant does better than doing nothing.
 """
 
 from collections.abc import Callable
@@ -68,8 +70,8 @@ from dfl_unlearn.unlearning.one_model.local import (
 from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
 from dfl_unlearn.unlearning.one_model.work import LocalWork
 
-_CHUNK_ROWS = 1024  # rows that go through the model at a time, without gradients
-_POSITIVES = 16  # the draw of p_u; smaller ones are orders of batches
+_CHUNK_ROWS = 1024  # samples per forward pass without gradients
+_POSITIVES = 16  # random stream of p_u; smaller numbers are batch orders
 
 Embed = Callable[[Tensor], Tensor]
 
@@ -77,41 +79,43 @@ Embed = Callable[[Tensor], Tensor]
 @methods.register("manif-smc")
 @dataclass(frozen=True, kw_only=True)
 class ManifSmc:
-    """Represent forgotten rows as their nearest retained rows are; no claim.
+    """Represent forget samples like their nearest retained ones; no guarantee.
 
-    ``variant="pull"`` is a reconstruction from the paper's abstract; what the authors'
-    code minimizes is ``variant="reference"``, which pushes the other way. With wrong
-    labels or a forgotten class (on digits) the first moves toward retraining and the
-    second away from it. On rows that are labelled well the neighbours have the same
-    class, so pulling is no better than doing nothing. One pass, as published, is short
-    for a small model; three forget more.
+    ``variant="pull"`` is reconstructed from the paper's abstract. The authors' code
+    minimizes ``variant="reference"``, which pushes the other way. With mislabelled
+    samples or class unlearning (on digits), the first moves toward the retrained model
+    and the second away from it. Correctly labelled samples have neighbours of the same
+    class, so pulling is no better than doing nothing. One epoch, as published, is short
+    for a small model; three unlearn more.
 
     Attributes:
         variant: ``pull`` or ``reference``.
-        margin: ``smc``: from a curve's model fitted on the batch's neighbours;
-            ``midpoint_random``: from the midpoint of the current and a random model,
-            one per batch; ``fixed``.
-        own_centroid: What ``pull`` moves away from: the row's own original
-            representation (``sample``), or the mean over all rows that the original
-            model gives the same class (``class``; no label is read).
-        neighbours: k.
-        positive: p_u of ``reference``: drawn anew from the neighbours in each pass
-            (``random``), or the most similar one (``nearest``).
+        margin: Source of the margin. ``smc``: a model on a curve fitted to the batch's
+            neighbours. ``midpoint_random``: the midpoint of the current and a random
+            model, one margin per batch. ``fixed``: ``fixed_margin``.
+        own_centroid: The point that ``pull`` moves away from: the sample's original
+            representation (``sample``), or the mean over all samples with the same
+            class predicted by the original model (``class``; no label is read).
+        neighbours: Number k of nearest retained samples.
+        positive: p_u of ``reference``: a neighbour redrawn in each epoch (``random``),
+            or the most similar one (``nearest``).
         normalize: Whether representations are divided by their norm.
-        preservation: Weight >= 0 of the neighbours' own representations, ``pull`` only.
-        margin_scale: Factor > 0 on the whole loss, per dimension as in the code; only
-            an optimizer that feels the size of a gradient feels it, which Adam is not.
-        fixed_margin: The margin ``fixed``, a squared distance >= 0.
+        preservation: Weight >= 0 of the term that preserves the neighbours'
+            representations; ``pull`` only.
+        margin_scale: Factor > 0 on the entire loss, per dimension as in the code. It
+            matters only to optimizers that are sensitive to the gradient scale, unlike
+            Adam.
+        fixed_margin: The margin for ``fixed``, a squared distance >= 0.
         margin_max: Upper limit of a margin, or None.
-        t: Place on the curve, in (0, 1); 0 is the current and 1 the original model.
-        w_loss: What the control point is fitted on: the retained labels (``labels``) or
-            the original representations (``representation``), which needs no label.
-        w_steps: Steps of that fit, per batch. They count as sample gradients, but not
-            as steps, since they do not move the model.
-        w_learning_rate: Of its Adam.
-        optimizer: What takes the steps.
-        batch_size: Forgotten rows per step; None is all of them.
-        epochs: Passes over the forgotten rows.
+        t: Position on the curve, in (0, 1); 0 is the current and 1 the original model.
+        w_loss: Target for fitting the control point: the retained labels (``labels``),
+            or the original representations (``representation``), which needs no labels.
+        w_steps: Steps of that fit per batch. They count as sample gradients but not as
+            steps, since they do not update the model.
+        w_learning_rate: Adam's learning rate in that fit.
+        optimizer: The optimizer.
+        batch_size: Forget samples per step; None is the full batch.
+        epochs: Number of epochs over the forget set.
     """
 
     variant: Literal["pull", "reference"] = "pull"
@@ -135,7 +139,7 @@ class ManifSmc:
     epochs: int = 1
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
         validate.one_of(("pull", "reference"), variant=self.variant)
         validate.one_of(("smc", "fixed", "midpoint_random"), margin=self.margin)
@@ -162,7 +166,7 @@ class ManifSmc:
 
     @property
     def uses(self) -> frozenset[TaskPart]:
-        """Inputs and features; labels, classes and fresh parameters as fields say."""
+        """Inputs and features; other parts depend on the hyperparameters."""
         parts: set[TaskPart] = {"forget_inputs", "retain_inputs", "features"}
         if self.margin == "smc" and self.w_loss == "labels":
             parts.add("retain_labels")
@@ -173,7 +177,7 @@ class ManifSmc:
         return frozenset(parts)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
-        """Return the parameters after the passes over the forgotten rows."""
+        """Return the parameters after the epochs over the forget set."""
         same = unchanged(self, task)
         if same is not None:
             return same
@@ -184,7 +188,7 @@ class ManifSmc:
 
 
 class _Run:
-    """One call of the method: what is indexed once, and the steps."""
+    """State of one ManiF-SMC call: neighbours, centroids and the training loop."""
 
     def __init__(
         self,
@@ -230,8 +234,8 @@ class _Run:
         return embed
 
     def class_means(self, gone: Tensor) -> Tensor:
-        """Return the mean over what the model gives a forgotten row's class: (m, d)."""
-        # A class that is forgotten has no retained rows, so forgotten ones count, too.
+        """Return the mean embedding of each forget sample's predicted class: (m, d)."""
+        # Forget samples count too, since an unlearned class has no retained ones.
 
         def classes(inputs: Tensor) -> Tensor:
             logits = self.task.model.predict(self.task.params, inputs)
@@ -244,12 +248,12 @@ class _Run:
         return mine @ (sums / counts.clamp(min=1)[:, None])
 
     def outcome(self) -> LocalOutcome:
-        """Take the steps."""
+        """Run the training loop and return the outcome."""
         method, work = self.method, self.work
         optimizer = work.optimizer(method.optimizer)
         if method.margin == "smc":
             work.holds(self.fitting.state_floats(work.model.size))
-        # As "labels" of a batch, the places of its rows; nobody's labels are read.
+        # Batches carry sample indices in place of labels; no forget label is read.
         places = TensorBatch(self.gone, torch.arange(len(self.gone)))
         for epoch in work.epochs(method.epochs):
             if method.positive == "random":
@@ -267,11 +271,11 @@ class _Run:
         notes = []
         if method.variant == "pull":
             notes.append(
-                "variant pull is a reconstruction of the paper's abstract; what its "
-                "authors' code minimizes is variant reference"
+                "variant pull is a reconstruction of the paper's abstract; the "
+                "authors' code minimizes variant reference"
             )
         if found < method.neighbours:
-            notes.append(f"only {found} rows are retained, fewer than neighbours")
+            notes.append(f"only {found} samples are retained, fewer than neighbours")
         return work.outcome(
             trace={"loss": self.losses, "margin": self.margins, "active": self.active},
             info={
@@ -282,21 +286,21 @@ class _Run:
         )
 
     def drawn(self, epoch: int) -> Tensor:
-        """Return one neighbour per forgotten row, drawn with replacement: ``(m,)``."""
+        """Draw one neighbour per forget sample, with replacement: ``(m,)``."""
         count, k = self.near.shape
         generator = self.work.generator(round=epoch, draw=_POSITIVES)
         which = torch.randint(k, (count, 1), generator=generator)
         return self.near.gather(1, which)[:, 0]
 
     def triplet(self, embed: Embed, rows: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """Return anchor, positive and negative of some forgotten rows: ``(B, d)``."""
+        """Return anchor, positive and negative of some forget samples: ``(B, d)``."""
         z = embed(self.gone[rows])
         if self.method.variant == "pull":
             return z, self.centre[rows], self.own[rows]
         return self.centre[rows], embed(self.kept.inputs[self.chosen[rows]]), z
 
     def loss(self, rows: Tensor, margin: Tensor) -> tuple[Tensor, int]:
-        """Return what a step makes smaller, and the samples that it goes through."""
+        """Return the loss of a step and the number of samples that it uses."""
         method, embed = self.method, self.embed()
         misses = triplet_loss(*self.triplet(embed, rows), margin)
         self.active.append(float((misses > 0).double().mean()))
@@ -311,7 +315,7 @@ class _Run:
         return scale * loss, len(rows) + len(near)
 
     def margin(self, rows: Tensor, label: str) -> Tensor:
-        """Return the gap that is asked for: per row ``(B,)``, or one for all."""
+        """Return the triplet margin: per sample ``(B,)``, or a scalar."""
         method = self.method
         if method.margin == "fixed":
             found = self.centre.new_tensor(method.fixed_margin)
@@ -324,7 +328,7 @@ class _Run:
         return found.clamp(min=0, max=method.margin_max)
 
     def fresh(self, label: str) -> Tensor:
-        """Return new random parameters, others than any peer ever started from."""
+        """Return random parameters that differ from every peer's initial ones."""
         request = self.task.request.request_id
         where = f"manif-smc/{request}/{self.task.peer}/{label}"
         return untrained_params(self.task, self.rng.child(where))
@@ -361,5 +365,5 @@ class _Run:
 
 @torch.no_grad()
 def _all_rows(function: Embed, inputs: Tensor) -> Tensor:
-    """Return a function of rows, some rows at a time, without gradients."""
+    """Apply a function to the inputs in chunks, without gradients."""
     return torch.cat([function(rows) for rows in inputs.split(_CHUNK_ROWS)])

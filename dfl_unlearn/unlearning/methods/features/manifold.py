@@ -1,4 +1,4 @@
-"""Geometry of representations: neighbours, distances, triplets; functions of arrays.
+"""Geometry of representations: nearest neighbours, distances and triplet losses.
 
 All distances are squared Euclidean ones, summed over dimensions.
 """
@@ -10,21 +10,16 @@ _BLOCK_FLOATS = 2**24  # similarities of one block of queries: 64 MB in float32
 
 
 def unit(z: Tensor) -> Tensor:
-    """Return every row divided by its norm; rows of zeros stay zero.
-
-    - z: Shape ``(..., d)``.
-    - returns: Same shape.
-    """
+    """Normalize vectors along the last axis; zero vectors stay zero."""
     norm = z.norm(dim=-1, keepdim=True)
     return z / torch.where(norm > 0, norm, 1.0)
 
 
 def nearest(queries: Tensor, pool: Tensor, count: int) -> Tensor:
-    """Return the places of the rows most similar to each query, by cosine.
+    """Return the indices of each query's nearest neighbours by cosine similarity.
 
-    - queries: Shape ``(m, d)``.
-    - pool: Rows to choose from, shape ``(n, d)``.
-    - returns: Places in the pool, most similar first, int64 ``(m, min(k, n))``.
+    ``queries`` is ``(m, d)`` and ``pool`` ``(n, d)``. The result is int64
+    ``(m, min(count, n))``, most similar first.
     """
     pool = unit(pool).T
     block = max(1, _BLOCK_FLOATS // pool.shape[1])
@@ -39,26 +34,16 @@ def distance(a: Tensor, b: Tensor) -> Tensor:
 
 
 def triplet_gap(anchor: Tensor, positive: Tensor, negative: Tensor) -> Tensor:
-    """Return how much farther the negative is from the anchor than the positive.
-
-    - anchor: Shape ``(..., d)``.
-    - positive: What is to be near it, same shape.
-    - negative: What is to be far from it, same shape.
-    - returns: ``||anchor - negative||^2 - ||anchor - positive||^2``, shape ``(...)``.
-    """
+    """Return ``||anchor - negative||^2 - ||anchor - positive||^2``, per sample."""
     return distance(anchor, negative) - distance(anchor, positive)
 
 
 def triplet_loss(
     anchor: Tensor, positive: Tensor, negative: Tensor, margin: Tensor | float
 ) -> Tensor:
-    """Return by how much the gap misses the margin, per sample: ``max(0, margin-gap)``.
+    """Return the per-sample triplet loss ``max(0, margin - gap)``.
 
-    - anchor: Shape ``(..., d)``.
-    - positive: What is to be near it, same shape.
-    - negative: What is to be far from it, same shape.
-    - margin: The gap that is asked for, ``(...)`` or one for all.
-    - returns: Shape ``(...)``; loss and gradient are 0 where the gap is reached.
+    Embeddings are ``(..., d)``; ``margin`` is ``(...)`` or a scalar.
     """
     return (margin - triplet_gap(anchor, positive, negative)).clamp(min=0)
 
@@ -66,9 +51,9 @@ def triplet_loss(
 def mmcr_loss(z_views: Tensor) -> Tensor:
     """Return minus the nuclear norm of the views' mean normalized embeddings.
 
-    Maximum manifold capacity: small where views of one sample agree and samples
-    differ. A term for pretraining of your own: it is a function of a whole batch, so
-    it is no loss of a ``FlatModel``, whose losses are of one row each.
+    This is the maximum manifold capacity (MMCR) loss: it is small if views of one
+    sample agree and samples differ. Use it in custom pretraining. It depends on the
+    entire batch, so it cannot be the per-sample loss of a ``FlatModel``.
 
     Args:
         z_views: Embeddings of V views of B samples, shape ``(B, V, d)``.

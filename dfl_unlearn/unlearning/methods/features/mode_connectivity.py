@@ -1,4 +1,4 @@
-"""Curves between two parameter vectors, bent by a control point that is fitted."""
+"""Mode connectivity: Bezier curves between two parameter vectors."""
 
 from collections.abc import Callable
 
@@ -14,11 +14,6 @@ def bezier(start: Tensor, control: Tensor, end: Tensor, t: float) -> Tensor:
 
     ``(1-t)^2 start + 2t(1-t) control + t^2 end``: ``start`` at 0 and ``end`` at 1; a
     straight line where ``control`` is their midpoint.
-
-    - start: Shape ``(P,)``.
-    - control: What bends the curve; it lies on it only if the curve is straight.
-    - end: Same shape.
-    - returns: Same shape.
     """
     return (1 - t) ** 2 * start + 2 * t * (1 - t) * control + t**2 * end
 
@@ -35,14 +30,10 @@ def fit_control(
     optimizer: LocalOptimizer,
     steps: int,
 ) -> Tensor:
-    """Fit the control point so that the model at t has a small loss.
+    """Fit the control point so that the model at t has a small loss, and return it.
 
-    The endpoints are read, never written. Every step is counted as ``rows`` gradients
-    of ``work``, and none is taken once its budget is spent.
-
-    - loss: Of the parameters ``(P,)`` at t.
-    - start: Where the curve starts, shape ``(P,)``.
-    - returns: The control point, a new tensor.
+    ``loss`` takes the parameters ``(P,)`` at t. The inputs are not modified. Every step
+    counts as ``rows`` gradients of ``work``, until its budget is spent.
     """
     moved = control.detach().clone().requires_grad_()
     steps_of = optimizer.build(moved)

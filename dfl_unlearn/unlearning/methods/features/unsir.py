@@ -1,16 +1,17 @@
-"""UNSIR: learn noise that a class hates, unlearn on it, repair with few rows.
+"""UNSIR: impair a class with error-maximizing noise, then repair on retained samples.
 
 Tarun, Chundawat, Mandal and Kankanhalli (2024), *Fast yet effective machine unlearning*
-[code: vikram2000b/Fast-Machine-Unlearning]. Noise inputs are trained by Adam with rate
-0.1, in 5 epochs of 8 steps, to make the class's loss large; one epoch on that noise,
-labelled with the class, and on some retained rows impairs the model, one on those rows
-repairs it, by Adam with rates 0.02 and 0.01. No forgotten row is seen.
+[code: vikram2000b/Fast-Machine-Unlearning]. Noise inputs are trained to maximize the
+class's loss, by Adam with learning rate 0.1 for 5 epochs of 8 steps. One epoch on that
+noise, labelled with the class, and on some retained samples impairs the model; one
+epoch on those samples repairs it. Both use Adam, with learning rates 0.02 and 0.01. The
+forget set is not used.
 
-Deviations: one set of 32 noise inputs, gone through ``noise_copies`` times, where that
-code stacks batches of copies; 0.1 times their mean square is added to their loss, where
-that code adds 0.1 times the squared norm of a row; 1,000 retained rows in all, where it
-takes as many of each class. With plain descent in place of Adam a small model keeps the
-class: on digits 93 % of its rows are still named, with Adam none.
+Deviations: one set of 32 noise inputs is repeated ``noise_copies`` times, whereas the
+reference code stacks batches of copies; the penalty is 0.1 times their mean square
+instead of 0.1 times the squared norm of a sample; and 1,000 retained samples are used
+in total instead of per class. With SGD in place of Adam, a small model keeps the class:
+on digits the forget accuracy stays at 93 %, against 0 with Adam.
 """
 
 from dataclasses import dataclass, field
@@ -41,18 +42,18 @@ from dfl_unlearn.unlearning.one_model.work import LocalWork, descend
 @methods.register("unsir")
 @dataclass(frozen=True, kw_only=True)
 class Unsir:
-    """Impair a class with learned noise, then repair the rest; no claim.
+    """Impair a class with learned noise, then repair the rest; no guarantee.
 
     Attributes:
-        noise_rows: Noise inputs.
-        noise_steps: Steps that train them.
-        noise_rate: Adam's learning rate for them.
-        noise_decay: Weight of their mean square.
-        noise_copies: How often the impairing pass goes through them.
-        retain_rows: Most retained rows that are used, drawn by key.
-        batch_size: Rows per step.
-        impair: What takes the steps of the impairing pass.
-        repair: What takes those of the repairing pass.
+        noise_rows: Number of noise inputs.
+        noise_steps: Number of steps that train the noise.
+        noise_rate: Adam's learning rate for the noise.
+        noise_decay: Weight of the penalty on its mean square.
+        noise_copies: Repetitions of the noise in the impair epoch.
+        retain_rows: Maximum number of retained samples, drawn at random.
+        batch_size: Samples per step.
+        impair: Optimizer of the impair epoch.
+        repair: Optimizer of the repair epoch.
     """
 
     noise_rows: int = 32
@@ -75,7 +76,7 @@ class Unsir:
     kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"class"})
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
         for name in ("noise_rows", "noise_steps", "noise_copies", "retain_rows"):
             value = getattr(self, name)
@@ -154,6 +155,6 @@ class Unsir:
 
 
 def _labels(task: LocalTask[TensorBatch], rows: int) -> Tensor:
-    """Return the forgotten class once per row."""
+    """Return ``rows`` copies of the forget class's label."""
     assert task.request.class_id is not None
     return torch.full((rows,), task.request.class_id)

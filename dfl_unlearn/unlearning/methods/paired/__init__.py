@@ -1,1 +1,1 @@
-"""Methods with two objectives in turn: forget, then retain."""
+"""Methods that alternate between a forget objective and a retain objective."""

@@ -1,18 +1,19 @@
-"""DualOptim: a method with two objectives, and an optimizer for each of them.
+"""DualOptim: separate optimizers for the forget and retain objectives of a method.
 
 Zhong, Luo and Liu (2025), DualOptim: Enhancing efficacy and stability in machine
 unlearning with dual optimizers, NeurIPS, arXiv 2504.15827, Algorithm 1. The base method
-says what forget and retain steps minimize, and in which order they come; its own
-optimizer is not used. Forget steps take AdamW with weight decay 0.05 (the text calls it
-Adam), retain steps the optimizer of training, here SGD with momentum 0.9 and weight
-decay 5e-4 [code: CityU-MLO/DualOptim]. The decays of both add up.
+defines the forget and retain losses and the order of steps; its optimizer is not used.
+Forget steps use AdamW with weight decay 0.05 (the paper calls it Adam). Retain steps
+use the training optimizer, here SGD with momentum 0.9 and weight decay 5e-4 [code:
+CityU-MLO/DualOptim]. The two weight decays add up.
 
-The paper's claim is a smaller spread over forget sets, where the forget rate is tuned
-per method. It is about optimization, not privacy. On digits with SFRon:
-where the ascent is strong enough to forget, two optimizers have a wide range of rates
-with a small spread, one has a narrow range of ``alpha`` with the same; between keeping
-and losing a class, the spread of what is left falls to a third. A rate tuned for one
-base or setting is wrong for another, as 1e-3 is for random labels.
+The paper reports a lower variance across forget sets when the forget learning rate is
+tuned per method. This concerns optimization, not privacy. On digits with SFRon, if the
+ascent is strong enough to unlearn, two optimizers give a low variance over a wide range
+of learning rates, and one optimizer only over a narrow range of ``alpha``. In the
+transition between keeping and losing a class, the spread of the forget accuracy falls
+to a third. A learning rate tuned for one base method or setting does not transfer:
+1e-3, for example, is wrong for random labels.
 """
 
 import difflib
@@ -61,7 +62,7 @@ def _sgd() -> LocalOptimizer:
 @methods.register("dual-optim")
 @dataclass(frozen=True, kw_only=True)
 class DualOptim:
-    """Give each objective of a method its own optimizer; claims no more than that does.
+    """Give each objective of a method its own optimizer; adds no guarantee.
 
     Example:
         >>> method = DualOptim(base="salun")
@@ -69,14 +70,15 @@ class DualOptim:
         True
 
     Attributes:
-        base: A method with two objectives, or its name; its fields ``optimizer`` and
-            ``forget_learning_rate`` have no effect here. Both terms of a joint step
-            become steps of their own.
-        forget_optimizer: Takes forget steps. Its learning rate is what to tune.
-        retain_optimizer: Takes retain steps. Weight decay of both adds up.
+        base: A two-objective method or its name; its ``optimizer`` and
+            ``forget_learning_rate`` are ignored. The two terms of a joint step become
+            separate steps.
+        forget_optimizer: Optimizer of forget steps; tune its learning rate.
+        retain_optimizer: Optimizer of retain steps. The two weight decays add up.
         decouple_m: False shares Adam's first moment between two Adams (ablation).
         decouple_v: False shares the second moment.
-        state_dtype: Of two Adams' moments; ``params`` is the parameters' type.
+        state_dtype: Dtype of the moments of two Adams; ``params`` is that of the
+            parameters.
     """
 
     base: UnlearningMethod[TensorBatch] | str = "sfron"
@@ -87,11 +89,11 @@ class DualOptim:
     state_dtype: StateType = "params"
 
     def __post_init__(self) -> None:
-        """Check the fields; a name becomes the method with its defaults.
+        """Validate the hyperparameters, and build ``base`` if it is a name.
 
         Raises:
             UnknownNameError: If ``base`` is a name that is not registered.
-            InvalidHyperparameterError: If ``base`` has not two objectives.
+            InvalidHyperparameterError: If ``base`` does not have two objectives.
         """
         able = [n for n in methods if hasattr(methods.get(n), "objectives")]
         if isinstance(self.base, str):
@@ -125,12 +127,12 @@ class DualOptim:
 
     @property
     def uses(self) -> frozenset[TaskPart]:
-        """What the base reads."""
+        """The parts of the task that the base method uses."""
         return uses_of(self.base)
 
     @property
     def kinds(self) -> frozenset[ForgetKind]:
-        """What the base serves."""
+        """The request kinds that the base method supports."""
         every: frozenset[ForgetKind] = frozenset(get_args(RowKind))
         served: frozenset[ForgetKind] = getattr(self.base, "kinds", every)
         return served

@@ -1,15 +1,14 @@
 """Two optimizers of the same parameters, one per objective, each with its own state.
 
 Zhong, Luo and Liu (2025), DualOptim: Enhancing efficacy and stability in machine
-unlearning with dual optimizers, NeurIPS, arXiv 2504.15827 [code:
-CityU-MLO/DualOptim]. Plain composition of two optimizers is the method;
-``DecoupledAdam`` is for the ablation of its Table 17, in which either moment of Adam is
-shared or not.
+unlearning with dual optimizers, NeurIPS, arXiv 2504.15827 [code: CityU-MLO/DualOptim].
+The method itself simply composes two optimizers. ``DecoupledAdam`` implements the
+ablation of its Table 17, in which each moment of Adam is either shared or separate.
 
-Deviation: the public ablation optimizer reads the forget buffers in retain steps, too,
-so that its rows with one decoupled moment are not decoupled [code]. Here a shared
-moment sees all gradients and is corrected by the joint count of steps, a decoupled one
-sees its own and is corrected by its own count.
+Deviation: the published ablation optimizer also reads the forget buffers in retain
+steps, so its table rows with one decoupled moment are not decoupled [code]. Here a
+shared moment sees all gradients and is bias-corrected with the joint step count; a
+decoupled one sees only its own gradients and count.
 """
 
 from collections.abc import Iterable
@@ -32,8 +31,8 @@ class DualOptimizer:
     Both decay the weights if both have a weight decay: twice per pair of steps.
 
     Attributes:
-        forget: Takes forget steps.
-        retain: Takes retain steps.
+        forget: Optimizer of forget steps.
+        retain: Optimizer of retain steps.
 
     Example:
         >>> w = torch.zeros(2, requires_grad=True)
@@ -52,7 +51,7 @@ class DualOptimizer:
         forget_scheduler: LRScheduler | None = None,
         retain_scheduler: LRScheduler | None = None,
     ) -> None:
-        """Put two optimizers together."""
+        """Combine two optimizers."""
         self.params = list(params)
         self.forget = forget
         self.retain = retain
@@ -61,7 +60,7 @@ class DualOptimizer:
         if forget is retain:
             raise InvalidArgumentError(
                 "retain: must be another optimizer than forget, got the same object; "
-                "make one each, or use the method without dual-optim"
+                "create one for each, or use the method without dual-optim"
             )
         for name, optimizer in (("forget", forget), ("retain", retain)):
             held = {id(p) for group in optimizer.param_groups for p in group["params"]}
@@ -93,13 +92,13 @@ class DualOptimizer:
             scheduler.step()
 
     def zero_grad(self) -> None:
-        """Drop the gradients."""
+        """Clear the gradients."""
         for p in self.params:
             p.grad = None
 
     @property
     def optimizer_floats(self) -> int:
-        """Numbers in buffers of the parameters' shapes; a shared one counts once."""
+        """Number of floats of optimizer state; a shared buffer counts once."""
         held = {
             id(value): value.numel()
             for optimizer in (self.forget, self.retain)
@@ -121,7 +120,7 @@ class DualOptimizer:
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on where ``state_dict`` was taken."""
+        """Restore the state returned by ``state_dict``."""
         self.forget.load_state_dict(state["forget"])
         self.retain.load_state_dict(state["retain"])
         for name, scheduler in self._schedulers.items():
@@ -132,12 +131,12 @@ class DualOptimizer:
 class DecoupledAdam(DualOptimizer):
     """Two Adams that share the first moment, the second, both or none.
 
-    With both shared it is ``torch.optim.Adam`` on the alternating sequence of
-    gradients, with none two of them, bit for bit (AdamW alike).
+    With both shared it is bitwise identical to ``torch.optim.Adam`` on the alternating
+    gradients, and with none to two of them (likewise for AdamW).
 
-    A state in bfloat16 is rounded at random to one of its two neighbours, without bias:
-    a second moment changes by 1 - beta2 = 0.1 % a step, less than bfloat16 resolves
-    (0.4 %), and would stall if it were rounded to the nearest.
+    State in bfloat16 uses unbiased stochastic rounding: a second moment changes by 1 -
+    beta2 = 0.1 % per step, below the resolution of bfloat16 (0.4 %), and would stall
+    under round-to-nearest.
     """
 
     def __init__(
@@ -151,11 +150,7 @@ class DecoupledAdam(DualOptimizer):
         state_dtype: StateType = "params",
         generator: torch.Generator | None = None,
     ) -> None:
-        """Start with moments of zero.
-
-        - retain: The same for retain steps; a shared moment has one beta.
-        - state_dtype: Of the moments; ``params`` is that of each parameter.
-        """
+        """Initialize the moments to zero; a shared moment needs equal betas."""
         check_adams(forget, retain, decouple_m=decouple_m, decouple_v=decouple_v)
         validate.one_of(get_args(StateType), state_dtype=state_dtype)
         if state_dtype == "bfloat16" and generator is None:
@@ -174,12 +169,12 @@ class DecoupledAdam(DualOptimizer):
         self._tie()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Go on where ``state_dict`` was taken; shared moments stay shared."""
+        """Restore the state from ``state_dict``; shared moments stay shared."""
         super().load_state_dict(state)
         self._tie()
 
     def _tie(self) -> None:
-        """Let both halves hold the same tensors where a moment is shared."""
+        """Make both optimizers hold the same tensors for each shared moment."""
         for p in self.params:
             for name in self._shared:
                 for key in (name, f"{name}_steps"):
@@ -187,7 +182,7 @@ class DecoupledAdam(DualOptimizer):
 
 
 class _HalfAdam(torch.optim.Optimizer):
-    """Adam or AdamW, each of whose moments has its own count of steps."""
+    """Adam or AdamW with a separate step count for each moment."""
 
     def __init__(
         self,
@@ -220,7 +215,7 @@ class _HalfAdam(torch.optim.Optimizer):
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:  # type: ignore[override]
-        """Take a step; the order of operations is torch's, for equal bits."""
+        """Take a step, in torch's order of operations for bitwise equality."""
         for group in self.param_groups:
             for p in group["params"]:
                 if p.grad is not None:
@@ -256,15 +251,15 @@ def check_adams(
     decouple_m: bool,
     decouple_v: bool,
 ) -> None:
-    """Refuse two optimizers whose moments cannot be kept as asked for."""
+    """Check that two optimizers support the requested sharing of moments."""
     validate.of_type(LocalOptimizer, forget_optimizer=forget, retain_optimizer=retain)
     validate.of_type(bool, decouple_m=decouple_m, decouple_v=decouple_v)
     for name, spec in (("forget_optimizer", forget), ("retain_optimizer", retain)):
         if spec.kind == "sgd":
             raise InvalidHyperparameterError(
                 f"{name}: must be of kind adam or adamw where moments are shared or "
-                "kept in another type, got 'sgd'; decouple both and keep them in the "
-                "parameters' type"
+                "stored in another dtype, got 'sgd'; decouple both and use "
+                "state_dtype='params'"
             )
     for own, k in ((decouple_m, 0), (decouple_v, 1)):
         if not own and forget.betas[k] != retain.betas[k]:
@@ -275,12 +270,9 @@ def check_adams(
 
 
 def rounded_at_random(value: Tensor, generator: torch.Generator) -> Tensor:
-    """Return a tensor in bfloat16, each number one of its two neighbours.
+    """Round a tensor to bfloat16 stochastically, without bias.
 
-    The chance of the upper one is the share of the way to it, so that the mean is the
-    number itself; what bfloat16 has is kept.
-
-    - returns: Same shape, bfloat16.
+    Values that bfloat16 represents exactly are unchanged.
     """
     bits = value.float().view(torch.int32)
     noise = torch.randint(2**16, bits.shape, dtype=torch.int32, generator=generator)
@@ -291,10 +283,10 @@ def rounded_at_random(value: Tensor, generator: torch.Generator) -> Tensor:
 def shared_variance(momentum: float, iterations: int) -> float:
     r"""Return the variance of a parameter under one momentum buffer.
 
-    Of SGD without dampening after T iterations of a forget and a retain step each, rate
-    1, gradients independent with mean 0 and variance 1:
-    :math:`\sum_{i=0}^{2T-1} A_i^2` with
-    :math:`A_i = (1 - \alpha^{i+1}) / (1 - \alpha)`.
+    This is for SGD without dampening after T iterations of one forget and one retain
+    step, with learning rate 1 and independent gradients of mean 0 and variance 1:
+    :math:`\sum_{i=0}^{2T-1} A_i^2` with :math:`A_i = (1 - \alpha^{i+1}) / (1 -
+    \alpha)`.
 
     Args:
         momentum: alpha in [0, 1).
@@ -325,7 +317,7 @@ def dual_variance(momentum: float, iterations: int) -> float:
 
 
 def _variance(momentum: float, iterations: int, *, steps: int) -> float:
-    """Return the variance under one buffer that steps so often an iteration."""
+    """Return the variance under one buffer that takes ``steps`` steps per iteration."""
     validate.number(momentum=momentum, at_least=0, below=1)
     validate.integer(iterations=iterations, at_least=0)
     powers = range(1, steps * iterations + 1)

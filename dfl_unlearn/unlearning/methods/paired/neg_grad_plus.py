@@ -1,9 +1,9 @@
-"""NegGrad+: gradient descent on what stays minus some on what goes, in one step.
+"""NegGrad+: joint descent on the retain set and ascent on the forget set.
 
-Kurmanji, Triantafillou, Hayes and Triantafillou (2023), Towards unbounded machine
-unlearning, calls it so; its recipe [notes] is to minimize ``beta L_r - (1 - beta) L_f``
-with beta in 0.95..0.999 and SGD at 0.01, 5-10 epochs over the retained rows while
-batches of the forgotten rows are cycled.
+The name is from Kurmanji, Triantafillou, Hayes and Triantafillou (2023), Towards
+unbounded machine unlearning. Their recipe [notes] minimizes ``beta L_r - (1 - beta)
+L_f`` with beta in 0.95..0.999 and SGD at 0.01, for 5-10 epochs over the retain set
+while cycling through batches of the forget set.
 
 Both losses share one step here. Under ``dual-optim`` the two terms become two steps,
 each with its own optimizer.
@@ -39,16 +39,16 @@ from dfl_unlearn.unlearning.one_model.work import LocalWork
 @methods.register("neg-grad-plus")
 @dataclass(frozen=True, kw_only=True)
 class NegGradPlus:
-    """Descend on the retained rows while ascending a little on the rest; no claim.
+    """Descend on the retain set while ascending on the forget set; no guarantee.
 
     Nothing bounds the ascent: too small a ``beta`` or too many epochs ruin the model.
 
     Attributes:
-        beta: Weight of the retained rows, in (0, 1); 1 - beta is the other's.
-        epochs: Passes over the retained rows.
-        batch_size: Retained rows per step; None is all of them.
-        forget_batch_size: Forgotten rows per step; None is all of them.
-        optimizer: What takes the steps.
+        beta: Weight of the retain loss, in (0, 1); the forget loss has 1 - beta.
+        epochs: Number of epochs over the retain set.
+        batch_size: Retain samples per step; None is the full batch.
+        forget_batch_size: Forget samples per step; None is the full batch.
+        optimizer: The optimizer.
         lr_schedule: ``constant`` or ``cosine``.
     """
 
@@ -68,7 +68,7 @@ class NegGradPlus:
     )
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         check_fields(
             optimizer=self.optimizer,
             lr_schedule=self.lr_schedule,

@@ -1,9 +1,9 @@
-"""Random labels: learn noise on what goes, and the truth on what stays.
+"""Random labels: train on a randomly relabelled forget set, then on the retain set.
 
 Recipe [code: OPTML-Group/Unlearn-Saliency ``Classification/unlearn/RL.py``]: every
-epoch draws fresh labels, uniform over all classes (the true one included), for the
-forgotten rows; a pass over them is followed by a pass over the retained rows, 10
-epochs, SGD with momentum 0.9 and weight decay 5e-4. Without the second pass the model
+epoch draws new labels for the forget set, uniformly over all classes including the true
+one. A pass over the forget set is followed by a pass over the retain set, for 10 epochs
+of SGD with momentum 0.9 and weight decay 5e-4. Without the second pass the model
 collapses.
 
 Deviations: the l2 term of the model is part of retain steps only, so that it acts once
@@ -40,15 +40,15 @@ LABELS = 16
 @methods.register("random-label")
 @dataclass(frozen=True, kw_only=True)
 class RandomLabel:
-    """Train on random labels for the forgotten rows, then on the retained; no claim.
+    """Train on random forget labels, then on the retain set; no guarantee.
 
     Attributes:
-        epochs: Passes over each of the two sets.
-        batch_size: Retained rows per step; None is all of them.
-        forget_batch_size: Forgotten rows per step; None is all of them.
-        optimizer: What takes both kinds of steps.
-        forget_learning_rate: Of forget steps; None is the optimizer's.
-        lr_schedule: ``constant``, or ``cosine`` for both rates.
+        epochs: Number of epochs over each of the two sets.
+        batch_size: Retain samples per step; None is the full batch.
+        forget_batch_size: Forget samples per step; None is the full batch.
+        optimizer: The optimizer of both forget and retain steps.
+        forget_learning_rate: Learning rate of forget steps; None uses the optimizer's.
+        lr_schedule: ``constant``, or ``cosine`` for both learning rates.
     """
 
     epochs: int = 10
@@ -67,7 +67,7 @@ class RandomLabel:
     )
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         check_fields(
             optimizer=self.optimizer,
             lr_schedule=self.lr_schedule,
@@ -78,7 +78,7 @@ class RandomLabel:
         )
 
     def objectives(self, work: LocalWork) -> Objectives:
-        """Return cross-entropy to random labels, and the objective of training."""
+        """Return cross-entropy to random labels, and the training objective."""
         task = work.task
         assert task.forget is not None
         assert task.retain is not None

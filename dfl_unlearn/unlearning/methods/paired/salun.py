@@ -1,15 +1,15 @@
-"""SalUn: random labels, on the weights that matter most to what goes.
+"""SalUn: random labels, applied to the weights most salient for the forget set.
 
 Fan, Liu, Zhang, Wong, Wei and Liu (2024), SalUn: Empowering machine unlearning via
 gradient-based weight saliency [code: OPTML-Group/Unlearn-Saliency
-``generate_mask.py``]. Before anything moves, ``ratio`` of all weights are chosen by the
-size of the loss gradient over the forgotten rows; the others stay as they are.
+``generate_mask.py``]. Before the first step, the fraction ``ratio`` of all weights with
+the largest forget-loss gradient is selected; the others are frozen.
 
-Deviations: weights outside the mask are frozen to the bit; zeroing their gradient alone
-lets momentum and weight decay move them (a known bug of the reference code, its issue
-32). Gradients are means over a set, so that ``score="difference"``, ``|g_f| - |g_r|``
-[code: CityU-MLO/DualOptim], does not depend on the sets' sizes. Ties go to the weight
-that comes first.
+Deviations: weights outside the mask stay bitwise identical. Only zeroing their gradient
+would let momentum and weight decay move them (a known bug of the reference code, its
+issue 32). Gradients are means over a set, so that ``score="difference"``, ``|g_f| -
+|g_r|`` [code: CityU-MLO/DualOptim], does not depend on the set sizes. Ties go to the
+earlier weight.
 """
 
 from dataclasses import dataclass, field, replace
@@ -43,18 +43,18 @@ Score = Literal["forget", "difference"]
 @methods.register("salun")
 @dataclass(frozen=True, kw_only=True)
 class SalUn:
-    """Random labels on the most salient weights, the others frozen; no claim.
+    """Random labels on the most salient weights, the others frozen; no guarantee.
 
     Attributes:
-        ratio: Share of all weights that may change, in (0, 1], to one weight.
-        score: ``forget``: size of the mean gradient over the forgotten rows;
-            ``difference``: that minus its size over the retained rows.
-        epochs: Passes over each of the two sets.
-        batch_size: Retained rows per step; None is all of them.
-        forget_batch_size: Forgotten rows per step; None is all of them.
-        optimizer: What takes both kinds of steps.
-        forget_learning_rate: Of forget steps; None is the optimizer's.
-        lr_schedule: ``constant``, or ``cosine`` for both rates.
+        ratio: Fraction of all weights that may change, in (0, 1].
+        score: Saliency score. ``forget``: magnitude of the mean gradient on the forget
+            set. ``difference``: that minus its magnitude on the retain set.
+        epochs: Number of epochs over each of the two sets.
+        batch_size: Retain samples per step; None is the full batch.
+        forget_batch_size: Forget samples per step; None is the full batch.
+        optimizer: The optimizer of both forget and retain steps.
+        forget_learning_rate: Learning rate of forget steps; None uses the optimizer's.
+        lr_schedule: ``constant``, or ``cosine`` for both learning rates.
     """
 
     ratio: float = 0.5
@@ -73,20 +73,20 @@ class SalUn:
     uses: ClassVar[frozenset[TaskPart]] = RandomLabel.uses | {"forget_labels"}
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
         validate.number(
             ratio=self.ratio,
             above=0,
             at_most=1,
             error=wrong,
-            why="give the share of the weights that may change, e.g. 0.5",
+            why="give the fraction of the weights that may change, e.g. 0.5",
         )
         validate.one_of(get_args(Score), score=self.score)
         self._labels()
 
     def _labels(self) -> RandomLabel:
-        """Return the method without the mask; checks the fields both have."""
+        """Return the unmasked method, which also validates the shared settings."""
         return RandomLabel(
             epochs=self.epochs,
             batch_size=self.batch_size,
@@ -97,7 +97,7 @@ class SalUn:
         )
 
     def objectives(self, work: LocalWork) -> Objectives:
-        """Choose the weights, and return the objectives of random labels on them."""
+        """Set the saliency mask, and return the random-label objectives."""
         task = work.task
         assert task.forget is not None
         assert task.retain is not None
@@ -114,11 +114,7 @@ class SalUn:
 
 
 def largest(score: Tensor, ratio: float) -> Tensor:
-    """Return which entries are among the ``ratio`` largest.
-
-    - score: Shape ``(P,)``.
-    - returns: Bool ``(P,)`` with ``ratio * P`` entries true, rounded, at least one.
-    """
+    """Return a mask of the largest ``ratio`` of the scores, at least one."""
     count = max(1, round(ratio * len(score)))
     mask = torch.zeros_like(score, dtype=torch.bool)
     mask[score.argsort(descending=True, stable=True)[:count]] = True
@@ -128,7 +124,7 @@ def largest(score: Tensor, ratio: float) -> Tensor:
 def _mean_gradient(work: LocalWork, data: TensorBatch, size: int | None) -> Tensor:
     """Return the gradient of the mean data term over a set, ``(P,)``, batch by batch.
 
-    Part of the sum only where the budget ends before the set does.
+    The sum is incomplete if the budget runs out first.
     """
     total = torch.zeros_like(work.task.params)
     for batch in work.batches(data, size):

@@ -1,22 +1,22 @@
-"""SCRUB: a student that disagrees with its teacher about what goes.
+"""SCRUB: a student that diverges from its teacher on the forget set.
 
 Kurmanji, Triantafillou, Hayes and Triantafillou (2023), Towards unbounded machine
-unlearning [code: meghdadk/SCRUB]. The teacher is the model as it was. An epoch is a
-pass over the forgotten rows that raises ``T^2 KL(teacher || student)`` (in the first
-``msteps`` epochs), then a pass over the retained rows that lowers ``alpha T^2 KL +
-gamma CE``. alpha 0.5, gamma 1 are the code's values for small data; T = 1 and a forget
-pass in every epoch are DualOptim's [code: CityU-MLO/DualOptim].
+unlearning [code: meghdadk/SCRUB]. The teacher is the original model. An epoch is a pass
+over the forget set that maximizes ``T^2 KL(teacher || student)`` (in the first
+``msteps`` epochs), then a pass over the retain set that minimizes ``alpha T^2 KL +
+gamma CE``. alpha 0.5 and gamma 1 are the code's values for small datasets; T = 1 and a
+forget pass in every epoch follow DualOptim [code: CityU-MLO/DualOptim].
 
-At the start the student is the teacher, where the divergence is 0 and least: the first
-forget pass has no gradient but rounding, since no retain step has moved the student
-yet. An optimizer of Adam's kind makes full steps of that rounding.
+The student initially equals the teacher, where the divergence has its minimum of 0. So
+the gradient of the first forget pass is only rounding error, which an Adam-type
+optimizer scales up to full steps.
 
-``rewind`` is SCRUB+R [notes]: of the parameters after every epoch, take those whose
-error on the forgotten rows is nearest to that on reference rows. The reference here is
-**retained rows that retain steps leave out**, never test data. They were trained on
-before, so their error is below that of data never seen, and so is what is chosen: a
-bias towards forgetting too little. It says nothing where the forgotten rows are unlike
-the retained ones, as a class or wrong labels are.
+``rewind`` is SCRUB+R [notes]: it returns the epoch whose forget error is closest to the
+error on reference samples. Here the reference is **a part of the retain set held out
+from the retain steps**, never test data. These samples were in the original training
+set, so their error is below that of unseen data, which biases the choice towards too
+little unlearning. The reference is uninformative if the forget set is distributed
+differently from the retain set, as a class or mislabelled samples are.
 """
 
 from dataclasses import dataclass, field
@@ -53,22 +53,22 @@ HOLDOUT = 16
 @methods.register("scrub")
 @dataclass(frozen=True, kw_only=True)
 class Scrub:
-    """Leave the teacher on the forgotten rows, follow it on the others; no claim.
+    """Distil the teacher on the retain set, diverge on the forget set; no guarantee.
 
     Attributes:
-        epochs: Passes over the retained rows.
-        msteps: First epochs with a pass over the forgotten rows; None is all.
-        alpha: Weight >= 0 of the divergence on retained rows.
-        gamma: Weight >= 0 of their objective.
+        epochs: Number of epochs over the retain set.
+        msteps: Number of initial epochs with a forget pass; None means all.
+        alpha: Weight >= 0 of the divergence on the retain set.
+        gamma: Weight >= 0 of the training objective on the retain set.
         temperature: T > 0, divides logits in both divergences.
-        rewind: Go back to the epoch whose forget error fits the reference best.
-        holdout: Share of the retained rows that is the reference, in (0, 1); only
-            with ``rewind``.
-        batch_size: Retained rows per step; None is all of them.
-        forget_batch_size: Forgotten rows per step; None is all of them.
-        optimizer: What takes both kinds of steps.
-        forget_learning_rate: Of forget steps; None is the optimizer's.
-        lr_schedule: ``constant``, or ``cosine`` for both rates.
+        rewind: Return the epoch whose forget error is closest to the reference error.
+        holdout: Fraction of the retain set used as the reference, in (0, 1); only with
+            ``rewind``.
+        batch_size: Retain samples per step; None is the full batch.
+        forget_batch_size: Forget samples per step; None is the full batch.
+        optimizer: The optimizer of both forget and retain steps.
+        forget_learning_rate: Learning rate of forget steps; None uses the optimizer's.
+        lr_schedule: ``constant``, or ``cosine`` for both learning rates.
     """
 
     epochs: int = 10
@@ -87,7 +87,7 @@ class Scrub:
     lr_schedule: LrSchedule = "constant"
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
         check_fields(
             optimizer=self.optimizer,
@@ -107,7 +107,7 @@ class Scrub:
 
     @property
     def uses(self) -> frozenset[TaskPart]:
-        """Inputs of both sets and labels of the retained; ``rewind`` counts errors."""
+        """Both sets' inputs and retain labels; with ``rewind`` also forget labels."""
         parts: set[TaskPart] = {
             "forget_inputs",
             "retain_inputs",
@@ -118,7 +118,7 @@ class Scrub:
 
     @property
     def kinds(self) -> frozenset[ForgetKind]:
-        """All; samples only with ``rewind``, which compares like with like."""
+        """All request kinds; with ``rewind``, only requests for samples."""
         return frozenset({"samples"} if self.rewind else get_args(RowKind))
 
     def objectives(self, work: LocalWork) -> Objectives:
@@ -144,7 +144,7 @@ class Scrub:
             return -divergence(batch.inputs, work.logits(batch.inputs))
 
         def retain_loss(batch: TensorBatch) -> Tensor:
-            student = work.logits(batch.inputs)  # once: a row is counted once
+            student = work.logits(batch.inputs)  # one pass, so a sample counts once
             objective = work.objective(batch, student)
             apart = divergence(batch.inputs, student)
             return self.gamma * objective + self.alpha * apart
@@ -164,12 +164,12 @@ class Scrub:
         )
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
-        """Return the parameters after the epochs, or after the one that fits best."""
+        """Return the parameters after the last epoch, or the rewound one."""
         return with_one_optimizer(self, task, rng)
 
 
 def mean_kl(teacher: Tensor, student: Tensor, temperature: float) -> Tensor:
-    """Return the mean over rows of ``KL(teacher || student)``, in nats.
+    """Return the mean over samples of ``KL(teacher || student)``, in nats.
 
     Args:
         teacher: Logits, shape ``(B, C)``.
@@ -188,7 +188,7 @@ def mean_kl(teacher: Tensor, student: Tensor, temperature: float) -> Tensor:
 
 
 class _Rewind:
-    """Keeps the parameters after every epoch, and goes back to the best."""
+    """Stores the parameters after every epoch, and restores the best."""
 
     def __init__(
         self, work: LocalWork, forget: TensorBatch, reference: TensorBatch
@@ -202,7 +202,7 @@ class _Rewind:
         self._kept.append((self._error(self._forget), self._work.params))
 
     def go_back(self) -> None:
-        """Move to the epoch, the latest of equals, whose forget error fits best."""
+        """Restore the latest epoch whose forget error is closest to the reference."""
         if self._kept:
             target = self._error(self._reference)
             best = min(reversed(self._kept), key=lambda kept: abs(kept[0] - target))

@@ -1,25 +1,25 @@
-"""SFRon: ascend on what goes where it matters more than what stays does.
+"""SFRon: gradient ascent on the weights that matter more to the forget set.
 
 Huang, Liu, Qin, Cheng and others (2024), Unified gradient-based machine unlearning with
 remain geometry enhancement [code: K1nght/Unified-Unlearning-w-Remain-Geometry
-``sfron.py``, read in CityU-MLO/DualOptim]. Weights whose diagonal Fisher information
-over the forgotten rows is at least ``threshold`` times that over the retained rows may
-be moved by forget steps. A forget step minimizes ``-a_s sum_i w_i l_i`` with
-``w_i = l_i^-lambda / sum_j l_j^-lambda`` (constants for the gradient) and
-``a_s = alpha (1 + cos(pi s / S)) / 2`` at iteration s of S, its gradient clipped at
-norm 7; it comes before every 5th of the retain steps. Both rates fall as a cosine.
+``sfron.py``, read in CityU-MLO/DualOptim]. Forget steps may move the weights whose
+diagonal Fisher information on the forget set is at least ``threshold`` times that on
+the retain set. A forget step minimizes ``-a_s sum_i w_i l_i`` with ``w_i = l_i^-lambda
+/ sum_j l_j^-lambda`` (treated as constants) and ``a_s = alpha (1 + cos(pi s / S)) / 2``
+at iteration s of S, with its gradient clipped to norm 7. It precedes every 5th retain
+step. Both learning rates follow a cosine decay.
 
-The mask is on the gradient of forget steps, not a freeze: retain steps move every
-weight, and so do momentum and weight decay [code].
+The mask applies to the gradient of forget steps and does not freeze weights: retain
+steps, momentum and weight decay move all of them [code].
 
-Deviations: the code averages parameters with weight 1, which does nothing, and is left
-out. Losses below 1e-12 count as that, or one row that is fitted to the last bit would
-take all the weight. Defaults are for small models: 300 iterations instead of
-1500, alpha 3 instead of 31. With one optimizer the forget learning rate hardly matters,
-because retain steps carry the shared momentum on: alpha is what to tune, and the edge
-between too little and too much is sharp. Forgetting a class of digits, alpha 1.5 leaves
-98 % of it, 2.5 nothing, and 2 anything in between (standard deviation 37 points over
-five seeds).
+Deviations: the code's parameter averaging with weight 1 has no effect and is omitted.
+Losses are floored at 1e-12, since a perfectly fitted sample would otherwise take all
+the weight. Defaults are for small models: 300 iterations instead of 1500, alpha 3
+instead of 31. With one optimizer the forget learning rate hardly matters, because
+retain steps carry on the shared momentum. Tune alpha instead; the transition from too
+little to too much is sharp. When unlearning a class of digits, alpha 1.5 leaves 98 %
+forget accuracy, 2.5 leaves none, and 2 anything in between (standard deviation 37
+points over five seeds).
 """
 
 from dataclasses import dataclass, field
@@ -58,21 +58,22 @@ RETAIN_FISHER_ORDER = 3
 @methods.register("sfron")
 @dataclass(frozen=True, kw_only=True)
 class SfRon:
-    """Ascend adaptively on the forgotten rows between retain steps; no claim.
+    """Ascend adaptively on the forget set between retain steps; no guarantee.
 
     Attributes:
-        iterations: S, retain steps.
-        forget_every: A forget step comes before every k-th of them.
-        alpha: Scale of the forget loss at the start; it falls as a cosine.
-        weight_power: lambda >= 0 of the weights of forgotten rows: the larger, the
-            more those count that are fitted best.
-        threshold: Least ratio of the two Fisher informations of a masked-in weight.
+        iterations: S, the number of retain steps.
+        forget_every: A forget step precedes every k-th retain step.
+        alpha: Initial scale of the forget loss; it follows a cosine decay.
+        weight_power: Exponent lambda >= 0 of the sample weights; larger values
+            emphasize the best-fitted forget samples.
+        threshold: Minimum ratio of forget to retain Fisher information for a weight to
+            be in the mask.
         clip_norm: Bound on the gradient's norm in forget steps.
-        batch_size: Retained rows per step; None is all of them.
-        forget_batch_size: Forgotten rows per step; None is all of them.
-        optimizer: What takes both kinds of steps.
-        forget_learning_rate: Of forget steps; None is the optimizer's.
-        lr_schedule: ``cosine``, or ``constant``, of both rates.
+        batch_size: Retain samples per step; None is the full batch.
+        forget_batch_size: Forget samples per step; None is the full batch.
+        optimizer: The optimizer of both forget and retain steps.
+        forget_learning_rate: Learning rate of forget steps; None uses the optimizer's.
+        lr_schedule: ``cosine`` or ``constant``, for both learning rates.
     """
 
     iterations: int = 300
@@ -96,7 +97,7 @@ class SfRon:
     )
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
         check_fields(
             optimizer=self.optimizer,
@@ -148,11 +149,9 @@ class SfRon:
 
 
 def adaptive_loss(losses: Tensor, power: float) -> Tensor:
-    """Return the mean of losses weighted by ``l^-power``; weights are constants.
+    """Return the mean of losses ``(B,)`` weighted by ``l^-power``.
 
-    - losses: Of each row, >= 0, shape ``(B,)``.
-    - power: lambda >= 0; 0 is the plain mean.
-    - returns: ``sum_i w_i l_i``, shape ``()``.
+    The weights are detached; ``power=0`` gives the plain mean.
     """
     floored = losses.detach().clamp(min=LOSS_FLOOR)
     weights = torch.softmax(-power * floored.log(), dim=0)
@@ -162,7 +161,7 @@ def adaptive_loss(losses: Tensor, power: float) -> Tensor:
 def _fisher(work: LocalWork, data: TensorBatch, size: int | None, draw: int) -> Tensor:
     """Return the mean over batches of squared batch-mean gradients, ``(P,)``.
 
-    Over the batches that the budget allows; 0 if it allows none.
+    Only the batches within the budget are used; the result is 0 if there are none.
     """
     total, count = torch.zeros_like(work.task.params), 0
     for batch in work.batches(data, size, draw=draw):
