@@ -1,1 +1,1 @@
-"""Did it forget, at what price: metrics before, after and against retraining."""
+"""Evaluation of unlearning: metrics of the original, unlearned and retrained model."""

@@ -1,8 +1,8 @@
-"""Formulas of membership attacks and of distances between predictions, on arrays.
+"""Membership inference scores and divergences between predictions, on arrays.
 
-Everything is float64 NumPy. Natural logarithms; probabilities and their complements are
-floored at ``FLOOR`` inside them, so that one sure prediction does not make a mean
-infinite. A higher score always means more like a member.
+Everything is float64 NumPy. Logarithms are natural, and their arguments are floored at
+``FLOOR`` so that one confident prediction cannot make a mean infinite. A higher score
+always means more likely a member.
 
 Song and Mittal (2021), Systematic evaluation of privacy risks of machine learning
 models (modified entropy); Carlini et al. (2022), Membership inference attacks from
@@ -30,7 +30,7 @@ __all__ = [
 ]
 
 FLOOR = 1e-20
-"""Of what a logarithm is taken of [code: SFRon]."""
+"""Lower bound on the argument of a logarithm [code: SFRon]."""
 
 Floats = NDArray[np.float64]
 
@@ -58,7 +58,7 @@ def entropy(probabilities: ArrayLike) -> Floats:
 def modified_entropy(probabilities: ArrayLike, labels: ArrayLike) -> Floats:
     """Return ``-(1 - p_y) ln p_y - sum_{j != y} p_j ln(1 - p_j)``, in nats.
 
-    Zero where the label is certain, and large where another class is.
+    Zero if the model is certain of the label, large if it is certain of another class.
 
     Args:
         probabilities: Shape ``(..., B, C)``.
@@ -74,10 +74,10 @@ def modified_entropy(probabilities: ArrayLike, labels: ArrayLike) -> Floats:
 
 
 def logit_score(logits: ArrayLike, labels: ArrayLike) -> Floats:
-    """Return ``ln(p_y / (1 - p_y))``, from logits and so without a floor.
+    """Return ``ln(p_y / (1 - p_y))``, computed from logits without a floor.
 
     Args:
-        logits: Shape ``(..., B, C)``; logarithms of probabilities are logits, too.
+        logits: Logits or log-probabilities, shape ``(..., B, C)``.
         labels: Classes y, integers, shape ``(B,)``.
 
     Returns:
@@ -98,13 +98,13 @@ def lira_statistic(
     mean_out: ArrayLike,
     std_out: ArrayLike,
 ) -> Floats:
-    """Return ln of a score's density among members over that among non-members.
+    """Return the LiRA log-likelihood ratio of member against non-member.
 
     Args:
         scores: Scores of a model on its examples.
-        mean_in: Mean score of models that had the example; broadcast, as all others.
+        mean_in: Mean score of models trained with the sample. All arguments broadcast.
         std_in: Their standard deviation, > 0.
-        mean_out: Mean score of models that never had it.
+        mean_out: Mean score of models trained without it.
         std_out: Their standard deviation, > 0.
 
     Returns:
@@ -127,15 +127,15 @@ def lira_statistic(
 
 
 def tpr_at_fpr(members: ArrayLike, nonmembers: ArrayLike, fpr: float) -> Floats:
-    """Return the share of members found while at most ``fpr`` of the others are.
+    """Return the true-positive rate at a false-positive rate of at most ``fpr``.
 
-    The largest share over all thresholds; scores that tie fall on one side together,
-    and nothing is interpolated. With L non-members a rate below 1/L means none of them.
+    The maximum over all thresholds, without interpolation; tied scores fall on the same
+    side. With L non-members, a rate below 1/L allows no false positive.
 
     Args:
-        members: Scores, shape ``(..., K)``; higher means more like a member.
+        members: Scores, shape ``(..., K)``; higher means more likely a member.
         nonmembers: Scores, shape ``(..., L)``, same leading axes.
-        fpr: Allowed share of false alarms, in [0, 1].
+        fpr: Allowed false-positive rate, in [0, 1].
 
     Returns:
         In [0, 1], shape ``(...,)``.
@@ -146,15 +146,15 @@ def tpr_at_fpr(members: ArrayLike, nonmembers: ArrayLike, fpr: float) -> Floats:
     allowed = int(np.floor(fpr * outside.shape[-1] + 1e-9))
     if allowed == outside.shape[-1]:
         return np.ones(inside.shape[:-1])
-    # The threshold is the first score that may not pass any more.
+    # The threshold is the highest non-member score that must be rejected.
     return np.asarray((inside > outside[..., allowed, None]).mean(axis=-1))
 
 
 def balanced_accuracy(members: ArrayLike, nonmembers: ArrayLike) -> float:
-    """Return the best mean of both sides' shares told right, over all thresholds.
+    """Return the highest balanced accuracy over all thresholds.
 
     Args:
-        members: Scores, shape ``(K,)``; higher means more like a member.
+        members: Scores, shape ``(K,)``; higher means more likely a member.
         nonmembers: Scores, shape ``(L,)``.
 
     Returns:
@@ -183,7 +183,7 @@ def kullback_leibler(p: ArrayLike, q: ArrayLike) -> Floats:
 
 
 def jensen_shannon(p: ArrayLike, q: ArrayLike) -> Floats:
-    """Return the mean of both divergences to the middle of two distributions.
+    """Return the Jensen-Shannon divergence of two distributions.
 
     Args:
         p: Probabilities, shape ``(..., C)``.
@@ -203,7 +203,7 @@ def _ln(values: Floats) -> Floats:
 
 
 def _of_label(values: Floats, labels: ArrayLike) -> Floats:
-    """Return the entries of each row's own class, shape ``(..., B)``."""
+    """Return each sample's entry for its true class, shape ``(..., B)``."""
     index = np.asarray(labels, dtype=np.int64)
     shape = (*values.shape[:-1], 1)
     taken = np.take_along_axis(values, np.broadcast_to(index[:, None], shape), axis=-1)

@@ -1,15 +1,16 @@
-"""Methods over several forget sets in one table, with the controls that it needs.
+"""Comparison of unlearning methods over several forget sets, with controls.
 
-Every setting has the lines ``original`` (nothing was done), ``retrain`` (the yardstick)
-and ``retrain-2`` (retraining with other draws: how far apart two perfect answers are).
-Every line says what its certificate claims; ``none`` where nothing is claimed.
+Every setting has three controls: ``original`` (no unlearning), ``retrain`` (the
+retrained reference) and ``retrain-2`` (retraining with another seed, which shows how
+much two perfect results differ). Every line has a certificate status, ``none`` if
+nothing is claimed.
 
-``gap`` is the published definition: the mean over forget, retain and test accuracy and
-attack (a) of the difference of the means over forget sets, in which errors of opposite
-signs cancel. ``paired_gap`` takes the difference on each forget set first.
-``std`` is the mean over the four figures of the standard deviation over forget sets
-(ddof=0). The forget accuracy is the share of forgotten rows that are still answered
-right; its complement, UA, is not shown anywhere.
+``gap`` is the published average gap: the absolute difference of the means over forget
+sets, averaged over forget, retain and test accuracy and attack (a), ``mia-entropy``.
+Errors of opposite sign cancel in it. ``paired_gap`` takes the absolute difference on
+each forget set first. ``std`` is the standard deviation over forget sets (ddof=0),
+averaged over the four metrics. Forget accuracy is the fraction of the forget set still
+classified correctly; its complement, unlearning accuracy (UA), is not reported.
 """
 
 import math
@@ -55,7 +56,7 @@ __all__ = [
 
 CONTROLS = ("original", "retrain", "retrain-2")
 LEAST_GAP = 0.02
-"""A setting where doing nothing has a smaller gap than this cannot rank methods."""
+"""A setting in which the original model has a smaller gap cannot rank methods."""
 ENOUGH_SETS = 5
 
 _SHORT = {
@@ -77,25 +78,25 @@ _AREAS = ("mia-population-auc", "mia-update", "mia-loss-auc", "lira", "u-lira")
 
 @dataclass(frozen=True, kw_only=True)
 class Row:
-    """One method in one setting, over all its forget sets.
+    """Summary of one method in one setting, over all its forget sets.
 
     Attributes:
         setting: Name of the setting.
         method: Name of the method.
         sets: Number of forget sets.
-        means: Metric -> mean over them.
-        stds: Metric -> standard deviation over them (ddof=0).
-        gap: Published gap to ``retrain`` on the same sets, a fraction.
+        means: Metric -> mean over the forget sets.
+        stds: Metric -> standard deviation over the forget sets (ddof=0).
+        gap: Average gap to ``retrain`` on the same sets, a fraction.
         paired_gap: Mean over sets of the gap on each, a fraction.
-        std: Mean over the four figures of their standard deviation, a fraction.
+        std: Mean standard deviation of the four gap metrics, a fraction.
         seconds: Mean elapsed time.
-        sample_gradients: Mean number.
+        sample_gradients: Mean number of per-sample gradients.
         to_retrain: Their ratio to ``retrain``'s on the same sets.
         certificate: The weakest status over the sets.
         epsilon: The largest epsilon over the sets, or None.
-        delta: The largest delta, likewise.
-        reasons: All reasons, each once.
-        note: All notes, each once.
+        delta: The largest delta over the sets, or None.
+        reasons: The certificates' reasons, without duplicates.
+        note: The lines' notes, without duplicates.
     """
 
     setting: str
@@ -118,13 +119,13 @@ class Row:
 
 @dataclass(frozen=True, kw_only=True)
 class Comparison:
-    """Methods side by side; see the module.
+    """A table that compares methods; the module docstring defines its columns.
 
     Attributes:
-        lines: All lines; no two of one setting, method and seed.
+        lines: The measurements, at most one per setting, method and seed.
         rows: One per setting and method: controls first, then in the order of the
             lines.
-        warnings: What the table cannot show, one sentence each.
+        warnings: Caveats for reading the table, one sentence each.
     """
 
     lines: tuple[Line, ...]
@@ -135,7 +136,7 @@ class Comparison:
         """Check the lines and compute the rows.
 
         Raises:
-            InvalidArgumentError: If a line is there twice.
+            InvalidArgumentError: If a line is duplicated.
             MissingInputError: If a control is missing in a setting, or a method has a
                 forget set without its retraining.
         """
@@ -187,10 +188,10 @@ class Comparison:
         return frame.astype({name: "float64" for name in numbers if name in frame})
 
     def to_csv(self, path: str | Path) -> Path:
-        """Write ``frame`` as CSV, whole or not at all.
+        """Write ``frame`` to a CSV file atomically.
 
         Args:
-            path: The file; its folder exists.
+            path: The file; its folder must exist.
 
         Returns:
             The path.
@@ -201,7 +202,7 @@ class Comparison:
         return path
 
     def row(self, setting: str, method: str) -> Row:
-        """Return one row.
+        """Return the row of a setting and method.
 
         Args:
             setting: Name of the setting.
@@ -211,7 +212,7 @@ class Comparison:
             The row.
 
         Raises:
-            InvalidArgumentError: If there is none.
+            InvalidArgumentError: If the table has no such row.
         """
         for row in self.rows:
             if (row.setting, row.method) == (setting, method):
@@ -250,10 +251,10 @@ class Comparison:
 
 
 def compare(lines: Iterable[Line]) -> Comparison:
-    """Return the table of lines from ``measure``.
+    """Build a comparison table from the results of ``measure``.
 
     Args:
-        lines: Of any number of settings, methods and forget sets.
+        lines: Measurements of any settings, methods and forget sets.
 
     Returns:
         The table.
@@ -284,14 +285,15 @@ def _grouped(lines: Iterable[Line]) -> dict[str, dict[str, dict[int, Line]]]:
 
 
 def _mixed(setting: str, of_method: Mapping[str, Mapping[int, Line]]) -> list[str]:
-    """Return which methods' means are over several settings of their privacy."""
+    """Return a warning for each method that is averaged over several epsilons."""
     found = []
     for method, lines in of_method.items():
         epsilons = sorted({line.epsilon for line in lines.values() if line.epsilon})
         if len(epsilons) > 1:
             found.append(
                 f"{setting}: {method} is a mean over epsilons from {epsilons[0]:g} to "
-                f"{epsilons[-1]:g}; name its settings apart by measure(..., method=...)"
+                f"{epsilons[-1]:g}; give each a separate name with measure(..., "
+                "method=...)"
             )
     return found
 
@@ -340,16 +342,15 @@ def _row(lines: Mapping[int, Line], retrain: Mapping[int, Line]) -> Row:
 
 
 def _doubts(setting: str, rows: Sequence[Row]) -> list[str]:
-    """Return what a reader of one setting's rows must be told."""
+    """Return the warnings about the rows of one setting."""
     original, _, again = rows[:3]
     found = []
     close = original.gap < LEAST_GAP
     if close or original.paired_gap < 2 * again.paired_gap:
         found.append(
-            f"{setting}: cannot rank methods: doing nothing has a gap of "
-            f"{100 * original.gap:.2f} points "
-            f"(paired {100 * original.paired_gap:.2f}), two retrainings "
-            f"{100 * again.gap:.2f} "
+            f"{setting}: cannot rank methods: the original model has a gap of "
+            f"{100 * original.gap:.2f} points (paired "
+            f"{100 * original.paired_gap:.2f}), two retrainings {100 * again.gap:.2f} "
             f"(paired {100 * again.paired_gap:.2f})"
         )
     counts = {row.sets for row in rows}
@@ -360,8 +361,8 @@ def _doubts(setting: str, rows: Sequence[Row]) -> list[str]:
         )
     if min(counts) < ENOUGH_SETS:
         found.append(
-            f"{setting}: {min(counts)} forget sets; means and spreads need at least "
-            f"{ENOUGH_SETS}"
+            f"{setting}: {min(counts)} forget sets; means and standard deviations "
+            f"need at least {ENOUGH_SETS}"
         )
     return found
 
@@ -378,7 +379,7 @@ def _sets(rows: Sequence[Row]) -> str:
 
 
 def _cells(row: Row, names: Sequence[str]) -> tuple[str, ...]:
-    """Return one row's cells as text."""
+    """Format the cells of one row."""
     cells = [row.method + (f" ({row.note})" if row.note else "")]
     for name in names:
         mean, std = row.means.get(name, math.nan), row.stds.get(name, math.nan)

@@ -1,6 +1,6 @@
-"""One method on one forget set, measured beside its controls: a line of a comparison.
+"""Lines of a comparison: the measurements of one method on one forget set.
 
-A line cannot be made without saying what its certificate claims.
+Every line must state its certificate status.
 """
 
 import csv
@@ -23,7 +23,7 @@ from dfl_unlearn.evaluation.view import EvaluationView
 from dfl_unlearn.unlearning.contracts import Outcome
 
 FOUR = ("forget-accuracy", "retain-accuracy", "test-accuracy-kept", "mia-entropy")
-"""The figures that gaps are about: FA, RA, TA and attack (a)."""
+"""The metrics of the average gap: forget, retain and test accuracy, and MIA (a)."""
 MINIMUM = (*FOUR, "mia-population-auc", "mia-tpr-at-1", "prediction-js")
 """Registered metrics that every line has."""
 
@@ -36,9 +36,9 @@ CLAIMS: tuple[Claim, ...] = (
     "certified",
     "exact",
 )
-"""What a line may claim, from the weakest to the strongest."""
+"""Certificate statuses of a line, from weakest to strongest."""
 
-_BETWEEN = " | "  # reasons in one cell
+_BETWEEN = " | "  # separates reasons within one cell
 _BEFORE = ("setting", "method", "seed")
 _AFTER = (
     "seconds",
@@ -55,22 +55,22 @@ Floats = NDArray[np.float64]
 
 @dataclass(frozen=True, kw_only=True)
 class Line:
-    """One method on one forget set.
+    """Measurements of one method on one forget set.
 
     Attributes:
-        setting: Name of what is compared, e.g. ``digits, random 10 %``.
+        setting: Name of the experimental setting, e.g. ``digits, random 10 %``.
         method: Name of the method, or one of ``CONTROLS``.
-        seed: Names the forget set (and the training) within the setting.
+        seed: Identifies the forget set (and the training) within the setting.
         values: Registered metric -> value, as fractions and nats; at least
             ``MINIMUM``. NaN where there is no value.
         seconds: Elapsed time.
         sample_gradients: Per-sample gradients, preprocessing included, a
             Hessian-vector product counted as two.
-        certificate: Status of the claim, ``none`` where none is made.
-        epsilon: Claimed epsilon; None exactly where the status claims none.
-        delta: Claimed delta, likewise.
-        reasons: Why the status is not higher.
-        note: Anything a reader must know, e.g. ``oracle-tuned``.
+        certificate: Certificate status, ``none`` if there is no certificate.
+        epsilon: Certified epsilon; None if and only if the status claims none.
+        delta: Certified delta, None in the same cases.
+        reasons: Reasons why the status is not stronger.
+        note: Remark for the reader, e.g. ``oracle-tuned``.
     """
 
     setting: str
@@ -90,7 +90,7 @@ class Line:
 
         Raises:
             MissingInputError: If a metric of ``MINIMUM`` is missing.
-            InvalidArgumentError: If epsilon and delta do not fit the status.
+            InvalidArgumentError: If epsilon and delta do not match the status.
         """
         validate.of_type(str, setting=self.setting, method=self.method, note=self.note)
         validate.integer(seed=self.seed, sample_gradients=self.sample_gradients)
@@ -113,7 +113,7 @@ class Line:
 
     @property
     def four(self) -> Floats:
-        """The figures that gaps are about, shape ``(4,)``."""
+        """The four metrics of the average gap, shape ``(4,)``."""
         return np.array([self.values[name] for name in FOUR])
 
 
@@ -127,22 +127,22 @@ def measure(
     peer: int | None = None,
     note: str = "",
 ) -> Line:
-    """Return the line of an outcome with a reference.
+    """Measure an outcome against its retrained reference, for a comparison.
 
     Args:
-        outcome: From ``unlearn(..., reference=...)``.
-        setting: Name of what is compared.
-        seed: Names the forget set.
-        method: How the line is called; None is ``outcome.label``.
-        metrics: Registered metrics beside ``MINIMUM``.
-        peer: Whose figures; None is the mean over all peers.
-        note: Anything a reader must know.
+        outcome: Result of ``unlearn(..., reference=...)``.
+        setting: Name of the experimental setting.
+        seed: Identifies the forget set.
+        method: Name of the method; None uses ``outcome.label``.
+        metrics: Registered metrics to add to ``MINIMUM``.
+        peer: The peer to measure; None averages over all peers.
+        note: Remark for the reader.
 
     Returns:
-        The line; costs and certificate are the outcome's.
+        The line, with the outcome's costs and certificate.
 
     Raises:
-        MissingInputError: If there is no reference, or no rows to measure on.
+        MissingInputError: If there is no reference, or no samples to measure on.
     """
     claim = outcome.certificate
     return Line(
@@ -161,11 +161,11 @@ def measure(
 
 
 def write_lines(lines: Iterable[Line], path: str | Path) -> Path:
-    """Write lines as CSV, whole or not at all, to go on from there later.
+    """Write lines to a CSV file atomically, so that a comparison can be resumed.
 
     Args:
-        lines: Of any settings, methods and forget sets.
-        path: The file; its folder exists.
+        lines: Measurements of any settings, methods and forget sets.
+        path: The file; its folder must exist.
 
     Returns:
         The path.
@@ -192,16 +192,16 @@ def write_lines(lines: Iterable[Line], path: str | Path) -> Path:
 
 
 def read_lines(path: str | Path) -> tuple[Line, ...]:
-    """Read what ``write_lines`` wrote.
+    """Read a file written by ``write_lines``.
 
     Args:
         path: The file.
 
     Returns:
-        Equal lines, checked again.
+        The lines, validated again.
 
     Raises:
-        InvalidArgumentError: If the file has other columns or a cell is no number.
+        InvalidArgumentError: If the columns are wrong or a cell is not a number.
     """
     with Path(path).open(newline="", encoding="utf-8") as file:
         records = list(csv.reader(file))

@@ -1,28 +1,28 @@
-"""Likelihood-ratio attacks: every row is judged against models trained for that row.
+"""Likelihood-ratio membership inference (LiRA and U-LiRA) with shadow models.
 
-Targets are k forgotten rows and k test rows of the same classes. Of N shadow networks,
-trained as the run was but with their own seeds, each target is in the data of exactly
-half: shadows come in pairs that hold complementary random halves of the targets, so
-that every shadow has as much data as the run. A target's score is ``ln(p_y / (1 -
-p_y))``; normal distributions are fitted to its scores "in" and "out", means per target
-and one pooled variance for each side (N is small).
+The targets are k forget samples and k test samples of the same classes. N shadow runs
+are trained like the original run, with different seeds. They come in pairs that hold
+complementary random halves of the targets, so each target is in exactly half of them
+and each has as much data as the original. A target's score is ``ln(p_y / (1 - p_y))``.
+Gaussians are fitted to its "in" and "out" scores, with a mean per target and, because N
+is small, one pooled variance per side.
 
-``lira``: "in" shadows were trained with the target (Carlini et al. 2022): do we still
-see what training leaves? ``u-lira``: they were trained with it and then made to forget
-it by the same protocol (Hayes et al., arXiv 2403.01218 [abstract]): do we see what this
-unlearning leaves? The second attacker is the stronger one, and both are far stronger
-than attacks on a population.
+In ``lira`` (Carlini et al. 2022) the "in" shadows are trained with the target, so the
+attack detects traces of training. In ``u-lira`` (Hayes et al., arXiv 2403.01218
+[abstract]) they also unlearn it with the same protocol, so the attack detects traces of
+this unlearning method. U-LiRA is the stronger attack, and both are far stronger than
+population attacks.
 
-``attack_method`` is the number to quote of a method: every shadow is attacked by all
-others (its own pair left out), on the forgotten rows that it had against those that it
-never had, which are N k decisions about the same rows. Exact retraining has one half by
-construction. ``attack_network`` is about one network: its k forgotten rows against the
-k test rows. Rows that are not alike, such as wrong labels against right ones, are told
-apart there without ever being trained on: compare with the reference.
+Report ``attack_method`` for a method: each shadow is attacked with all others except
+its pair, on the forget samples it was trained on against those it was not, which gives
+N k decisions about the same samples. Exact retraining scores 0.5 by construction.
+``attack_network`` attacks one run: its k forget samples against the k test samples. It
+can separate differently distributed samples, such as mislabelled and clean ones, that
+were never trained on, so compare it with the retrained reference.
 
-On two cores this means N = 16 and k = 100: an attack that finds nothing has not shown
-that there is nothing to find. With L negatives a false alarm rate below 1/L allows no
-alarm at all.
+The defaults for two cores are N = 16 and k = 100, so an attack that finds nothing does
+not show that nothing leaks. With L negatives, a false-positive rate below 1/L allows no
+false positive.
 """
 
 import warnings
@@ -52,10 +52,10 @@ from dfl_unlearn.unlearning.apply import unlearn
 
 SHADOWS = 16
 PAIRS = 100
-"""Most forgotten rows that are targets; more are thinned to drawn ones."""
+"""Maximum number of forget samples used as targets; more are subsampled at random."""
 
-_DRAW = 2  # of the purpose "attack"
-_SMALLEST = 1e-6  # standard deviation of scores: shadows without any spread
+_DRAW = 2  # draw index within the RNG purpose "attack"
+_SMALLEST = 1e-6  # floor on the standard deviation of shadow scores
 
 Floats = NDArray[np.float64]
 Index = NDArray[np.int64]
@@ -64,12 +64,12 @@ Mask = NDArray[np.bool_]
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Targets:
-    """The rows that are judged, all of one requester.
+    """The target samples of an attack, for one requester.
 
     Attributes:
-        batch: k forgotten rows, then k test rows of the same classes.
-        others: Forgotten rows that are no targets; in the data, and forgotten, in
-            every shadow.
+        batch: k forget samples, then k test samples of the same classes.
+        others: Forget samples that are not targets; they are in the data and the forget
+            set of every shadow.
         peer: The requester.
     """
 
@@ -79,23 +79,23 @@ class Targets:
 
     @property
     def pairs(self) -> int:
-        """Number k of forgotten rows among the targets."""
+        """Number k of forget samples among the targets."""
         return len(self.batch) // 2
 
     @classmethod
     def of(cls, view: EvaluationView, pairs: int = PAIRS) -> "Targets":
-        """Draw the targets of an outcome, once per request.
+        """Sample the targets of an outcome, reproducibly per request.
 
         Args:
             view: The outcome.
-            pairs: Most forgotten rows to judge.
+            pairs: Maximum number of forget samples to attack.
 
         Returns:
             The targets.
 
         Raises:
-            UnsupportedRequestError: If the data are of several owners.
-            MissingInputError: If no class of forgotten rows has two test rows or more.
+            UnsupportedRequestError: If the forget set belongs to several peers.
+            MissingInputError: If fewer than two test samples match the forget classes.
         """
         validate.integer(at_least=2, pairs=pairs)
         if len(view.request.peers) != 1:
@@ -117,8 +117,8 @@ class Targets:
                 theirs.append(int(free[inside[row]].pop()))
         if len(mine) < 2:
             raise MissingInputError(
-                "test: must have two rows of forgotten classes to compare with, got "
-                f"{len(mine)}; give the data such test rows"
+                "test: must have two samples of the forget set's classes to compare "
+                f"with, got {len(mine)}; add such test samples to the data"
             )
         left = np.setdiff1d(np.arange(len(forgotten)), mine)
         return cls(
@@ -130,10 +130,10 @@ class Targets:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Shadows:
-    """Scores of shadow networks on the targets.
+    """Scores of the shadow models on the targets.
 
     Attributes:
-        scores: Shape ``(S, N, 2k)``: of every shadow, peer and target.
+        scores: Score per shadow, peer and target, shape ``(S, N, 2k)``.
         inside: Which targets a shadow was trained with, shape ``(S, 2k)``; each in
             half of them.
     """
@@ -142,15 +142,15 @@ class Shadows:
     inside: Mask
 
     def statistic(self, scores: Floats, without: int | None = None) -> Floats:
-        """Return the log-likelihood ratios of a network.
+        """Return the log-likelihood ratios of one run's scores.
 
         Args:
             scores: Shape ``(N, 2k)``.
-            without: A shadow that is left out with the other one of its pair, so that
-                both sides keep equally many; None leaves out none.
+            without: A shadow to leave out, together with its pair so that both sides
+                stay equally large; None uses all shadows.
 
         Returns:
-            Shape ``(N, 2k)``; higher means more like one trained with the target.
+            Shape ``(N, 2k)``; higher means more likely trained with the target.
         """
         used = np.arange(len(self.inside))
         if without is not None:
@@ -168,14 +168,14 @@ class Shadows:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class LiraResult:
-    """What a likelihood-ratio attack found, one value per peer's model.
+    """Result of a likelihood-ratio attack, one value per peer's model.
 
     Attributes:
         auc: Area under the ROC curve, shape ``(N,)``; 0.5 means indistinguishable.
-        tpr_at_01: Share of positives found at 0.1 % false alarms.
-        tpr_at_1: The same at 1 %.
-        positives: Decisions about a model and a row that it had.
-        negatives: Decisions about a model and a row that it never had.
+        tpr_at_01: True-positive rate at a false-positive rate of 0.1 %.
+        tpr_at_1: True-positive rate at a false-positive rate of 1 %.
+        positives: Number of (model, member) decisions.
+        negatives: Number of (model, non-member) decisions.
     """
 
     auc: Floats
@@ -186,7 +186,7 @@ class LiraResult:
 
     @classmethod
     def of(cls, members: Floats, others: Floats) -> "LiraResult":
-        """Return the rates of statistics, ``(N, L)`` on each side."""
+        """Compute the result from member and non-member statistics, ``(N, L)``."""
         return cls(
             auc=auc(members, others),
             tpr_at_01=tpr_at_fpr(members, others, 0.001),
@@ -203,23 +203,24 @@ def attack_network(
     shadows: int = SHADOWS,
     pairs: int = PAIRS,
 ) -> LiraResult:
-    """Attack the network in one world: forgotten rows against test rows.
+    """Attack one run's models: forget samples against test samples.
 
     Args:
-        view: The outcome in one world; shadows are shared by all worlds of a view.
-        unlearned: True: ``u-lira``, shadows forget their targets by the outcome's
-            protocol. False: ``lira``, they keep them.
-        shadows: Networks to train, an even number, at least 6.
-        pairs: Most forgotten rows to judge.
+        view: Selects the original, unlearned or retrained models, which share the
+            shadows.
+        unlearned: True for ``u-lira``, in which shadows unlearn their targets with the
+            outcome's protocol; False for ``lira``.
+        shadows: Number of shadow runs; even and at least 6.
+        pairs: Maximum number of forget samples to attack.
 
     Returns:
-        The result at every peer; the target is the reference's.
+        The result per peer; compare it with that of the retrained reference.
 
     Raises:
         InvalidArgumentError: If ``shadows`` is odd.
-        UnsupportedRequestError: If the labels are no classes, the data are of several
-            owners, or a peer holds no rows beside the forgotten ones.
-        MissingInputError: If there are no test rows to compare with.
+        UnsupportedRequestError: If the task is not classification, the forget set
+            belongs to several peers, or a peer holds only forget samples.
+        MissingInputError: If there are no test samples to compare with.
     """
     targets, found = _attackers(view, unlearned, shadows, pairs)
     statistic = found.statistic(_scores(view.state, view.outcome.run, targets))
@@ -233,21 +234,22 @@ def attack_method(
     shadows: int = SHADOWS,
     pairs: int = PAIRS,
 ) -> LiraResult:
-    """Attack a method: every shadow network by the others, on forgotten rows only.
+    """Attack a method: each shadow run with the others, on forget samples only.
 
     Args:
-        view: The outcome whose setting, request and protocol are meant, in any world.
+        view: Provides the configuration, request and protocol; its ``world`` is
+            ignored.
         unlearned: As in ``attack_network``.
-        shadows: Networks to train, an even number, at least 6.
-        pairs: Most forgotten rows to judge.
+        shadows: Number of shadow runs; even and at least 6.
+        pairs: Maximum number of forget samples to attack.
 
     Returns:
-        The result at every peer; 0.5 means indistinguishable from never trained on.
+        The result per peer; an AUC of 0.5 means indistinguishable from non-members.
 
     Raises:
         InvalidArgumentError: If ``shadows`` is odd.
         UnsupportedRequestError: As for ``attack_network``.
-        MissingInputError: If there are no test rows to compare with.
+        MissingInputError: If there are no test samples to compare with.
     """
     targets, found = _attackers(view, unlearned, shadows, pairs)
     members, others = [], []
@@ -266,7 +268,7 @@ def attack_method(
 def _attackers(
     view: EvaluationView, unlearned: bool, shadows: int, pairs: int
 ) -> tuple[Targets, Shadows]:
-    """Check what was asked for; draw the targets and train the shadows."""
+    """Validate the arguments, sample the targets and train the shadows."""
     view.check_task("u-lira" if unlearned else "lira", classes=True)
     validate.integer(at_least=6, shadows=shadows)
     if shadows % 2:
@@ -283,13 +285,13 @@ def _attackers(
 def shadow_scores(
     view: EvaluationView, targets: Targets, *, unlearned: bool, shadows: int = SHADOWS
 ) -> Shadows:
-    """Train the shadow networks of an outcome, or look them up in the view's cache.
+    """Train the shadow runs of an outcome, or look them up in the view's cache.
 
     Args:
-        view: Gives the setting, and the protocol.
-        targets: What is judged.
-        unlearned: Whether shadows forget their targets by the protocol.
-        shadows: How many, an even number.
+        view: Provides the configuration and the protocol.
+        targets: The target samples.
+        unlearned: Whether shadows unlearn their targets with the protocol.
+        shadows: Number of shadow runs; even.
 
     Returns:
         Their scores.
@@ -308,7 +310,7 @@ def shadow_scores(
 
 
 def _halves(view: EvaluationView, targets: Targets, shadows: int) -> Mask:
-    """Return which targets each shadow holds: pairs of complementary halves."""
+    """Return each shadow's membership mask; pairs hold complementary halves."""
     count, halves = len(targets.batch), []
     for number in range(shadows // 2):
         rng = view.outcome.run.rng.numpy(
@@ -327,7 +329,7 @@ def _halves(view: EvaluationView, targets: Targets, shadows: int) -> Mask:
 def _shadow(
     view: EvaluationView, targets: Targets, held: Mask, number: int, unlearned: bool
 ) -> Floats:
-    """Train one shadow network; return its scores, shape ``(N, 2k)``."""
+    """Train one shadow run and return its scores, shape ``(N, 2k)``."""
     run, request = view.outcome.run, view.request
     data, request = _shadow_data(view, targets, held, request)
     rng = run.rng.numpy(
@@ -340,7 +342,7 @@ def _shadow(
     if not unlearned:
         return _scores(shadow.state, shadow, targets)
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", UserWarning)  # of claims; nobody sees these
+        warnings.simplefilter("ignore", UserWarning)  # about unused certificates
         outcome = unlearn(shadow, request, view.outcome.protocol)
     return _scores(outcome.state, shadow, targets)
 
@@ -361,8 +363,8 @@ def _shadow_data(
             batch = _joined(batch, gone)
         if not len(batch):
             raise UnsupportedRequestError(
-                f"peer {peer}: must hold rows for likelihood-ratio attacks, got none "
-                "left; attack an earlier request"
+                f"peer {peer}: must hold samples for likelihood-ratio attacks, got "
+                "none left; attack an earlier request"
             )
         peers.append((batch.inputs, batch.labels))
     shadow = PeerData.from_tensors(

@@ -1,8 +1,8 @@
-"""Forgotten rows against rows that nobody trained on, equal in their mix of classes.
+"""Non-members for membership inference, matched to the forget set by class.
 
-An attack that compares rows of other classes measures classes, not membership. The
-non-members are test rows: they belong to no peer, so where a user's or a peer's data go
-they are other users' data, as the comparison needs.
+Without matching, an attack would distinguish classes rather than membership. The
+non-members are test samples. They belong to no peer, so when a user's or a peer's data
+are unlearned they are other users' data, as the comparison requires.
 """
 
 from dataclasses import dataclass
@@ -16,11 +16,11 @@ from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.evaluation.view import EvaluationView
 
 ROWS = 2000
-"""Most rows that an attack looks at on one side; more are thinned, class by class."""
+"""Maximum samples per side of an attack; more are subsampled within each class."""
 MOST = 2000
-"""Most non-members of one comparison."""
+"""Maximum number of non-members in one comparison."""
 
-_DRAW = 1  # of the purpose "attack"
+_DRAW = 1  # draw index within the RNG purpose "attack"
 _DRAW_WITHOUT_CLASSES = 0
 _FIRST_UNDERSAMPLING = 16
 
@@ -29,14 +29,14 @@ Index = NDArray[np.int64]
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class MatchedRows:
-    """Members and non-members with the same share of every class.
+    """Members and non-members with the same class distribution.
 
     Attributes:
-        view: Where they come from.
-        members: k forgotten rows: all of them, unless there are more than ``ROWS``, or
-            more of a class than there are test rows of it.
-        others: ``times * k`` test rows, ``times`` as many of every class.
-        times: A whole number, so that the mix is equal to the row.
+        view: The view they were sampled from.
+        members: k forget samples: all of them, up to ``ROWS`` in total and up to the
+            number of test samples in each class.
+        others: ``times * k`` test samples, ``times`` as many of every class.
+        times: An integer, so that the class distributions match exactly.
     """
 
     view: EvaluationView
@@ -45,17 +45,13 @@ class MatchedRows:
     times: int
 
     def generator(self, draw: int) -> np.random.Generator:
-        """Return the generator of one draw of an attack, from 0, by its key."""
+        """Return the random generator of an attack's subsample ``draw``, from 0."""
         return _rng(self.view, _FIRST_UNDERSAMPLING + draw)
 
     def undersampled(self, rng: np.random.Generator) -> Index:
-        """Return the places of k of the non-members, with the members' mix.
+        """Return sorted indices into ``others`` of k class-matched non-members.
 
-        Args:
-            rng: Draws them; nothing is drawn where all are taken.
-
-        Returns:
-            Ascending indices into ``others``, shape ``(k,)``.
+        ``rng`` is not consumed if all non-members are taken.
         """
         if self.times == 1:
             return np.arange(len(self.others))
@@ -68,19 +64,16 @@ class MatchedRows:
 
 
 def matched_rows(view: EvaluationView) -> MatchedRows:
-    """Draw non-members that match the forgotten rows, once per request.
+    """Sample non-members that match the forget set, once per request.
 
-    The same rows for all peers and worlds. Classes are the labels that were trained on,
-    wrong ones included; a regression has one class.
-
-    Args:
-        view: The outcome.
+    All peers and models share them. Classes are the training labels, wrong ones
+    included; a regression has one class. Each side has at least one sample.
 
     Returns:
-        Both sides, at least one row each.
+        The members and their matched non-members.
 
     Raises:
-        MissingInputError: If there are no test rows of any forgotten class.
+        MissingInputError: If no class of the forget set has test samples.
     """
     forgotten, tests = view.rows("forget"), view.rows("test")
     places = view.cache.get(
@@ -100,7 +93,7 @@ def matched_rows(view: EvaluationView) -> MatchedRows:
 def _matched(
     view: EvaluationView, forgotten: TensorBatch, tests: TensorBatch
 ) -> torch.Tensor:
-    """Return places, ``(1 + times, k)``: of members first, then of non-members."""
+    """Return indices ``(1 + times, k)``: members first, then non-members."""
     rng = _rng(view, _DRAW)
     inside, outside = _classes(forgotten), _classes(tests)
     classes, counts = np.unique(inside, return_counts=True)
@@ -108,8 +101,9 @@ def _matched(
     counts = np.minimum(counts, free)
     if not counts.any():
         raise MissingInputError(
-            "test: must have rows of a class that is forgotten, to compare with, got "
-            f"none of {', '.join(map(str, classes))}; give the data such test rows"
+            "test: must have samples of a class in the forget set to compare with, "
+            f"got none of {', '.join(map(str, classes))}; add such test samples to "
+            "the data"
         )
     if counts.sum() > ROWS:
         counts = np.maximum(counts * ROWS // counts.sum(), counts > 0)
@@ -128,17 +122,11 @@ def _matched(
 
 
 def compared_rows(view: EvaluationView) -> tuple[TensorBatch, TensorBatch] | None:
-    """Return forgotten rows and test rows that an attack on the loss compares.
+    """Return the members and non-members of a loss attack.
 
-    Both sides have the same share of every class, as ``matched_rows`` draws them; a
-    class without test rows is left out. Without classes they are all forgotten rows
-    and as many test rows, or all of those if there are fewer.
-
-    Args:
-        view: The outcome.
-
-    Returns:
-        Members and non-members; None where no forgotten class has test rows.
+    For classification they come from ``matched_rows``; the result is None if no forget
+    class has test samples. Otherwise they are the entire forget set and equally many
+    test samples, or all test samples if there are fewer.
     """
     forgotten, tests = view.rows("forget"), view.rows("test")
     if view.data.num_classes:
@@ -154,15 +142,7 @@ def compared_rows(view: EvaluationView) -> tuple[TensorBatch, TensorBatch] | Non
 
 
 def thinned(batch: TensorBatch, most: int = ROWS) -> TensorBatch:
-    """Return evenly spaced rows of a set.
-
-    Args:
-        batch: The rows.
-        most: How many to return; fewer rows come back as they are.
-
-    Returns:
-        The rows, in order.
-    """
+    """Return at most ``most`` evenly spaced samples of a batch, in order."""
     if len(batch) <= most:
         return batch
     index = torch.arange(most) * len(batch) // most

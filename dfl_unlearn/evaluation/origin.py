@@ -1,4 +1,4 @@
-"""What a table's rows are of: the run and the request, as settings without the seed."""
+"""Seed-independent description of the run and request behind a results table."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -19,19 +19,14 @@ _NO_RESULT = (
     "evaluate_rows",
     "privacy_budget",
 )
-"""Fields of a configuration that replicates may differ in."""
+"""Configuration settings in which replicates may differ."""
 
 
 def describe_origin(run: TrainedRun, request: ForgetRequest) -> str:
-    """Return what replicates have in common, as words ``key=value``.
+    """Return the settings that replicates share, as ``key=value`` words.
 
-    Args:
-        run: The trained network.
-        request: What is forgotten in it.
-
-    Returns:
-        Network, data, model, training and request where they are known by name or by
-        number; seeds are left out.
+    Covers topology, data, model, training and request, as far as they have a name or a
+    numeric value. Seeds are left out.
     """
     config = changed_settings(run.config, always=("rounds",))
     model = run.model.recipe or {"use": f"own-{run.model.size}"}
@@ -56,5 +51,5 @@ def describe_origin(run: TrainedRun, request: ForgetRequest) -> str:
 
 
 def _rest(recipe: Mapping[str, Any], known: tuple[str, ...]) -> dict[str, Any]:
-    """Return a recipe's settings without the seed and those that are said elsewhere."""
+    """Return a recipe's settings except the seed and the keys in ``known``."""
     return {k: v for k, v in recipe.items() if k not in (*known, "seed")}

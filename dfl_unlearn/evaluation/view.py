@@ -1,8 +1,7 @@
-"""Before, after, retrained and test rows in one frozen view; metrics over it.
+"""``evaluate``, and the frozen view of an outcome that metrics read.
 
-Predictions are computed for some rows at a time and kept up to ``CACHE_BYTES``, so
-that metrics on the same rows share them and 1,000 peers on 10,000 rows fit into memory
-all the same.
+Predictions are computed in blocks of samples and cached up to ``CACHE_BYTES``. Metrics
+on the same samples share them, and 1,000 peers on 10,000 samples still fit in memory.
 """
 
 import logging
@@ -44,13 +43,13 @@ from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.outcome_text import shown_settings
 
 CACHE_BYTES = 2**30
-"""Predictions kept by one view, all worlds together; what passes it is recomputed."""
+"""Cache limit of one view, for all its models; predictions beyond it are recomputed."""
 RETAIN_ROWS = 10_000
-"""Most retained rows a metric looks at; more are thinned to evenly spaced ones."""
+"""Maximum number of retain samples evaluated; more are subsampled evenly."""
 
-_BLOCK_FLOATS = 2**22  # outputs of all peers on the rows of one block
+_BLOCK_FLOATS = 2**22  # outputs of all peers on one block of samples
 _BLOCK_ROWS = 1024
-_LOOPED_PEERS = 1024  # above, stacks of linear layers give losses for all peers at once
+_LOOPED_PEERS = 1024  # above this, stacks of linear layers are batched over peers
 _QUIET_SECONDS = 5.0
 
 _ORDER = (*SETS, "")
@@ -66,13 +65,13 @@ _log = logging.getLogger(__name__)
 
 
 class Cache:
-    """Tensors computed so far, up to a number of bytes; none gives way to another."""
+    """A tensor cache with a size limit in bytes and no eviction."""
 
     def __init__(self, limit: int = CACHE_BYTES) -> None:
-        """Start empty.
+        """Create an empty cache.
 
         Args:
-            limit: Bytes to keep; what would pass it is computed at every call.
+            limit: Capacity in bytes; a tensor that does not fit is always recomputed.
         """
         self.free = limit
         self._kept: dict[tuple[object, ...], Tensor] = {}
@@ -85,11 +84,11 @@ class Cache:
         *,
         common: bool = False,
     ) -> Tensor:
-        """Return the tensor of a key, computed where it is not kept; never write to it.
+        """Return the cached tensor of a key, or compute it. Do not modify it.
 
         Args:
-            key: Names the tensor.
-            compute: Gives it.
+            key: Cache key.
+            compute: Function that computes the tensor.
             common: Whether it is the same for every protocol on this run and request.
 
         Returns:
@@ -106,28 +105,37 @@ class Cache:
         return value
 
     def keep_common(self) -> None:
-        """Drop what depends on the protocol, before the next one is measured."""
+        """Drop the protocol-dependent entries before evaluating the next protocol."""
         for key in self._kept.keys() - self._common:
             self.free += self._kept.pop(key).nbytes
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class EvaluationView:
-    """All that a metric may look at, seen in one world.
+    """The input of a metric: an outcome's models and data, with one model selected.
 
     Attributes:
-        before: State before the request, as peers use it: pinned changes are added.
-        after: State after it, likewise.
-        reference: State of the retrained network, or None where none was made.
+        before: State of the original models, with the peers' pinned changes added.
+        after: State of the unlearned models, with pinned changes added.
+        reference: State of the retrained models, or None if there are none.
         model: The model, a function of one row of the state.
-        data: What the peers held before the request, earlier requests applied.
+        data: The peers' data before the request, with earlier requests applied.
         request: The resolved request.
-        topology: The network.
-        outcome: What the protocol gave back.
-        holdout: Rows that nobody trained on.
-        world: The world that ``state`` belongs to.
-        peer: The one peer that is looked at, or None for all of them; see ``only``.
-        cache: Predictions computed so far, shared by the views of all worlds.
+        topology: The communication graph.
+        outcome: The protocol's result.
+        holdout: Test samples, which no peer trained on.
+        world: Selects ``state``: ``before``, ``after`` or ``reference``.
+        peer: The only peer evaluated, or None for all peers; see ``only``.
+        cache: Cached predictions, shared with the views that ``at`` returns.
+
+    Example:
+        >>> from dfl_unlearn import EvaluationView, ForgetRequest, PeerData
+        >>> from dfl_unlearn import simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> outcome = unlearn(run, ForgetRequest.whole_peer(3), "retrain")
+        >>> tuple(EvaluationView.of(outcome).at("before").state.params.shape)
+        (4, 650)
     """
 
     before: PeerState
@@ -160,7 +168,7 @@ class EvaluationView:
 
     @classmethod
     def of(cls, outcome: Outcome) -> "EvaluationView":
-        """Return the view of an outcome, in the world after the request."""
+        """Return the view of an outcome, with the unlearned models selected."""
         run = outcome.run
         return cls(
             before=_used(run.state, run.personal),
@@ -176,20 +184,20 @@ class EvaluationView:
 
     @property
     def n(self) -> int:
-        """Number of peers N that are looked at."""
+        """Number N of evaluated peers."""
         return self.data.n if self.peer is None else 1
 
     @cached_property
     def members(self) -> list[int]:
-        """Rows of the peers that stay; one that leaves counts in no world."""
+        """Indices of the remaining peers; a departing peer is never counted."""
         return self.outcome.topology.members.tolist() if self.peer is None else [0]
 
     @property
     def state(self) -> PeerState:
-        """Every peer's state in this view's world.
+        """The peers' state that ``world`` selects.
 
         Raises:
-            MissingInputError: If it is the reference's and none was made.
+            MissingInputError: If the reference is selected and there is none.
         """
         state = self._states()[self.world]
         if state is None:
@@ -197,7 +205,7 @@ class EvaluationView:
         return state
 
     def at(self, world: World) -> "EvaluationView":
-        """Return the same view in another world.
+        """Return the view of the original, unlearned or retrained models.
 
         Args:
             world: ``before``, ``after`` or ``reference``; that the reference exists is
@@ -217,13 +225,13 @@ class EvaluationView:
         return {}
 
     def only(self, peer: int) -> "EvaluationView":
-        """Return the view of one peer: its model alone, measured on the same rows.
+        """Return the view of one peer's model, evaluated on the same samples.
 
         Args:
-            peer: Whose model.
+            peer: Index of the peer.
 
         Returns:
-            A view with N = 1 and a cache of its own.
+            A view with N = 1 and a separate cache.
         """
         self.data.check_peer(peer)
 
@@ -240,17 +248,16 @@ class EvaluationView:
         )
 
     def rows(self, name: SetName) -> TensorBatch:
-        """Return the rows of a set; every peer is evaluated on all of them.
+        """Return the samples of a set; every peer is evaluated on all of them.
 
         Args:
-            name: ``test``: the holdout. ``retain``: what the whole network still holds
-                after the request, thinned to ``RETAIN_ROWS`` evenly spaced rows of the
-                store (so each peer keeps its share) where there are more, and to fewer
-                in networks of thousands of peers (``data.sample``). ``forget``: the
-                rows that go.
+            name: ``test``, ``retain`` or ``forget``. The retain set is that of all
+                peers. It is subsampled to ``RETAIN_ROWS`` evenly spaced samples of the
+                store, which preserves each peer's fraction, and to fewer with thousands
+                of peers (``data.sample``).
 
         Returns:
-            The rows, at least one.
+            At least one sample.
 
         Raises:
             MissingInputError: If the set is empty.
@@ -268,23 +275,23 @@ class EvaluationView:
             )
         if len(batch) == 0:
             raise MissingInputError(
-                f"{name}: must have at least one row to be measured on, got none; "
-                "give the data test rows, or leave the metric out"
+                f"{name}: must have at least one sample to evaluate on, got none; add "
+                "test samples to the data, or leave the metric out"
             )
         return batch
 
     def average(self, name: SetName, score: Score, *worlds: World) -> Tensor:
-        """Return each peer's mean score over the rows of a set.
+        """Return each peer's mean score over the samples of a set.
 
         Args:
             name: The set.
-            score: Called with the predictions of all peers on k rows in each of the
-                worlds, ``(N, k, C)`` logits each (``(N, k)`` for regression), and the
-                labels ``(k,)``; returns ``(N, k)``. It must not write to them.
-            *worlds: Whose predictions it gets; none means this view's world.
+            score: Called with all peers' predictions on k samples for each of
+                ``worlds``, as ``(N, k, C)`` logits (``(N, k)`` for regression), and the
+                labels ``(k,)``; returns ``(N, k)``. It must not modify its arguments.
+            *worlds: The models to predict with; by default this view's ``world``.
 
         Returns:
-            Mean over the rows, shape ``(N,)`` float64.
+            Mean over the samples, shape ``(N,)`` float64.
         """
         total = torch.zeros(self.n, dtype=torch.float64)
         rows = 0
@@ -296,15 +303,15 @@ class EvaluationView:
     def blocks(
         self, name: SetName, *worlds: World
     ) -> Iterator[tuple[TensorBatch, list[Tensor]]]:
-        """Yield the rows of a set, some at a time, with all peers' predictions.
+        """Yield the samples of a set in blocks, with all peers' predictions.
 
         Args:
             name: The set.
-            *worlds: Whose predictions; none means this view's world.
+            *worlds: The models to predict with; by default this view's ``world``.
 
         Yields:
-            k rows, and per world the logits ``(N, k, C)`` (``(N, k)`` for
-            regression); never write to them.
+            k samples and, for each of ``worlds``, the logits ``(N, k, C)`` (``(N, k)``
+            for regression). Do not modify them.
         """
         batch = self.rows(name)
         views = [self.at(world) for world in worlds or (self.world,)]
@@ -319,11 +326,11 @@ class EvaluationView:
                 yield TensorBatch(batch.inputs[rows], batch.labels[rows]), given
 
     def logits(self, batch: TensorBatch, peer: int) -> NDArray[np.float64]:
-        """Return one peer's outputs on rows of your own.
+        """Return one peer's outputs on a batch.
 
         Args:
-            batch: Any B rows.
-            peer: Whose model.
+            batch: Any B samples.
+            peer: Index of the peer.
 
         Returns:
             Shape ``(B, C)`` (``(B,)`` for regression).
@@ -335,10 +342,10 @@ class EvaluationView:
 
     @torch.no_grad()
     def losses(self, batch: TensorBatch) -> Tensor:
-        """Return the loss of every peer's model on every row, without l2.
+        """Return the per-sample loss of every peer's model, without the L2 term.
 
         Args:
-            batch: Any B rows.
+            batch: Any B samples.
 
         Returns:
             Data term of the loss, shape ``(N, B)`` float64.
@@ -358,14 +365,14 @@ class EvaluationView:
         return out
 
     def _losses_by_peer(self, features: Tensor, labels: Tensor) -> Tensor:
-        """Return ``(N, k)`` losses with the bits that each peer's own module gives."""
+        """Return ``(N, k)`` losses, bitwise identical to each peer's module."""
         model, params, stack = self.model, self.state.params, self.model.structure
         layers = stack.layers if stack and stack.loss == "cross-entropy" else ()
         if len(layers) != 1 or layers[0].bias is None or layers[0].activation != "none":
             return torch.stack(
                 [model.sample_losses(row, (features, labels)) for row in params]
             )
-        # Calling the module of a softmax regression takes longer than its product.
+        # For softmax regression, the module call costs more than the matrix product.
         x = features.reshape(len(features), -1)
         peers = zip(
             layers[0].weight.view(params), layers[0].bias.view(params), strict=True
@@ -378,7 +385,7 @@ class EvaluationView:
 
     @cached_property
     def classes_gone(self) -> tuple[int, ...]:
-        """Classes of which the request leaves no row in the network; () otherwise."""
+        """Classes that the request removes entirely from all peers; () if none."""
         if not self.data.num_classes:
             return ()
 
@@ -391,14 +398,14 @@ class EvaluationView:
         return tuple(self.cache.get(("classes gone",), compute, common=True).tolist())
 
     def test_rows(self, *, forgotten: bool) -> TensorBatch:
-        """Return the test rows of the classes that are forgotten, or of all others.
+        """Return the test samples of the unlearned classes, or of all others.
 
         Args:
-            forgotten: Whether to return those of ``classes_gone``; all other rows
-                otherwise, which is every test row where no class is forgotten whole.
+            forgotten: If True, return those of ``classes_gone``; otherwise all others,
+                which is the entire test set if no class is unlearned entirely.
 
         Returns:
-            The rows, at least one.
+            At least one sample.
 
         Raises:
             MissingInputError: If there are none.
@@ -409,20 +416,20 @@ class EvaluationView:
         )
         index = torch.nonzero(gone == forgotten)[:, 0]
         if len(index) == 0:
-            which = "a class that is forgotten whole" if forgotten else "a kept class"
+            which = "an entirely unlearned class" if forgotten else "a retained class"
             raise MissingInputError(
-                f"test: must have rows of {which}, got none; leave the metric out"
+                f"test: must have samples of {which}, got none; leave the metric out"
             )
         if len(index) == len(tests):
             return tests
         return TensorBatch(tests.inputs[index], tests.labels[index])
 
     def check_task(self, metric: str, *, classes: bool) -> None:
-        """Refuse data of the other task.
+        """Check that the task is classification or regression, as a metric needs.
 
         Args:
-            metric: Name for the message.
-            classes: Whether the metric needs classes; otherwise it needs numbers.
+            metric: Name of the metric, for the error message.
+            classes: True if the metric needs classification, False for regression.
 
         Raises:
             UnsupportedRequestError: If the labels are of the other kind.
@@ -448,7 +455,7 @@ class EvaluationView:
         }
 
     def _index(self, name: SetName) -> NDArray[np.int64]:
-        """Return the store's row numbers of ``retain`` or ``forget``."""
+        """Return the store indices of the retain or forget set."""
         gone = self.request.mask(self.data)
         if name == "forget":
             return np.flatnonzero(gone)
@@ -459,7 +466,7 @@ class EvaluationView:
         return kept
 
     def _predictions(self, name: SetName, batch: TensorBatch, rows: slice) -> Tensor:
-        """Return all peers' outputs on some rows of a set, kept if they fit."""
+        """Return all peers' outputs on a slice of a set, cached if they fit."""
 
         def compute() -> Tensor:
             return self.model.predict_all(self.state.params, batch.inputs[rows])
@@ -476,30 +483,40 @@ def evaluate(
     tell: Callable[[str], None] | None = None,
     optional: Iterable[str] = (),
 ) -> ResultsTable:
-    """Measure an outcome: before the request, after it, and in the retrained network.
+    """Compute metrics of an outcome's original, unlearned and retrained models.
 
     Args:
-        outcome: What ``unlearn`` gave back.
-        metrics: A registered name, several, or ``default``: every registered metric
-            that the data and the outcome allow (comparisons with retraining need
-            ``unlearn(..., reference=True)``, accuracies need classes), without
-            those that say ``default=False`` because they fit attacks or train models.
-        worlds: One or several of ``before``, ``after`` and ``reference``; the last is
-            left out where there is no reference.
-        tell: Gets a line about progress between metrics, at most every five seconds.
-        optional: More metrics, each left out where data or outcome do not allow it.
+        outcome: Result of ``unlearn``.
+        metrics: One or several registered names, or ``default``: every registered
+            metric that applies to the data and the outcome (comparisons with retraining
+            need ``unlearn(..., reference=True)``, accuracies need classes), except
+            those marked ``default=False`` because they fit attacks or train models.
+        worlds: One or several of ``before`` (original), ``after`` (unlearned) and
+            ``reference`` (retrained); the last is skipped if there is no reference.
+        tell: Called with a progress message between metrics, at most every five
+            seconds.
+        optional: Additional metrics, each skipped if it does not apply.
 
     Returns:
-        One row per metric, world and peer, and one for the network (peer -1), which
-        is the mean over peers where the metric has a value per peer (the largest where
-        it says so, as ``front-time`` does).
+        One row per metric, model and peer, and one for the network (peer -1). For a
+        per-peer metric the latter is the mean over peers, or the maximum if the metric
+        declares so, as ``front-time`` does.
 
     Raises:
-        MissingInputError: If a named metric lacks its reference or rows, or only the
-            reference was asked for and there is none.
-        UnsupportedRequestError: If a named metric does not fit the data.
-        InvalidArgumentError: If a name or a world is unknown, or a metric returns
-            anything but ``(N,)`` or ``()``.
+        MissingInputError: If a named metric lacks its reference or samples, or only the
+            reference was requested and there is none.
+        UnsupportedRequestError: If a named metric does not apply to the data.
+        InvalidArgumentError: If a name or a world is unknown, or a metric returns a
+            shape other than ``(N,)`` or ``()``.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, PeerData, evaluate, simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> outcome = unlearn(run, ForgetRequest.whole_peer(3), "retrain")
+        >>> table = evaluate(outcome, "forget-accuracy", worlds=("before", "after"))
+        >>> len(table)  # two models, each with a row per peer and one for the network
+        10
     """
     return _table(EvaluationView.of(outcome), metrics, worlds, tell, optional)
 
@@ -511,10 +528,10 @@ def evaluate_each(
     tell: Callable[[str], None] | None = None,
     optional: Sequence[str] = (),
 ) -> list[ResultsTable]:
-    """Return what ``evaluate`` does for every outcome.
+    """Return the result of ``evaluate`` for each outcome.
 
-    Where one follows another of the same run, request and reference, the networks from
-    before and from retraining are measured once.
+    Consecutive outcomes with the same run, request and reference share the evaluation
+    of the original and retrained models.
     """
     tables, cache, last = [], Cache(), None
     for outcome in outcomes:
@@ -528,7 +545,7 @@ def evaluate_each(
 
 
 def _same_task(one: Outcome, other: Outcome) -> bool:
-    """Tell whether two outcomes differ in nothing but what their protocols did."""
+    """Return whether two outcomes share their run, reference and request."""
     return (
         one.run is other.run
         and one.reference is other.reference
@@ -561,7 +578,7 @@ def _table(
     names += [name for name in optional if name not in names]
     common, peers = _about(view)
     rows: dict[str, list[dict[str, Any]]] = {name: [] for name in names}
-    # Set after set, so that what the cache keeps is what the next metric needs.
+    # Group by set, so that the cache holds what the next metric needs.
     ordered = sorted(names, key=lambda name: _ORDER.index(_info(name).set))
     views = [view.at(world) for world in seen]
     told = time.monotonic()
@@ -586,10 +603,10 @@ def _used(state: PeerState, personal: Personal) -> PeerState:
 
 
 def _about(view: EvaluationView) -> tuple[Row, list[Row]]:
-    """Return what all rows of an outcome say, and what each peer's say instead."""
+    """Return the columns shared by all rows of an outcome, and each peer's own."""
     outcome, run = view.outcome, view.outcome.run
     common: Row = {
-        **dict.fromkeys(COLUMNS),  # rows in a table's order are checked faster
+        **dict.fromkeys(COLUMNS),  # rows in column order validate faster
         "case": run.folder.name if run.folder else "",
         "protocol": outcome.label,
         "request": view.request.request_id,
@@ -599,7 +616,7 @@ def _about(view: EvaluationView) -> tuple[Row, list[Row]]:
         "settings": shown_settings(outcome.protocol),
         "run": describe_origin(run, view.request),
     }
-    hops = [NETWORK] * view.n  # of a request for nothing there is no requester
+    hops = [NETWORK] * view.n  # an empty request has no requester
     if not view.request.is_nothing:
         hops = view.topology.hops(view.request.requester).tolist()
     names = peer_labels(view.topology.labels)
@@ -614,7 +631,7 @@ def _about(view: EvaluationView) -> tuple[Row, list[Row]]:
 def _measured(
     view: EvaluationView, name: str, common: Row, peers: list[Row]
 ) -> list[Row]:
-    """Return the rows of one metric in one world: the network's, then every peer's."""
+    """Return one metric's table rows for a view: the network's, then each peer's."""
     info = _info(name)
     if view.world not in info.worlds:
         return []
@@ -633,7 +650,7 @@ def _measured(
         "value": float(counted.max() if info.network == "max" else counted.mean()),
         "unit": info.unit,
     }
-    row = checked(row)  # the peers' differ from it in plain values only
+    row = checked(row)  # the peers' rows differ only in built-in values
     each = zip(peers, counted.tolist(), strict=True) if values.ndim else ()
     return [row, *({**row, **peer, "value": value} for peer, value in each)]
 
@@ -651,7 +668,7 @@ def _values(view: EvaluationView, name: str) -> Tensor:
 
 
 def _default_names() -> list[str]:
-    """Return those measured unnamed: of every world first, then by set and name."""
+    """Return the default metrics: those of all models first, then by set and name."""
 
     def key(name: str) -> tuple[bool, int, str]:
         info = _info(name)

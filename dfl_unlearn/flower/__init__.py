@@ -1,4 +1,4 @@
-"""Flower apps and strategies among peers.
+"""Decentralized execution of Flower apps and strategies.
 
 Names are loaded on first use, because Flower takes a second to import.
 """
@@ -7,7 +7,7 @@ import os
 from importlib import import_module
 from typing import Any
 
-# Both libraries read these when they are imported, and report home otherwise.
+# Both libraries read these on import, and otherwise send telemetry.
 os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
 os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
 
@@ -23,10 +23,10 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> Any:
-    """Import a public name from its home on first use."""
+    """Import a public name from its module on first use."""
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    import_module(f"{__name__}._compat")  # says what to do where Flower is unfit
+    import_module(f"{__name__}._compat")  # explains a missing or incompatible Flower
     value = getattr(import_module(f"{__name__}.{_HOMES[name]}"), name)
     globals()[name] = value
     return value

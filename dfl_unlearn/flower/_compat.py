@@ -1,4 +1,4 @@
-"""The only module that touches what Flower does not promise to keep."""
+"""The only module that uses Flower's unstable internals."""
 
 import gc
 import logging
@@ -17,19 +17,19 @@ try:
     from flwr.supercore.task_identity import TaskIdentity
 except ImportError as error:
     raise DependencyError(
-        f"flwr: must be installed and laid out as version 1.41 is, got {error}; "
-        "run pip install 'flwr>=1.41,<1.43'"
+        "flwr: must be installed with the module layout of version 1.41, got "
+        f"{error}; run pip install 'flwr>=1.41,<1.43'"
     ) from error
 
-SERVER = 0  # its node id; peer i is node i + 1
+SERVER = 0  # the server's Flower node id; peer i is node i + 1
 RUN = 1
-_FROZEN_BY_PYTHON = 10_000  # a bound on what an interpreter freezes by itself
-_A_YEAR = 365 * 24 * 3600.0  # seconds for which a message may be answered
+_FROZEN_BY_PYTHON = 10_000  # bound on the objects the interpreter freezes by itself
+_A_YEAR = 365 * 24 * 3600.0  # time to live of a message, in seconds
 
 
 @contextmanager
 def identity() -> Iterator[None]:
-    """Be a server meanwhile: ``Message()`` asks who this process is."""
+    """Temporarily take the server's task identity, which ``Message()`` reads."""
     ours = {"_run_id": RUN, "_task_id": 1, "_node_id": SERVER}
     before = {name: getattr(TaskIdentity, name) for name in ours}
     for name, value in ours.items():
@@ -43,7 +43,7 @@ def identity() -> Iterator[None]:
 
 @contextmanager
 def quiet() -> Iterator[None]:
-    """Keep Flower's log, which has a console handler of its own, silent meanwhile."""
+    """Temporarily silence Flower's logger, which has its own console handler."""
     logger = logging.getLogger("flwr")
     before, logger.disabled = logger.disabled, True
     try:
@@ -54,8 +54,8 @@ def quiet() -> Iterator[None]:
 
 @contextmanager
 def cheap_collections() -> Iterator[None]:
-    """Hide all present objects from ``gc.collect``, which Flower calls per client."""
-    if gc.get_freeze_count() > _FROZEN_BY_PYTHON:  # whoever froze them ends that
+    """Hide existing objects from ``gc.collect``, which Flower calls per client."""
+    if gc.get_freeze_count() > _FROZEN_BY_PYTHON:  # frozen by someone else
         yield
         return
     gc.freeze()
@@ -67,7 +67,7 @@ def cheap_collections() -> Iterator[None]:
 
 @contextmanager
 def instead_of_waiting(refuse: Callable[[], object]) -> Iterator[None]:
-    """Call ``refuse`` where a ``server_fn`` server would wait a day for clients."""
+    """Call ``refuse`` when a ``server_fn`` server would wait a day for clients."""
     before = SimpleClientManager.wait_for
 
     def wait_for(self: SimpleClientManager, num_clients: int, timeout: int = 0) -> bool:
@@ -101,33 +101,33 @@ def instruction(
 
 
 def name_message(message: Message, name: str) -> None:
-    """Give a message its id, which it has not before it is sent."""
+    """Set a message's id, which Flower assigns only on sending."""
     message.metadata.__dict__["_message_id"] = name
 
 
 def has_client_fn(app: ClientApp) -> bool:
-    """Tell whether an app is made of a NumPyClient, whose records have other names."""
+    """Return whether an app wraps a NumPyClient, whose records have other names."""
     return app._call is not None
 
 
 def handles(app: ClientApp, kind: str) -> bool:
-    """Tell whether a client has a function for a type of message."""
-    if has_client_fn(app):  # which knows no actions
+    """Return whether a client app has a handler for a message type."""
+    if has_client_fn(app):  # a NumPyClient has no actions
         return "." not in kind
     return (kind if "." in kind else f"{kind}.default") in app._registered_funcs
 
 
 def declined(reply: RecordDict) -> bool:
-    """Tell whether a NumPyClient says that it has no such method."""
+    """Return whether a NumPyClient replied that it does not implement the method."""
     records = reply.config_records.items()
     return any(name.endswith("res.status") and one.get("code") for name, one in records)
 
 
 def for_evaluation(name: str) -> str:
-    """Return what a record of a train message is called in an evaluate message."""
+    """Return the name that a train message's record has in an evaluate message."""
     return name.replace("fitins.", "evaluateins.")
 
 
 def empty_run() -> Run:
-    """Return what a grid answers when it is asked for its run."""
+    """Return the placeholder ``Run`` of a local grid."""
     return Run.create_empty(run_id=RUN)

@@ -1,4 +1,4 @@
-"""An app as ``flwr run`` takes it: a folder with client, server and configuration."""
+"""Loading of a Flower app folder: its ClientApp, ServerApp and configuration."""
 
 import importlib
 import os
@@ -41,11 +41,11 @@ class App:
     """A Flower app with the configuration of one run.
 
     Attributes:
-        name: Of its project.
-        client: What every peer runs.
-        server: What says how to train.
-        config: ``context.run_config``; names in inner tables are joined by dots.
-        nodes: How many its default federation has, if the folder says so.
+        name: The project name.
+        client: The ClientApp that every peer runs.
+        server: The ServerApp that directs training.
+        config: ``context.run_config``; keys of nested tables are joined by dots.
+        nodes: Size of the default federation, if the folder specifies it.
     """
 
     name: str
@@ -65,7 +65,7 @@ class App:
     def schedule(
         self, topology: Any, peers: int | None, *, seed: int = 0
     ) -> TopologySchedule:
-        """Return the network; one of any size has the app's nodes by default, or 8."""
+        """Return the topology schedule; the default size is ``nodes``, else 8."""
         if (
             peers is None
             and isinstance(topology, str)
@@ -78,16 +78,16 @@ class App:
 def load_app(
     given: Given, config: Mapping[str, Any], keywords: Mapping[str, Any]
 ) -> App:
-    """Return an app; that of a folder is imported, which runs its code.
+    """Return an app; a folder is imported, which runs its code.
 
     Args:
-        given: A folder, or client and server.
-        config: Changes of the run's configuration, under the app's own names.
-        keywords: More of them, with underscores that may stand for hyphens.
+        given: A folder, or a pair (ClientApp, ServerApp).
+        config: Overrides of the run configuration, under the app's keys.
+        keywords: More overrides, in which underscores may stand for hyphens.
 
     Raises:
         InvalidTypeError: If ``given`` is neither.
-        InputFileError: If the folder is no Flower app.
+        InputFileError: If the folder is not a Flower app.
     """
     match given:
         case (ClientApp() as client, ServerApp() as server):
@@ -155,8 +155,9 @@ def _flat(table: Mapping[str, Any], prefix: str = "") -> dict[str, Value]:
             flat[f"{prefix}{key}"] = value
         else:
             raise ConfigError(
-                f"{clean(f'{prefix}{key}')}: must be a number, a text, true or false, "
-                f"got {show(value)}; Flower's run configuration holds nothing else"
+                f"{clean(f'{prefix}{key}')}: must be a number, a string, true or "
+                f"false, got {show(value)}; Flower's run configuration supports "
+                "nothing else"
             )
     return flat
 
@@ -170,8 +171,8 @@ def _check_changes(changes: Mapping[str, Value], defaults: Mapping[str, Value]) 
             )
         if isinstance(value, str) and not isinstance(defaults[key], str):
             raise ConfigError(
-                f"{clean(key)}: must be a value like the app's own "
-                f"{str(defaults[key]).lower()}, got the text {show(value)}"
+                f"{clean(key)}: must be a value like the app's default "
+                f"{str(defaults[key]).lower()}, got the string {show(value)}"
             )
 
 
@@ -179,10 +180,10 @@ def _imported(folder: Path, reference: str, kind: type[_Component]) -> _Componen
     module, _, name = reference.partition(":")
     importlib.invalidate_caches()
     _refuse_namesake(folder, module.partition(".")[0])
-    if str(folder) not in sys.path:  # it stays, for what the app imports later
+    if str(folder) not in sys.path:  # left in place for the app's later imports
         sys.path.insert(0, str(folder))
     try:
-        # A module is imported once, so what it draws must not follow a run's seed.
+        # A module is imported only once, so its RNG must not depend on a run's seed.
         with _compat.quiet(), drawing(RngTree(0), "import", who=module, round=0):
             found = reduce(getattr, name.split("."), importlib.import_module(module))
     except (Exception, SystemExit) as error:
@@ -190,7 +191,7 @@ def _imported(folder: Path, reference: str, kind: type[_Component]) -> _Componen
         if isinstance(error, ImportError):
             remedy = "install the dependencies that its pyproject.toml lists"
             raise DependencyError(f"{words}; {remedy}") from error
-        raise AppError(f"{words}; mend the app") from error
+        raise AppError(f"{words}; fix the app") from error
     if not isinstance(found, kind):
         raise InvalidTypeError(
             f"app: {reference} must be a {kind.__name__}, got a "
@@ -200,14 +201,14 @@ def _imported(folder: Path, reference: str, kind: type[_Component]) -> _Componen
 
 
 def _refuse_namesake(folder: Path, top: str) -> None:
-    """Refuse an app in whose place Python would hand out a module it has already."""
+    """Reject an app whose package name belongs to another imported module."""
     if top not in sys.modules or PathFinder.find_spec(top, [str(folder)]) is None:
         return
     held = vars(sys.modules[top])
     place = next(iter(held.get("__path__", ())), held.get("__file__"))
     if place is None or Path(place).parent.resolve() != folder:
         raise AppError(
-            f"app: must have a package of its own name, got {show(top)}, which is "
-            f"imported already from {clean(place or 'Python itself')}; rename it, or "
-            "run each app in a process of its own"
+            f"app: must have a unique package name, got {show(top)}, which is already "
+            f"imported from {clean(place or 'Python itself')}; rename it, or run each "
+            "app in a separate process"
         )

@@ -1,4 +1,4 @@
-"""One call of a ClientApp: its context, its draws, its reply and its failure."""
+"""A single call of a ClientApp: context, seeding, reply and error handling."""
 
 import copy
 import random
@@ -18,7 +18,7 @@ from dfl_unlearn.errors import AppError, InvalidArgumentError
 from dfl_unlearn.flower import _compat
 from dfl_unlearn.rng import RngTree
 
-STATE = "dfl-unlearn"  # the record of ``context.state`` that lists rows to forget
+STATE = "dfl-unlearn"  # the record of ``context.state`` that lists the forget samples
 EXAMPLES = "num-examples"
 
 Figures = dict[str, float]
@@ -26,7 +26,7 @@ Figures = dict[str, float]
 
 @contextmanager
 def drawing(rng: RngTree, kind: str, *, who: int | str, round: int) -> Iterator[None]:
-    """Start the global generators of the CPU from a key, and put them back after."""
+    """Seed the global CPU generators from a key, and restore them afterwards."""
     python, of_torch = random.getstate(), torch.get_rng_state()
     numpy = np.random.get_state()  # noqa: NPY002
     seed = rng.child(kind).key("method", who=who, round=round)
@@ -45,7 +45,7 @@ def drawing(rng: RngTree, kind: str, *, who: int | str, round: int) -> Iterator[
 def context_of(
     peer: int, peers: int, *, run_config: Mapping[str, Any], forget: Sequence[int] = ()
 ) -> Context:
-    """Return the context that Flower's simulation gives a node, and rows to forget."""
+    """Return a client's context as in Flower's simulation, plus its forget set."""
     state = RecordDict()
     if len(forget):
         state[STATE] = ConfigRecord({"forget": [int(row) for row in forget]})
@@ -59,7 +59,7 @@ def context_of(
 
 
 def copied(content: Mapping[str, Any]) -> RecordDict:
-    """Return records that share only bytes with these, as after a way over a wire."""
+    """Copy records as if they had been transmitted; only bytes are shared."""
     found = RecordDict()
     for name, record in content.items():
         own = found[name] = type(record)()
@@ -71,20 +71,13 @@ def copied(content: Mapping[str, Any]) -> RecordDict:
 def call(
     app: ClientApp, message: Message, context: Context, *, rng: RngTree, round: int
 ) -> RecordDict:
-    """Let an app answer, with draws keyed by the message's type, the peer and round.
+    """Return a ClientApp's reply, seeding it by message type, peer and round.
 
-    Args:
-        app: The client.
-        message: Its own to change: see ``copied``.
-        context: From ``context_of``.
-        rng: The run's draws.
-        round: Counted from 1, as Flower does.
-
-    Returns:
-        The content of the reply.
+    The app may modify ``message`` (see ``copied``). ``round`` counts from 1, as in
+    Flower.
 
     Raises:
-        AppError: If the app raises, or answers with an error or with no message.
+        AppError: If the app raises, replies with an error or returns no message.
     """
     peer, kind = context.node_id - 1, message.metadata.message_type
     try:
@@ -102,15 +95,15 @@ def call(
 
 
 def unanswered(kind: str, peer: int, round: int, got: str) -> str:
-    """Return the words of an ``AppError`` about one message."""
+    """Format the ``AppError`` message for a failed call."""
     return (
         f"app: must answer {show(kind)} at peer {peer} in round {round}, got {got}; "
-        "mend the app"
+        "fix the app"
     )
 
 
 def last_words(error: BaseException) -> str:
-    """Return an exception in one line, with its last place outside of libraries."""
+    """Format an exception as one line, with its last frame outside libraries."""
     words = clean(" ".join(f"{type(error).__name__}: {error}".split()))[:300]
     ours = (str(Path(__file__).parents[1]), str(Path(traceback.__file__).parent), "<")
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
@@ -131,11 +124,11 @@ def arrays_of(content: RecordDict, sender: str) -> tuple[str, ArrayRecord]:
 
 
 def figures_of(content: RecordDict) -> Figures:
-    """Return the single numbers of a reply, named alike for both styles of app."""
+    """Return the scalar metrics of a reply, named the same for both app styles."""
     records: list[Mapping[str, Any]] = [
         record
         for name, record in content.config_records.items()
-        if name.endswith("res.metrics")  # where those of a NumPyClient travel
+        if name.endswith("res.metrics")  # the metrics of a NumPyClient
     ]
     return {
         EXAMPLES if name == "num_examples" else name: value

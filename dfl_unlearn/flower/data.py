@@ -1,4 +1,4 @@
-"""The rows of a Flower app: as the engine holds them, and without forgotten ones."""
+"""Data of a Flower app: conversion to ``PeerData``, and removal of the forget set."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -16,35 +16,42 @@ from dfl_unlearn.flower.calls import STATE
 
 
 def kept(dataset: Any, context: Context) -> Any:
-    """Return a client's training rows without those that it was asked to forget.
+    """Return a Flower client's retain set: its training data minus its forget set.
 
     Args:
-        dataset: All of them, in the order in which requests number them: a data set
-            with numbered items, a tensor, an array or a pandas table.
-        context: What the app was called with.
+        dataset: All its training samples, in the order that requests index: a map-style
+            dataset, a tensor, an array or a pandas table.
+        context: The Flower context that the app was called with.
 
     Returns:
-        A ``Subset``, or the rows of a tensor, array or table. ``dataset`` itself where
-        nothing is to be forgotten, as under ``flwr run``.
+        A ``Subset``, or the retained rows of a tensor, array or table. ``dataset``
+        itself if there is nothing to forget, as under ``flwr run``.
 
     Raises:
-        InvalidTypeError: If the rows have no numbers.
-        DataMismatchError: If a row that is to be forgotten is not among them.
+        InvalidTypeError: If the dataset is not indexable.
+        DataMismatchError: If an index of the forget set is out of range.
+
+    Example:
+        >>> from flwr.app import Context, RecordDict
+        >>> from dfl_unlearn import kept
+        >>> context = Context(1, 1, {}, RecordDict(), {})  # nothing to forget
+        >>> kept(["a", "b", "c"], context)
+        ['a', 'b', 'c']
     """
     validate.of_type(Context, context=context)
     if not _numbered(dataset):
         raise InvalidTypeError(
-            f"dataset: must have a length and numbered rows, got "
-            f"{type(dataset).__name__}; write DataLoader(kept(dataset, context), ...), "
-            "or call kept for inputs and labels each"
+            "dataset: must have a length and be indexable, got "
+            f"{type(dataset).__name__}; write DataLoader(kept(dataset, context), "
+            "...), or call kept for inputs and labels separately"
         )
     if STATE not in context.state:
         return dataset
     gone = np.asarray(context.state[STATE]["forget"], dtype=np.int64)
     if (gone >= len(dataset)).any():
         raise DataMismatchError(
-            f"dataset: must hold row {gone.max()}, which is to be forgotten, got "
-            f"{len(dataset)} rows; give all rows that the client trains on"
+            f"dataset: must hold sample {gone.max()} of the forget set, got "
+            f"{len(dataset)} samples; pass all samples that the client trains on"
         )
     rows = np.delete(np.arange(len(dataset)), gone).tolist()
     if isinstance(dataset, Tensor | np.ndarray):
@@ -53,19 +60,26 @@ def kept(dataset: Any, context: Context) -> Any:
 
 
 def peer_data(loaders: Sequence[Any], test: Any, **options: Any) -> PeerData:
-    """Return what an app's clients train on, with rows numbered as ``kept`` does.
+    """Convert the clients' data to ``PeerData``, indexed as ``kept`` indexes them.
 
     Args:
-        loaders: For every ``partition-id`` a ``DataLoader`` or a data set, also one of
+        loaders: A ``DataLoader`` or a dataset per ``partition-id``, including those of
             ``flwr-datasets``. Items are pairs, or dicts of an input and a ``label``.
-        test: The same for rows that no client trains on.
+        test: The test set, in the same form.
         **options: As in ``PeerData.from_tensors``.
 
     Returns:
         The peers' data.
 
     Raises:
-        DataError: If a loader takes a part of its data set by a sampler.
+        DataError: If a loader selects part of its dataset with a sampler.
+
+    Example:
+        >>> import torch
+        >>> from dfl_unlearn import peer_data
+        >>> sets = [[(torch.rand(3), i % 2) for i in range(n)] for n in (4, 6, 2)]
+        >>> peer_data(sets[:2], test=sets[2]).sizes.tolist()
+        [4, 6]
     """
     validate.of_type((list, tuple), why="one for every partition-id", loaders=loaders)
     for peer, loader in enumerate(loaders):
@@ -74,8 +88,9 @@ def peer_data(loaders: Sequence[Any], test: Any, **options: Any) -> PeerData:
         )
         if isinstance(sampler, SubsetRandomSampler):
             raise DataError(
-                f"peer {peer}: loader must give all rows of its data set, which kept "
-                "counts, got a SubsetRandomSampler; use Subset(dataset, indices)"
+                f"peer {peer}: loader must yield all samples of its dataset, as kept "
+                "indexes them, got a SubsetRandomSampler; use Subset(dataset, "
+                "indices)"
             )
     return PeerData.from_datasets(
         [_readable(each) for each in loaders], _readable(test), **options
@@ -88,6 +103,6 @@ def _numbered(rows: Any) -> bool:
 
 
 def _readable(rows: Any) -> Any:
-    """Return a data set of another library as one of torch, all else as it is."""
+    """Wrap another library's dataset in a ``DataLoader``; pass others through."""
     known = isinstance(rows, Dataset | list | Tensor | np.ndarray) or is_table(rows)
     return DataLoader(rows) if _numbered(rows) and not known else rows

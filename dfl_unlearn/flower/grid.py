@@ -1,4 +1,4 @@
-"""A Flower Grid in this process, on which a message is the call of a function."""
+"""An in-process Flower Grid that delivers messages by calling a function."""
 
 import itertools
 import math
@@ -14,17 +14,17 @@ from flwr.serverapp import Grid
 from dfl_unlearn.errors import InvalidArgumentError, UnknownPeerError
 from dfl_unlearn.flower import _compat
 
-# A server that lacks nodes asks for them every second, for ever.
+# A server with too few nodes polls for them every second, indefinitely.
 _POLLS, _PAUSE = 4, 0.5
 
 
 class LocalGrid(Grid):
-    """Hands a server's messages to a function. Node ``i + 1`` is peer ``i``."""
+    """A grid that passes messages to a function. Node ``i + 1`` is peer ``i``."""
 
     def __init__(
         self, peers: int, answer: Callable[[Sequence[Message]], Iterable[Message]]
     ) -> None:
-        """Take N, and what turns messages that were sent together into replies."""
+        """Store N and the function that maps a batch of messages to replies."""
         self._peers, self._answer = peers, answer
         self._run = _compat.empty_run()
         self._names = map(str, itertools.count(1))
@@ -36,7 +36,7 @@ class LocalGrid(Grid):
 
     @contextmanager
     def hosting(self, *, log: bool = False) -> Iterator[None]:
-        """Let a server use the grid; a failure that it swallows is raised after all."""
+        """Host a server on the grid, and re-raise any failure that it swallows."""
         self._server = threading.current_thread()
         try:
             with (
@@ -47,7 +47,7 @@ class LocalGrid(Grid):
             ):
                 yield
         except Exception:
-            if self._failure is None:  # else this one only follows from it
+            if self._failure is None:  # otherwise this error is a consequence
                 raise
         finally:
             self._server = None
@@ -55,7 +55,7 @@ class LocalGrid(Grid):
             raise self._failure from self._failure.__cause__
 
     def set_run(self, run: _compat.Run) -> None:
-        """Keep Flower's description of the run."""
+        """Store Flower's description of the run."""
         self._run = run
 
     @property
@@ -88,7 +88,7 @@ class LocalGrid(Grid):
         return list(range(1, self._peers + 1))
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
-        """Have messages answered at once, and return their ids."""
+        """Process messages immediately and return their ids."""
         sent = list(messages)
         with self._lock:
             if self._failure is not None:
@@ -112,7 +112,7 @@ class LocalGrid(Grid):
     def send_and_receive(
         self, messages: Iterable[Message], *, timeout: float | None = None
     ) -> list[Message]:
-        """Return the replies in the order of the messages; none comes too late."""
+        """Return the replies in the order of the messages; none times out."""
         return self.pull_messages(self.push_messages(messages))
 
     def _admit(self, message: Message) -> None:
@@ -125,7 +125,7 @@ class LocalGrid(Grid):
 
     def _refuse_waiting(self) -> NoReturn:
         raise InvalidArgumentError(
-            f"strategy: must be content with {self._peers} "
+            f"strategy: must work with {self._peers} "
             f"client{'s' * (self._peers != 1)}, got one that waits for more; use more "
-            "peers, or lower min_available_nodes and its like"
+            "peers, or lower min_available_nodes and similar settings"
         )

@@ -1,4 +1,4 @@
-"""An ArrayRecord as one flat row, and back."""
+"""Conversion between a Flower ArrayRecord and a flat parameter vector (row)."""
 
 import io
 import math
@@ -19,7 +19,7 @@ Arrays = Mapping[str, NDArray[Any]]
 
 @dataclass(frozen=True)
 class Place:
-    """One array of a model; ``span`` is None for integers, which no row holds."""
+    """Position of one array in a row; ``span`` is None for integer arrays."""
 
     shape: tuple[int, ...]
     dtype: np.dtype[Any]
@@ -27,14 +27,14 @@ class Place:
 
     @cached_property
     def _header(self) -> bytes:
-        """What NumPy's format, in which Flower sends, puts before the numbers."""
+        """The ``.npy`` header that precedes the data in Flower's messages."""
         about = {"descr": self.dtype.str, "fortran_order": False, "shape": self.shape}
         header = io.BytesIO()
         np.lib.format.write_array_header_1_0(header, about)
         return header.getvalue()
 
     def decoded(self, name: str, array: Array) -> NDArray[Any]:
-        """Return the numbers, without parsing or a copy if they are as expected."""
+        """Decode an array, without parsing or copying if its header is as expected."""
         begin, size = len(self._header), math.prod(self.shape) * self.dtype.itemsize
         if len(array.data) == begin + size and array.data.startswith(self._header):
             return np.ndarray(self.shape, self.dtype, array.data, begin)
@@ -50,15 +50,15 @@ class Place:
 
 @dataclass(frozen=True)
 class Layout:
-    """Where every array lies in a row.
+    """The position of each array of a model in a flat row.
 
-    Arrays of integers, such as the counters of batch normalization, are not averaged.
-    They go beside the row as its ``counters``.
+    Integer arrays, such as the counters of batch normalization, are not averaged. They
+    are passed separately as ``counters``.
 
     Attributes:
-        places: By name, in the order of the record.
+        places: Position by name, in the order of the record.
         size: P, the length of a row.
-        dtype: Of a row: the widest of the arrays, and at least float32.
+        dtype: The row's dtype: the widest of the arrays, and at least float32.
     """
 
     places: Mapping[str, Place]
@@ -96,7 +96,7 @@ class Layout:
         row, counters = np.empty(self.size, self.dtype) if out is None else out, {}
         for name, place in self.places.items():
             value = place.decoded(name, arrays[name])
-            # Some conversions turn an array without axes into one of length 1.
+            # Some conversions turn a 0-d array into one of length 1.
             if (value.shape or (1,)) != (place.shape or (1,)):
                 raise InvalidArgumentError(
                     f"arrays: {show(name)} must have the shape {place.shape}, got "
@@ -114,7 +114,7 @@ class Layout:
         return row, counters
 
     def named(self, row: NDArray[Any], counters: Arrays) -> Arrays:
-        """Return a row as arrays of the first names, order, shapes and types."""
+        """Split a row into arrays with the original names, shapes and dtypes."""
         return {
             name: counters[name]
             if place.span is None
@@ -123,7 +123,7 @@ class Layout:
         }
 
     def record(self, row: NDArray[Any], counters: Arrays) -> ArrayRecord:
-        """Return a row as Flower sends it."""
+        """Return a row as an ``ArrayRecord``."""
         record = ArrayRecord()
         for name, value in self.named(row, counters).items():
             record[name] = self.places[name].encoded(value)

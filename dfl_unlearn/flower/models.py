@@ -1,4 +1,4 @@
-"""A model at every peer, and the averaging between neighbours."""
+"""The peers' models in a Flower run, and gossip averaging between neighbours."""
 
 import os
 from collections.abc import Mapping
@@ -22,7 +22,7 @@ from dfl_unlearn.topology.graph import TopologySchedule
 
 Rows = NDArray[np.floating[Any]]
 DEFAULT_PEERS = 8
-_COPIES = 4  # of all models: as sent, as trained, as replies, and mixed
+_COPIES = 4  # copies of all models: sent, trained, replied and mixed
 
 
 def schedule_of(
@@ -32,13 +32,13 @@ def schedule_of(
     seed: int = 0,
     parameters: Mapping[str, Any] | None = None,
 ) -> TopologySchedule:
-    """Return the network of every round; ``parameters`` go with a name or a file."""
+    """Return the topology schedule; ``parameters`` apply to a name or a file."""
     if peers is not None:
         validate.integer(peers=peers, at_least=1)
     found: TopologySchedule
     if parameters and isinstance(given, str | os.PathLike):
         found = load_topology(given, **{"n": peers, **parameters})
-    elif isinstance(given, ChangingNetwork):  # it may leave peers, links and seed open
+    elif isinstance(given, ChangingNetwork):  # size, edges and seed may be unset
         anybody = load_topology("complete", n=given.n or peers or DEFAULT_PEERS)
         found = given.fitted(anybody, seed)
     elif hasattr(given, "connected_within"):
@@ -47,7 +47,7 @@ def schedule_of(
         try:
             found = as_topology(given, n=peers)
         except InvalidArgumentError as error:
-            if not str(error).startswith("n: "):  # which is called ``peers`` here
+            if not str(error).startswith("n: "):  # ``n`` is called ``peers`` here
                 raise
             raise type(error)(f"peers of {given!r}{str(error)[1:]}") from None
     if peers not in (None, found.n):
@@ -64,13 +64,13 @@ def schedule_of(
 
 
 class PeerModels:
-    """All peers' models as rows, and those that were trained since they last mixed.
+    """All peers' models as rows, plus local updates that are not yet mixed.
 
     Attributes:
-        layout: Where the arrays lie in a row.
+        layout: Position of each array in a row.
         rows: Shape ``(N, P)``; replaced by a new array whenever a model changes.
-        counters: Each peer's arrays of integers.
-        rounds: How often neighbours have averaged.
+        counters: Each peer's integer arrays.
+        rounds: Number of completed gossip rounds.
     """
 
     def __init__(self, start: ArrayRecord, schedule: TopologySchedule) -> None:
@@ -88,7 +88,7 @@ class PeerModels:
         self.counters = [counters] * schedule.n
         self.rounds = 0
         self._local = np.empty_like(self.rows)
-        self._trained: dict[int, Arrays] = {}  # counters of those with a local row
+        self._trained: dict[int, Arrays] = {}  # counters of the peers that trained
 
     def arrays(self, peer: int) -> ArrayRecord:
         """Return one peer's model."""
@@ -99,30 +99,30 @@ class PeerModels:
         return self.layout.record(self.rows.mean(axis=0), self.counters[0])
 
     def receive(self, peer: int, arrays: ArrayRecord) -> Rows:
-        """Take a peer's trained model; the row returned lasts until the next round."""
+        """Store a peer's trained model; the row is valid until the next round."""
         sender = f"peer {peer} in round {self.rounds + 1}"
         row, counters = self.layout.read(arrays, sender, out=self._local[peer])
         self._trained[peer] = counters
         return row
 
     def discard(self) -> None:
-        """Drop what peers have trained since they last mixed."""
+        """Discard the local updates since the last mixing."""
         self._trained = {}
 
     def adopt(self) -> None:
-        """Let peers keep what they trained, without averaging."""
+        """Apply the local updates without averaging."""
         self.rows = self._completed().copy()
 
     def gossip(
         self, *, form: str = "atc", weights: Mapping[int, float] | None = None
     ) -> None:
-        """End a round. A peer that did not train passes on the model that it has.
+        """End a round. A peer that did not train relays its current model.
 
         Args:
-            form: ``atc`` averages trained models; ``cta`` averages those from before
-                and adds each peer's own change.
-            weights: n_i of those that trained. A change then counts N n_i / sum(n)
-                times, so that the mean of all models moves as FedAvg's model does.
+            form: ``atc`` averages the trained models; ``cta`` averages the previous
+                models and adds each peer's local update.
+            weights: n_i of the peers that trained. An update is then scaled by N n_i /
+                sum(n), so that the mean model moves as FedAvg's model does.
         """
         before, n = self.rows, len(self.rows)
         local = self._completed()
@@ -139,7 +139,7 @@ class PeerModels:
         self.rounds += 1
 
     def _completed(self) -> Rows:
-        """Return the trained rows, among the present ones of all other peers."""
+        """Return the trained rows, and the current rows of peers that did not train."""
         for peer, row in enumerate(self.rows):
             if peer in self._trained:
                 self.counters[peer] = self._trained.pop(peer)
@@ -149,11 +149,11 @@ class PeerModels:
 
 
 def weights_of(told: Mapping[int, Figures], key: str) -> dict[int, float]:
-    """Return the figure of every peer by which its change is weighed."""
+    """Return each peer's update weight, read from its metric ``key``."""
     for peer, figures in told.items():
         if not 0 <= figures.get(key, -1) < np.inf:
             raise InvalidArgumentError(
-                f"app: must report {key!r} >= 0 to be weighed by, got "
+                f"app: must report {key!r} >= 0 as its weight, got "
                 f"{figures.get(key, 'none')} from peer {peer}; add it to the metrics"
             )
     return {peer: told[peer][key] for peer in sorted(told)}

@@ -1,4 +1,4 @@
-"""A whole Flower app among peers, and what they can do once its server has gone."""
+"""Peer-to-peer training of a Flower app, and replay of it without the server."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -46,29 +46,45 @@ def run_app(
     run_config: Mapping[str, Any] | None = None,
     **settings: Any,
 ) -> "AppNetwork":
-    """Train an unchanged Flower app from peer to peer, in this process.
+    """Train an unchanged Flower app peer to peer, in this process.
 
-    The app's server says who trains and how. Each peer trains its own model and then
-    averages with its neighbours. Peer i has the ``partition-id`` i.
+    The app's server decides who trains and how. Each peer trains its local model and
+    then averages with its neighbours. Peer i has the ``partition-id`` i.
 
     Args:
         app: The folder that ``flwr run`` takes, or a pair (ClientApp, ServerApp).
         topology: A name, a file, a graph, a ``Topology`` or a schedule of them.
-            ``"server"`` gives the app's own federated averaging, to compare with.
-        peers: N, where the topology leaves it open; None is the app's
+            ``"server"`` gives the app's federated averaging, for comparison.
+        peers: Number of peers, if the topology does not fix it; None uses the app's
             ``num-supernodes``, else 8.
-        seed: Of what the app draws from ``random``, NumPy and torch on the CPU.
-        absent: Peers that hold no data and only pass models on.
-        on_error: ``relay`` lets a peer whose client fails pass models on that round.
-        keep_rounds: Keep the models of every round while they fit into a quarter of
-            the free memory, which saves ``leave_out`` one of its two trainings.
-        progress: Show a bar on a terminal, elsewhere lines once it takes long.
-        flower_log: Show Flower's log, which has the server's own evaluation.
-        run_config: Changes of ``[tool.flwr.app.config]``, under its own names.
-        **settings: More of them, with underscores for hyphens.
+        seed: Seed of the app's ``random``, NumPy and torch CPU generators.
+        absent: Peers that hold no data and only relay models.
+        on_error: With ``relay``, a peer whose client fails only relays models in that
+            round.
+        keep_rounds: Store the models of every round if they fit in a quarter of the
+            free memory, which saves ``leave_out`` one of its two trainings.
+        progress: Show a progress bar on a terminal, otherwise log lines for long runs.
+        flower_log: Show Flower's log, which includes the server-side evaluation.
+        run_config: Overrides of ``[tool.flwr.app.config]``, under the app's keys.
+        **settings: More overrides, with underscores for hyphens.
 
     Returns:
         The peers after the server's last round.
+
+    Example:
+        >>> import numpy as np
+        >>> from flwr import app, clientapp, serverapp
+        >>> from dfl_unlearn import run_app
+        >>> client, server = clientapp.ClientApp(), serverapp.ServerApp()
+        >>> @client.train()
+        ... def train(message, context):  # a real client updates the arrays
+        ...     message.content["metrics"] = app.MetricRecord({"num-examples": 1})
+        ...     return app.Message(message.content, reply_to=message)
+        >>> @server.main()
+        ... def main(grid, context):
+        ...     serverapp.strategy.FedAvg().start(grid, app.ArrayRecord([np.ones(3)]))
+        >>> run_app((client, server), "ring", peers=4)
+        AppNetwork(flower-app, ring, 4 peers, 3 rounds, 3 parameters)
     """
     validate.integer(seed=seed, at_least=0)
     validate.one_of(("raise", "relay"), on_error=on_error)
@@ -83,25 +99,30 @@ def run_app(
 
 
 class AppNetwork:
-    """Peers that have trained a Flower app; ``run_app`` makes them.
+    """Peers that have trained a Flower app; the result of ``run_app``.
 
-    They keep what the server said, so nothing here runs the server again.
+    The server's instructions are recorded, so no method runs the server again.
 
     Attributes:
-        setup: The app, its network, the seed, and the data that are left out.
-        trained: For every round, what the app reported of training, by peer.
-        evaluated: Likewise of evaluation, after the round's averaging.
-        failures: What went wrong under ``on_error="relay"``.
+        setup: The app, topology, seed and excluded data.
+        trained: The app's training metrics, per round and peer.
+        evaluated: Its evaluation metrics after each round's averaging, per peer.
+        failures: Error messages collected under ``on_error="relay"``.
+
+    Example:
+        >>> from dfl_unlearn import AppNetwork
+        >>> def unlearn_peer(network: AppNetwork, peer: int) -> AppNetwork:
+        ...     return network.again(absent=[peer])  # retrain without its data
     """
 
     def __init__(self, peers: Peers, *, progress: bool) -> None:
-        """Take peers that have trained."""
+        """Wrap trained peers."""
         self._peers, self._progress, self.setup = peers, progress, peers.setup
         self.trained, self.evaluated = peers.trained, peers.evaluated
         self.failures = peers.failures
 
     def __repr__(self) -> str:
-        """Return app, network and size in a line."""
+        """Return a one-line summary of app, topology and size."""
         return (
             f"AppNetwork({self.setup.app.name}, {self.topology.name}, {len(self.rows)} "
             f"peers, {self.rounds} rounds, {self.rows.shape[1]} parameters)"
@@ -109,7 +130,7 @@ class AppNetwork:
 
     @property
     def rows(self) -> Rows:
-        """The floating-point arrays of every peer, flat: shape ``(N, P)``."""
+        """Each peer's floating-point arrays, flattened; shape ``(N, P)``."""
         return self._peers.models.rows
 
     @property
@@ -119,12 +140,12 @@ class AppNetwork:
 
     @property
     def info(self) -> dict[str, bool]:
-        """``repeatable`` is False if the app was seen to answer in two ways."""
+        """``repeatable`` is False if the app was found to be non-deterministic."""
         return {"repeatable": bool(self._peers.repeatable)}
 
     @cached_property
     def topology(self) -> Topology:
-        """The network; of a schedule its links so far, or all if they fall apart."""
+        """The topology; for a schedule, its edges so far (all if disconnected)."""
         schedule = self.setup.schedule
         if isinstance(schedule, Topology):
             return schedule
@@ -137,7 +158,7 @@ class AppNetwork:
         return replace(whole, labels=schedule.at(0).labels)
 
     def arrays(self, peer: int | str) -> ArrayRecord:
-        """Return a peer's model as the app takes it."""
+        """Return a peer's model as a Flower ``ArrayRecord``."""
         return self._peers.models.arrays(self.topology.member(peer))
 
     def stacked(self) -> dict[str, NDArray[Any]]:
@@ -147,7 +168,7 @@ class AppNetwork:
         return {name: np.stack([one[name] for one in each]) for name in each[0]}
 
     def own(self) -> dict[int, Figures]:
-        """Return the app's own evaluation at every peer with data, if it has one."""
+        """Run the app's evaluation, if it has one, at every peer with data."""
         orders = self._peers.newest("evaluate") or [
             order.as_evaluation() for order in self._peers.newest("train")
         ]
@@ -156,24 +177,24 @@ class AppNetwork:
         return {peer: figures for peer, figures in found.items() if figures}
 
     def train(self, rounds: int) -> "AppNetwork":
-        """Let all peers go on by the server's last orders, and return this network."""
+        """Train more rounds with the server's last instructions; return ``self``."""
         validate.integer(rounds=rounds, at_least=0)
         training, evaluation = map(self._peers.newest, ("train", "evaluate"))
         script: list[Order | Then] = []
         for t in range(self.rounds + 1, self.rounds + rounds + 1):
             script += [*(order.in_round(t) for order in training), Then.GOSSIP]
             script += [order.in_round(t) for order in evaluation]
-        vars(self).pop("topology", None)  # a schedule may bring new links
+        vars(self).pop("topology", None)  # a schedule may add edges
         self._play(self._peers, script, "training", self.rounds + rounds)
         return self
 
     def ask(self, action: str, peer: int | str, **config: Any) -> "AppNetwork":
-        """Let the app's ``@app.train(action)`` change one peer's model.
+        """Run the app's ``@app.train(action)`` handler on one peer's model.
 
         Args:
-            action: Such as ``"unlearn"``.
-            peer: Where. Its neighbours get the new model in the next round.
-            **config: Added to the configuration of the server's last order.
+            action: Name of the action, such as ``"unlearn"``.
+            peer: The peer. Its neighbours receive the new model in the next round.
+            **config: Added to the configuration of the server's last instruction.
 
         Returns:
             This network.
@@ -202,18 +223,18 @@ class AppNetwork:
         forget: Mapping[int, Iterable[int]] | None = None,
         topology: Any = None,
     ) -> "AppNetwork":
-        """Train from the start with the same orders and draws.
+        """Retrain from scratch with the same instructions and random streams.
 
-        Data that this network was trained without stay out.
+        Data excluded from this network remain excluded.
 
         Args:
-            absent: Peers that hold no data this time.
-            forget: Rows of a peer's whole data set to leave out. The app has to read
-                its data through ``flower.kept``; its ``num-examples`` is checked.
-            topology: Another network of as many peers.
+            absent: Peers that hold no data in the retraining.
+            forget: Per peer, indices into its entire dataset to exclude. The app must
+                read its data through ``flower.kept``; its ``num-examples`` is checked.
+            topology: Another topology with the same number of peers.
 
         Returns:
-            A new network; this one stays as it is.
+            A new network; this one is unchanged.
         """
         validate.of_type(Mapping, why="e.g. {3: [0, 1]}", forget=forget or {})
         setup = self.setup
@@ -223,22 +244,22 @@ class AppNetwork:
         for peer, rows in (forget or {}).items():
             setup = self._forgetting(setup, self._with_data(peer), rows)
         other = self._peers.anew(setup.without(absent))
-        self._play(other, self._peers.script, "training again", self.rounds)
+        self._play(other, self._peers.script, "retraining", self.rounds)
         return AppNetwork(other, progress=self._progress)
 
     def leave_out(self, peer: int | str) -> NDArray[np.float64]:
-        """Return how far a peer's data had moved every model by each round, (T, N)."""
+        """Return a peer's leave-one-out influence per round and model, ``(T, N)``."""
         return self.without(peer)[1].norms
 
     def without(self, peer: int | str) -> tuple["AppNetwork", InfluenceTrace]:
-        """Train again without a peer's data, and compare round by round.
+        """Retrain without a peer's data, and compare the models round by round.
 
         Args:
-            peer: Whose data. It stays in the network and passes models on.
+            peer: The peer. It stays in the network and relays models.
 
         Returns:
-            The network without them, and a trace of the Euclidean distances between
-            each peer's two models.
+            The retrained network, and a trace of the L2 distances between each peer's
+            original and retrained model.
         """
         source, peers = self._with_data(peer), self._peers
         other = peers.anew(self.setup.without([source]))
@@ -258,7 +279,7 @@ class AppNetwork:
         return AppNetwork(other, progress=self._progress), trace
 
     def influence(self, peer: int | str) -> InfluenceTrace:
-        """Return a peer's influence as the mixing weights alone let expect it."""
+        """Return a peer's influence as predicted by the mixing matrices alone."""
         schedule, works = self.setup.schedule, np.ones(len(self.rows), np.bool_)
         trace = mixing_power(
             self.topology,
@@ -277,19 +298,19 @@ class AppNetwork:
         data: PeerData,
         config: SimulationConfig | None = None,
     ) -> TrainedRun:
-        """Hand the models to the engine, for its protocols and metrics.
+        """Convert to a ``TrainedRun``, for the unlearning protocols and metrics.
 
         Args:
-            module: Whose ``state_dict`` the app sends, by name or in order.
+            module: The module whose ``state_dict`` the app sends, by name or in order.
             loss: As for ``FlatModel.from_module``.
-            data: The rows that the app trains on.
-            config: How the engine trains where a protocol does; it is not the app.
+            data: The data that the app trains on.
+            config: Training settings for protocols that train; they do not use the app.
 
         Returns:
-            A run as ``TrainedRun.from_states`` makes it.
+            A run as returned by ``TrainedRun.from_states``.
 
         Raises:
-            InvalidArgumentError: If the module does not fit the arrays.
+            InvalidArgumentError: If the module does not match the arrays.
         """
         model, arrays = FlatModel.from_module(module, loss), self.stacked()
         names = list(module.state_dict())
@@ -325,15 +346,15 @@ class AppNetwork:
         return number
 
     def _forgetting(self, setup: Setup, peer: int, rows: Iterable[int]) -> Setup:
-        """Return a setup in which a peer leaves out these rows too."""
+        """Return the setup with these samples added to a peer's forget set."""
         counts = (told[peer].get(EXAMPLES) for told in self.trained if peer in told)
         if not (held := int(setup.held.get(peer) or next(counts, 0) or 0)):
             raise InvalidForgetSetError(
                 f"forget: peer {peer} must have reported {EXAMPLES} in training, got "
-                "none; without it nothing shows that the app leaves rows out"
+                "none; it is needed to verify that the app excludes the samples"
             )
         validate.of_type(Iterable, why="e.g. {3: [0, 1]}", forget=rows)
-        gone, why = set(setup.forget.get(peer, ())), f"peer {peer} has {held} rows"
+        gone, why = set(setup.forget.get(peer, ())), f"peer {peer} has {held} samples"
         for row in rows:
             validate.integer(forget=row, at_least=0, at_most=held - 1, why=why)
             gone.add(int(row))
@@ -345,7 +366,7 @@ class AppNetwork:
 
 @contextmanager
 def _showing(peers: Peers, label: str, last: int | None) -> Iterator[None]:
-    """Show the progress of rounds up to the last, if it is known; no label is none."""
+    """Show progress up to round ``last``, if known; an empty label shows nothing."""
     bar, lines = ProgressLog(last, label=label) if label and last else None, LateLines()
 
     def on_round(t: int, told: Mapping[int, Figures]) -> None:

@@ -1,8 +1,8 @@
-"""The app's own server among peers: it gives the orders and only looks on.
+"""Runs the app's ServerApp as a coordinator whose global model is never used.
 
-A message reaches a peer with the peer's model in the place of the server's. The reply
-goes to the server as it is, and the average that the server takes goes to nobody. That
-loses nothing only if the server does no more than average, which is checked.
+Each message reaches a peer with the peer's model in place of the server's. The reply
+goes to the server unchanged, and the server's average is discarded. This loses nothing
+only if the server does no more than average, which is checked.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -27,7 +27,7 @@ from dfl_unlearn.rng import RngTree
 
 
 def follow_server(peers: Peers, *, log: bool) -> None:
-    """Run the app's server to its end; ``log`` lets Flower's own log be seen."""
+    """Run the app's server to completion; ``log`` shows Flower's log."""
     setup, onlooker = peers.setup, _Onlooker(peers)
     grid = LocalGrid(setup.schedule.n, onlooker.answer)
     config = dict(setup.app.config)
@@ -40,7 +40,7 @@ def follow_server(peers: Peers, *, log: bool) -> None:
             raise
         except (Exception, SystemExit) as error:
             raise AppError(
-                f"app: its server must run to the end, got {last_words(error)}; mend "
+                f"app: its server must run to the end, got {last_words(error)}; fix "
                 "the app or its configuration"
             ) from error
     onlooker.end_round()
@@ -49,24 +49,25 @@ def follow_server(peers: Peers, *, log: bool) -> None:
             peers.failures[0]
             if peers.failures
             else "app: must train at some peer, got a server that ended before any "
-            "did; raise its number of rounds or its share of clients that train"
+            "did; raise its number of rounds or its fraction of clients that "
+            "train"
         )
 
 
 class _Onlooker:
-    """Turns a server's messages into orders, and finds where its rounds end.
+    """Converts a server's messages to instructions and detects round boundaries.
 
-    Servers send a round at once, message by message, or from threads. A round is over
-    when an evaluation begins, when a peer is to train again, or when the round's name
-    changes: its group, else ``server-round``, else the server's model.
+    Servers send a round at once, message by message, or from threads. A round ends when
+    an evaluation begins, when a peer is asked to train again, or when the round's
+    identifier changes: its group, else ``server-round``, else the server's model.
     """
 
     def __init__(self, peers: Peers) -> None:
         self._peers = peers
         self._name: object = None
-        self._asked: set[int] = set()  # to train in this round
+        self._asked: set[int] = set()  # peers asked to train in this round
         self._accepted: dict[str, bytes] = {}  # the server's newest model
-        self._answers: Mapping[int, tuple[Rows, Figures]] = {}  # of the round before
+        self._answers: Mapping[int, tuple[Rows, Figures]] = {}  # previous round
 
     def answer(self, messages: Sequence[Message]) -> Iterator[Message]:
         for message in messages:
@@ -106,7 +107,7 @@ class _Onlooker:
         return Order(peer=peer, kind=kind, records=records, slot=slot, group=group)
 
     def _check_average(self, arrays: ArrayRecord) -> None:
-        """Refuse a model that is neither the one before nor an average of replies."""
+        """Reject a model that is neither the previous one nor an average of replies."""
         answers, self._answers = self._answers, {}
         if bytes_of(arrays) == self._accepted:
             return
@@ -120,15 +121,20 @@ class _Onlooker:
                 self._accepted = bytes_of(arrays)
                 return
             off.append(np.abs(row - average).max())
-        got = f"{off[0]:.3g} off their average" if off else "that is no average of it"
+        got = (
+            f"{off[0]:.3g} off their average"
+            if off
+            else "that is not an average of them"
+        )
         raise UnsupportedRequestError(
-            f"server: must only average what clients send, got a model {got}; no peer "
-            "would see what it does beyond that: use FedAvg or FedProx"
+            f"server: must only average what clients send, got a model {got}; any "
+            "further server-side step would not reach the peers: use FedAvg or "
+            "FedProx"
         )
 
 
 def _averages(answers: Mapping[int, tuple[Rows, Figures]]) -> Iterator[Rows]:
-    """Yield the averages by each figure that all report, and the plain one."""
+    """Yield the averages weighted by each common metric, and the unweighted one."""
     if not answers:
         return
     rows, told = zip(*answers.values(), strict=True)

@@ -1,7 +1,8 @@
-"""A ClientApp at every peer: each trains its own model, and neighbours average.
+"""A ClientApp at every peer: local training followed by gossip averaging.
 
-Peers carry out orders and write them down. Orders hold no trained model, so the same
-list trains again without a server: on another network, or without some of the data.
+Peers execute the server's instructions and record them. Instructions contain no trained
+model, so they can be replayed without a server, on another topology or without some of
+the data.
 """
 
 import copy
@@ -44,13 +45,13 @@ _ROUND_KEYS = {
 
 @dataclass(frozen=True, kw_only=True)
 class Order:
-    """A message to a peer, without the model.
+    """An instruction: a server's message to a peer, without the model.
 
     Attributes:
-        peer: To whom.
+        peer: The recipient.
         kind: Flower's message type, such as ``train`` or ``train.unlearn``.
-        records: All others of the message.
-        slot: Name of the record that gets the peer's model; None if there is none.
+        records: The message's other records.
+        slot: Name of the record that receives the peer's model, or None.
         group: Flower's ``group_id``.
     """
 
@@ -66,7 +67,7 @@ class Order:
         return self.kind.partition(".")[0]
 
     def in_round(self, round: int) -> "Order":
-        """Return the order with another number wherever it names its round."""
+        """Return the instruction with its round number replaced."""
         records = copied(self.records)
         for record in records.config_records.values():
             for key in _ROUND_KEYS & set(record):
@@ -75,7 +76,7 @@ class Order:
         return replace(self, records=records, group=group)
 
     def as_evaluation(self) -> "Order":
-        """Return an order to train as one to evaluate."""
+        """Convert a training instruction to an evaluation instruction."""
         rename = _compat.for_evaluation
         records = RecordDict({rename(k): v for k, v in self.records.items()})
         slot = self.slot and rename(self.slot)
@@ -83,7 +84,7 @@ class Order:
 
 
 class Then(Enum):
-    """What becomes of the models that peers have trained."""
+    """The step that follows local training."""
 
     GOSSIP = "neighbours average them, which ends a round"
     ADOPT = "each peer keeps its own"
@@ -91,16 +92,16 @@ class Then(Enum):
 
 @dataclass(frozen=True, kw_only=True)
 class Setup:
-    """What decides a run, beside its first model and its orders.
+    """Everything that determines a run, except its initial model and instructions.
 
     Attributes:
-        app: What the peers run.
-        schedule: The network of every round.
-        seed: Of all that the app draws.
+        app: The app that the peers run.
+        schedule: The topology of each round.
+        seed: Seed of the app's random generators.
         on_error: Whether a failure of the client ends the run.
         absent: Peers without data, at which the app is never called.
-        forget: Rows that a peer is to leave out.
-        held: How many rows each of those peers had with them.
+        forget: Per peer, the indices of its forget set.
+        held: The number of samples of those peers, forget set included.
     """
 
     app: App
@@ -112,7 +113,7 @@ class Setup:
     held: Mapping[int, int] = field(default_factory=dict)
 
     def without(self, absent: Iterable[int | str]) -> "Setup":
-        """Return the setup with these peers absent too, and those that have left."""
+        """Return the setup with these peers, and departed ones, marked absent."""
         if isinstance(absent, str) or not isinstance(absent, Iterable):
             validate.of_type(list, why="e.g. [3]", absent=absent)
         first = self.schedule.at(0)
@@ -125,18 +126,18 @@ class Setup:
 
 
 class Peers:
-    """The peers of one run.
+    """The peers of one Flower run.
 
     Attributes:
-        start: The first model, once it is known.
-        script: All that was done, in order.
-        trained: Figures by peer, for every round.
-        evaluated: Likewise, measured after the round's averaging.
-        answers: Trained rows of the round that is going on, and their figures.
-        past: The rows after every round; None if not asked for, or too large.
-        failures: What went wrong where the run went on.
-        repeatable: Whether the app answered alike twice; None before it was tried.
-        on_round: Is told the number and the figures of every round that ends.
+        start: The initial model, once it is known.
+        script: All executed instructions and mixing steps, in order.
+        trained: Training metrics per round and peer.
+        evaluated: Evaluation metrics per round and peer, after the averaging.
+        answers: Trained rows and metrics of the current round.
+        past: The rows after every round; None if not requested or too large.
+        failures: Errors that the run continued after.
+        repeatable: Whether a repeated call gave the same reply; None until tested.
+        on_round: Callback that receives the number and metrics of each finished round.
     """
 
     models: PeerModels
@@ -154,7 +155,7 @@ class Peers:
         self.repeatable: bool | None = None
         self.on_round: Callable[[int, Mapping[int, Figures]], None] | None = None
         self._room = available_memory() // 4 if keep_rounds else 0
-        self._heard: Counter[tuple[str, int]] = Counter()  # in this round
+        self._heard: Counter[tuple[str, int]] = Counter()  # messages in this round
         config = setup.app.config
         self._contexts = [
             context_of(i, n, run_config=config, forget=setup.forget.get(i, ()))
@@ -162,12 +163,12 @@ class Peers:
         ]
 
     def begin(self, start: ArrayRecord) -> None:
-        """Give every peer the first model."""
+        """Give every peer the initial model."""
         self.models = PeerModels(start, self.setup.schedule)
         self.start = self.models.arrays(0)
 
     def anew(self, setup: Setup) -> "Peers":
-        """Return peers that have the same first model and have done nothing yet."""
+        """Return untrained peers with the same initial model."""
         assert self.start is not None
         other = Peers(setup)
         other.begin(self.start)
@@ -175,9 +176,9 @@ class Peers:
         return other
 
     def newest(self, category: str) -> list[Order]:
-        """Return for each peer its order of the last such round, or another's."""
+        """Return each peer's last instruction of a category, or another peer's."""
         found: dict[int, Order] = {}
-        aside = False  # among what was asked of one peer between rounds
+        aside = False  # within an action sent to one peer between rounds
         for step in reversed(self.script):
             if isinstance(step, Then):
                 if found:
@@ -189,7 +190,7 @@ class Peers:
         return [found.get(i) or replace(found[min(found)], peer=i) for i in peers]
 
     def play(self, script: Sequence[Order | Then]) -> Iterator[Rows]:
-        """Do what a script says, and yield the rows after every round."""
+        """Replay a script, yielding the rows after every round."""
         try:
             for step in script:
                 if isinstance(step, Order):
@@ -198,11 +199,11 @@ class Peers:
                     self.settle(step)
                 if step is Then.GOSSIP:
                     yield self.models.rows
-        finally:  # half a round that an error or Ctrl-C leaves is not to count later
+        finally:  # drop a partial round left by an error or Ctrl-C
             self._drop_unsettled()
 
     def carry_out(self, order: Order) -> RecordDict | None:
-        """Return a peer's reply; None if it has no data, or fails and may."""
+        """Return a peer's reply; None if it has no data or its failure is tolerated."""
         peer, trains = order.peer, order.category == "train"
         on_trial = trains and self.repeatable is None
         spare = copy.deepcopy(self._contexts[peer]) if on_trial else None
@@ -222,12 +223,12 @@ class Peers:
         return reply
 
     def measure(self, order: Order) -> Figures:
-        """Return the figures of a reply that leaves no trace in the peer's state."""
+        """Return the metrics of a reply without changing the peer's state."""
         reply = self._reply(order, copy.deepcopy(self._contexts[order.peer]))
         return {} if reply is None or _compat.declined(reply) else figures_of(reply)
 
     def settle(self, then: Then) -> None:
-        """Put the trained models in the place of those from before."""
+        """Replace the models by the trained ones, with or without gossip."""
         self.script.append(then)
         told = {peer: self.answers[peer][1] for peer in sorted(self.answers)}
         self.answers = {}
@@ -247,12 +248,13 @@ class Peers:
             self.on_round(len(self.trained), told)
 
     def doubt(self) -> None:
-        """Note that the app does not repeat itself, and say so once."""
+        """Mark the app as non-deterministic, and warn once."""
         if self.repeatable:
             _LOG.warning(
-                "the app answered the same message in two ways, so runs do not repeat "
-                "and measured influence includes chance; keep state in context.state, "
-                "and draw from the global generators of random, NumPy or torch"
+                "the app gave two different replies to the same message, so runs are "
+                "not reproducible and measured influence includes randomness; keep "
+                "state in context.state, and use the global generators of random, "
+                "NumPy or torch"
             )
         self.repeatable = False
 
@@ -269,7 +271,7 @@ class Peers:
     def _reply(self, order: Order, context: Context) -> RecordDict | None:
         if order.peer in self.setup.absent:
             return None
-        # Strategies ask for an evaluation whether or not the client has one.
+        # Strategies request an evaluation even if the client has no handler for it.
         client = self.setup.app.client
         if order.kind == "evaluate" and not _compat.handles(client, order.kind):
             return None
@@ -279,7 +281,7 @@ class Peers:
             if self.setup.on_error == "raise":
                 raise
             if not self.failures:
-                _LOG.warning("%s (the run goes on without this answer)", error)
+                _LOG.warning("%s (the run continues without this reply)", error)
             self.failures.append(str(error))
             return None
 
@@ -293,7 +295,7 @@ class Peers:
         return call(self.setup.app.client, message, context, rng=rng, round=round)
 
     def _try_twice(self, order: Order, spare: Context, first: ArrayRecord) -> None:
-        """Send a message again, with the context and the draws that it had."""
+        """Resend a message with the same context and seed, and compare the replies."""
         try:
             _, second = arrays_of(self._call(order, spare), f"peer {order.peer}")
         except AppError:
@@ -305,18 +307,18 @@ class Peers:
     def _check_forgotten(self, order: Order, figures: Figures) -> None:
         if not (gone := self.setup.forget.get(order.peer)):
             return
-        # Another action than training may count other rows.
+        # Another action than the usual training may count other samples.
         orders = (step for step in self.script if isinstance(step, Order))
         usual = next((one for one in orders if one.category == "train"), order)
         left = self.setup.held[order.peer] - len(gone)
         if order.kind == usual.kind and figures.get(EXAMPLES) != left:
             raise DataMismatchError(
-                f"app: must train on the {left} rows that peer {order.peer} holds, got "
-                f"{EXAMPLES}={figures.get(EXAMPLES)}; let it read them through "
+                f"app: must train on the {left} samples that peer {order.peer} holds, "
+                f"got {EXAMPLES}={figures.get(EXAMPLES)}; let it read them through "
                 "flower.kept(dataset, context)"
             )
 
 
 def bytes_of(arrays: ArrayRecord) -> dict[str, bytes]:
-    """Return what two records have in common if they hold the same model."""
+    """Return a record's raw bytes by name, for comparing models."""
     return {name: array.data for name, array in arrays.items()}

@@ -1,8 +1,8 @@
-"""Flower's server strategies over the engine's peers.
+"""Server-based training of the simulator's peers with a Flower strategy.
 
-The strategy is the run's trainer, so whatever trains the network again (``retrain``,
-``reference=True``) does it by that strategy and never by D-SGD. It chooses the clients
-of a round and aggregates; the engine's kernels take their steps together.
+The strategy is the run's trainer, so any retraining (``retrain``, ``reference=True``)
+uses that strategy and never D-SGD. It selects the clients of a round and aggregates;
+the simulator's kernels run their local steps in batches.
 """
 
 import copy
@@ -62,20 +62,20 @@ def serve(
     execution: ExecutionConfig | None = None,
     callbacks: Sequence[Callback] = (),
 ) -> TrainedRun:
-    """Train with a server that follows one of Flower's strategies.
+    """Train with a central server that follows a Flower strategy.
 
-    Clients keep nothing between rounds. They report ``num-examples`` and
-    ``train_loss``, and add ``mu/2 ||x - x0||^2`` to their objective where they are sent
-    ``proximal-mu``. Peers without rows are no clients.
+    Clients are stateless between rounds. They report ``num-examples`` and
+    ``train_loss``, and add ``mu/2 ||x - x0||^2`` to their objective if they receive
+    ``proximal-mu``. Peers without data are not clients.
 
     Args:
-        strategy: Of ``flwr.serverapp.strategy``, or your own; every training works on a
-            copy. Its ``configure_train`` and ``aggregate_train`` are called.
-        data: What each client holds.
+        strategy: A strategy of ``flwr.serverapp.strategy``, or a custom one. Each
+            training calls ``configure_train`` and ``aggregate_train`` on a copy of it.
+        data: The clients' data.
         model: As in ``simulate``.
-        config: Rounds, seed and local steps. The strategy weighs the clients; for
-            protocols ``peer_weighting`` becomes ``updates``.
-        execution: What changes display only; all runs in this process.
+        config: Rounds, seed and local steps. The strategy weights the clients; for
+            protocols, ``peer_weighting`` is set to ``updates``.
+        execution: Only its display settings apply; everything runs in this process.
         callbacks: As in ``simulate``.
 
     Returns:
@@ -83,6 +83,13 @@ def serve(
 
     Raises:
         InvalidArgumentError: If the configuration names a trainer.
+
+    Example:
+        >>> from flwr.serverapp.strategy import FedAvg
+        >>> from dfl_unlearn import PeerData, SimulationConfig, serve
+        >>> data = PeerData.load("digits", peers=4)
+        >>> serve(FedAvg(), data, "logistic", SimulationConfig(rounds=2)).state.round
+        2
     """
     config = SimulationConfig() if config is None else config
     validate.of_type(SimulationConfig, config=config)
@@ -101,12 +108,12 @@ def serve(
 @foreign.register("flower-strategy")
 @dataclass(frozen=True, kw_only=True)
 class FlowerStrategy:
-    """A strategy as a trainer. Its fields, all that a folder keeps, only describe it.
+    """A Flower strategy as a trainer. A run folder stores only this description.
 
     Attributes:
-        name: The strategy's class.
-        settings: Its attributes that are numbers, and a digest of all of them.
-        rounds: For how many it was given.
+        name: The strategy's class name.
+        settings: Its numeric attributes, and a digest of all attributes.
+        rounds: The number of rounds it was configured for.
     """
 
     name: str
@@ -116,7 +123,7 @@ class FlowerStrategy:
     form: ClassVar[Form] = "atc"
     slots: ClassVar[tuple[str, ...]] = ()
     mixed: ClassVar[tuple[str, ...]] = ("params",)
-    _unused: ClassVar[Strategy | None] = None  # ``of`` gives an instance its own
+    _unused: ClassVar[Strategy | None] = None  # set per instance by ``of``
 
     @classmethod
     def of(cls, strategy: Strategy, rounds: int) -> "FlowerStrategy":
@@ -126,15 +133,16 @@ class FlowerStrategy:
         name = type(strategy).__name__
         if type(strategy).start is not Strategy.start:
             raise InvalidArgumentError(
-                f"strategy: must leave the loop over rounds to Flower, got {name} with "
-                "a start of its own; move its work into aggregate_train"
+                f"strategy: must leave the loop over rounds to Flower, got {name}, "
+                "which overrides start; move that work into aggregate_train"
             )
         try:
             unused = copy.deepcopy(strategy)
         except Exception as error:
             raise InvalidArgumentError(
-                f"strategy: must be one that can be copied for retraining, got "
-                f"{calls.last_words(error)}; keep open files and the like outside"
+                "strategy: must be copyable for retraining, got "
+                f"{calls.last_words(error)}; keep open files and similar objects "
+                "outside it"
             ) from error
         made = cls(name=name, settings=" ".join(_settings(strategy)), rounds=rounds)
         object.__setattr__(made, "_unused", unused)
@@ -149,23 +157,23 @@ class FlowerStrategy:
 
     @property
     def goes_on(self) -> bool:
-        """Whether the model is all that the server needs to go on: it only averages."""
+        """Whether training can resume from the model alone, as for plain averaging."""
         return type(self._unused) in (FedAvg, FedProx)
 
     @property
     def trusted(self) -> Assumption:
-        """What a claim about training again rests on."""
+        """The assumption that a retraining guarantee depends on."""
         return Assumption(
             name="strategy of the server",
             value=self.name,
             source="assumed",
             state="unknown",
-            note="it knew nothing of the rows when it was given to serve, and copies "
-            "of it share nothing",
+            note="it had no information about the data when it was passed to serve, "
+            "and its copies share no state",
         )
 
     def check(self, config: SimulationConfig) -> None:
-        """Refuse what is about gossip, and more rounds of a stored run."""
+        """Reject gossip-only settings, and additional rounds of a stored run."""
         for applies, got in (
             (config.faults, "faults"),
             (config.schedule is not None, "a schedule"),
@@ -182,15 +190,15 @@ class FlowerStrategy:
             self._strategy()
 
     def backend(self) -> "_Server":
-        """Return a server that has seen nothing."""
+        """Return a server with a fresh copy of the strategy."""
         return _Server(copy.deepcopy(self._strategy()), goes_on=self.goes_on)
 
     def _strategy(self) -> Strategy:
         if self._unused is None:
             raise MissingInputError(
                 f"run: must have its strategy to train, got the name {self.name} from "
-                "a folder; make it again by serve(strategy, run.data, run.model, "
-                "run.config)"
+                "a folder; recreate the run with serve(strategy, run.data, "
+                "run.model, run.config)"
             )
         return self._unused
 
@@ -211,12 +219,12 @@ def _settings(strategy: Strategy) -> Iterator[str]:
             yield from (f"{key}.{word}" for word in _settings(value))
         elif isinstance(value, int | float):
             yield f"{key}={value}"
-    # A digest, since texts may be paths or passwords and this is stored.
+    # Only a digest is stored, since strings may be paths or passwords.
     yield f"digest={sha256(_said(vars(strategy)).encode()).hexdigest()[:16]}"
 
 
 def _said(value: object) -> str:
-    """Return a setting without addresses; the keys of noise tell strategies by it."""
+    """Return a repr without memory addresses; noise keys identify strategies by it."""
     if isinstance(value, np.ndarray | np.generic | Tensor):
         return _said(value.tolist())
     if isinstance(value, int | float | str | None):
@@ -246,15 +254,15 @@ class _Server:
         self._setup, self._state = setup, state
         self._recorder = Recorder(setup, state) if recorder is None else recorder
         rows = state.params[torch.from_numpy(setup.data.retained > 0)]
-        self._row = rows[0] + (rows - rows[0]).mean(dim=0)  # equal rows keep their bits
+        self._row = rows[0] + (rows - rows[0]).mean(dim=0)  # exact if rows are equal
         self._clients = _Clients(setup, self._row)
 
     def advance(self, t: int) -> RoundInfo:
         began, name = time.perf_counter(), type(self._strategy).__name__
         if t != self._served and not self._goes_on:
             raise UnsupportedRequestError(
-                f"strategy: must only average to go on from a model, got {name}, whose "
-                "own state is not kept; use retrain, or a protocol with "
+                f"strategy: must only average to resume from a model, got {name}, "
+                "whose internal state is not stored; use retrain, or a protocol with "
                 "recovery_rounds=0"
             )
         clients = self._clients
@@ -264,7 +272,7 @@ class _Server:
             raise
         except Exception as error:
             raise AppError(
-                f"strategy: {name} must get through round {t + 1}, got "
+                f"strategy: {name} must complete round {t + 1}, got "
                 f"{calls.last_words(error)}; clients send their arrays, num-examples "
                 "and train_loss"
             ) from error
@@ -288,7 +296,7 @@ class _Server:
         )
 
     def _aggregated(self, t: int) -> ArrayRecord | None:
-        """Let the strategy hold round t."""
+        """Run round t of the strategy and return the aggregated model."""
         grid, strategy, rng = self._clients, self._strategy, self._setup.rng
         grid.begin(t)
         with grid.hosting(), calls.drawing(rng, "server", who="server", round=t + 1):
@@ -303,26 +311,26 @@ class _Server:
         return self._recorder.record()
 
     def close(self) -> None:
-        """End nothing: there is only this process."""
+        """Do nothing: there are no worker processes."""
 
     def report(self) -> dict[str, Any]:
         return {"engine": "inline"}
 
 
 class _Clients(LocalGrid):
-    """The peers that hold rows, as Flower's nodes."""
+    """The peers with data, as the clients of a Flower grid."""
 
     def __init__(self, setup: EngineSetup, like: Tensor) -> None:
         self._retained = setup.data.retained
         self._holders = np.flatnonzero(self._retained)
         super().__init__(len(self._holders), self._train)
         data = LocalData.of(setup.data, setup.config)
-        data = replace(data, scale=np.sign(data.scale))  # the strategy weighs
+        data = replace(data, scale=np.sign(data.scale))  # the strategy weights
         self._work = _ClientWork(data, setup.model, setup.config, setup.rng)
         self._layout = Layout.of(self.arrays(like))
 
     def begin(self, t: int) -> None:
-        """Start the figures of a round; who is not chosen has no loss."""
+        """Reset the metrics for a round; unselected clients have a NaN loss."""
         self._t = t
         self.loss = np.full(len(self._retained), np.nan)
         self.norms = np.zeros(len(self._retained))
@@ -335,7 +343,7 @@ class _Clients(LocalGrid):
         return torch.from_numpy(self._layout.read(arrays, "the server")[0])
 
     def _train(self, messages: Sequence[Message]) -> Iterable[Message]:
-        """Answer in the order of the peers, so that sums do not follow a shuffle."""
+        """Reply in peer order, so that sums do not depend on the sampling order."""
         asked = {int(self._holders[m.metadata.dst_node_id - 1]): m for m in messages}
         kinds = sorted({m.metadata.message_type for m in messages})
         if kinds != ["train"] or len(asked) < len(messages):
@@ -366,7 +374,7 @@ class _Clients(LocalGrid):
 
 
 def _mu(content: RecordDict) -> float:
-    """Return the proximal weight that a message asks for; refuse any other order."""
+    """Return the proximal weight of a message; reject any other setting."""
     told: dict[str, Any] = {
         key: value
         for each in content.config_records.values()
@@ -374,8 +382,8 @@ def _mu(content: RecordDict) -> float:
     }
     if unknown := sorted(set(told) - {"server-round", "proximal-mu"}):
         raise UnsupportedRequestError(
-            f"strategy: must tell clients only server-round and proximal-mu, got "
-            f"{validate.show(unknown)}, which they would ignore; set their steps by "
+            "strategy: must send clients only server-round and proximal-mu, got "
+            f"{validate.show(unknown)}, which they would ignore; set their steps with "
             "config.local"
         )
     mu = told.get("proximal-mu", 0.0)
@@ -384,7 +392,7 @@ def _mu(content: RecordDict) -> float:
 
 
 class _ClientWork(LocalWork):
-    """Local work that starts anew in every round, and may be drawn to its start."""
+    """Local steps with fresh optimizer state and an optional proximal term."""
 
     def _build_kernel(
         self, data: LocalData, model: FlatModel, rule: StepRule

@@ -1,9 +1,9 @@
-"""A Flower ClientApp as the local step of the engine.
+"""A Flower ClientApp as the simulator's local update.
 
-The engine sees what goes into the app and what comes out, and nothing between. So the
-steps are not ``known``, which stops every bound that follows training; a reply must
-count the rows that its peer still holds; and what cannot be checked is ``trusted``,
-which makes claims of retraining conditional.
+The simulator sees only the app's input and output. The steps are therefore not
+``known``, which disables every bound derived from the training steps. A reply must
+report the number of samples that its peer still holds. Whatever cannot be checked is an
+assumption (``trusted``), which makes retraining guarantees conditional.
 """
 
 import logging
@@ -46,18 +46,26 @@ _DESCRIPTIVE = ("epochs", "steps", "batch_size", "learning_rate")
 @foreign.register("app")
 @dataclass(frozen=True, kw_only=True)
 class AppSteps(LocalSteps):
-    """Local steps that a Flower app takes: one ``train`` message per peer and round.
+    """Local steps executed by a Flower app: one ``train`` message per peer and round.
 
-    Peer i is the app's ``partition-id`` i. The app is not told of the fields of
-    ``LocalSteps``. ``epochs``, ``steps``, ``batch_size`` and ``learning_rate`` describe
-    it, for costs, the clock and protocols that take steps of their own; the others must
-    stay at their defaults.
+    Peer i is the app's ``partition-id`` i. The settings of ``LocalSteps`` are not sent
+    to the app. ``epochs``, ``steps``, ``batch_size`` and ``learning_rate`` only
+    describe it, for costs, simulated time and protocols that take their own steps; the
+    others must stay at their defaults.
 
     Attributes:
         app: The ClientApp as ``pyproject.toml`` names it: ``"package.module:app"``.
-        config: Sent with every message, beside ``server-round``.
+        config: Sent with every message, together with ``server-round``.
         run_config: The app's ``context.run_config``.
         peers: The app's ``num-partitions``; None is the number of peers.
+
+    Example:
+        >>> import sys
+        >>> from flwr.clientapp import ClientApp
+        >>> from dfl_unlearn import AppSteps, SimulationConfig
+        >>> sys.modules["__main__"].client = ClientApp()  # a global of your script
+        >>> steps = AppSteps(app="__main__:client", config={"lr": 0.1})
+        >>> config = SimulationConfig(rounds=2, local=steps)
     """
 
     app: str
@@ -69,7 +77,7 @@ class AppSteps(LocalSteps):
     known: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
-        """Check the fields, and import an app that no file has named."""
+        """Validate the fields and import the app, unless its name came from a file."""
         super().__post_init__()
         if not isinstance(self.app, str) or not re.fullmatch(r"\w[\w.]*:\w+", self.app):
             raise InvalidArgumentError(
@@ -85,37 +93,37 @@ class AppSteps(LocalSteps):
             if name not in _DESCRIPTIVE and getattr(self, name) != getattr(plain, name):
                 raise InvalidArgumentError(
                     f"{name}: must stay at its default where an app takes the steps, "
-                    f"got {validate.show(getattr(self, name))}; tell the app by config "
-                    "or run_config"
+                    f"got {validate.show(getattr(self, name))}; pass it to the app in "
+                    "config or run_config"
                 )
         if not isinstance(self.app, _FromFile):
             _client_app(self.app)
 
     @classmethod
     def stored(cls, *, app: str, **others: Any) -> "AppSteps":
-        """Return the steps that a run folder names; they never import their app."""
+        """Return the steps stored in a run folder; they never import their app."""
         return cls(app=_FromFile(app), **others)
 
     @property
     def trusted(self) -> Assumption:
-        """What a claim about training again rests on."""
+        """The assumption that a retraining guarantee depends on."""
         return Assumption(
             name="app that takes the local steps",
             value=str(self.app),
             source="assumed",
             state="unknown",
-            note="it reads no rows but those that its peer still holds, and keeps "
+            note="it reads only the samples that its peer still holds, and retains "
             "nothing of others between calls; only its num-examples was checked",
         )
 
     def check(self, config: SimulationConfig) -> None:
-        """Refuse settings that would have to reach into the app.
+        """Reject settings that need access to the app's internals.
 
         Args:
-            config: The other settings.
+            config: The simulation's configuration.
 
         Raises:
-            InvalidArgumentError: If there is one.
+            InvalidArgumentError: If it has such a setting.
         """
         gradients = config.private or config.trainer.form == "gradient_tracking"
         flips = any(isinstance(each, LabelFlip) for each in config.faults.models)
@@ -132,12 +140,12 @@ class AppSteps(LocalSteps):
         ):
             if applies:
                 raise InvalidArgumentError(
-                    f"config: must leave rows and gradients to the app that takes the "
+                    "config: must leave data and gradients to the app that takes the "
                     f"steps, got {got}; {remedy}"
                 )
 
     def taker(self, model: FlatModel, peers: int) -> "_Client":
-        """Return what calls the app; see ``engine.kernels.contract.ForeignSteps``."""
+        """Return the app's caller; see ``engine.kernels.contract.ForeignSteps``."""
         if self.peers is not None:
             why = "every peer needs a partition of the app"
             validate.integer(peers=self.peers, at_least=peers, why=why)
@@ -145,7 +153,7 @@ class AppSteps(LocalSteps):
 
 
 class _Client:
-    """Sends a peer's row to the app and takes the answer in its place."""
+    """Sends a peer's parameters to the app and overwrites them with the reply."""
 
     def __init__(self, steps: AppSteps, model: FlatModel, partitions: int) -> None:
         self._steps, self._model, self._partitions = steps, model, partitions
@@ -156,8 +164,8 @@ class _Client:
     def __call__(
         self, row: Tensor, *, t: int, peer: int, keep: NDArray[np.bool_], rng: RngTree
     ) -> float:
-        # A context that lived on would carry forgotten rows past a request, and no
-        # checkpoint holds it.
+        # A persistent context could carry forget samples past a request, and
+        # checkpoints do not store it.
         context = calls.context_of(
             peer,
             self._partitions,
@@ -180,7 +188,7 @@ class _Client:
         return next((v for k, v in figures.items() if "loss" in k.lower()), math.nan)
 
     def _content(self, state: Mapping[str, Tensor], t: int) -> RecordDict:
-        """Return what Flower's servers send to a client of the app's style."""
+        """Build the message content that Flower sends to this style of client."""
         names = "arrays", "config"
         if _compat.has_client_fn(self._app):
             names = "fitins.parameters", "fitins.config"
@@ -207,26 +215,29 @@ class _Client:
 
 
 def _check_count(told: float | None, keep: NDArray[np.bool_], peer: int) -> None:
-    """Refuse a reply that was not made of as many rows as its peer holds."""
+    """Reject a reply whose sample count differs from the peer's retain set."""
     if told == keep.sum():
         return
     if told is None:
         remedy = "put their number into the reply's MetricRecord"
     elif keep.all():
-        remedy = "count rows, not batches, and give flower.peer_data what the app loads"
+        remedy = (
+            "count samples, not batches, and pass flower.peer_data the data that the "
+            "app loads"
+        )
     else:
         remedy = "let it read them through flower.kept(dataset, context)"
     raise DataMismatchError(
-        f"app: must train on the {keep.sum()} rows that peer {peer} holds, got "
+        f"app: must train on the {keep.sum()} samples that peer {peer} holds, got "
         f"{calls.EXAMPLES}={told}; {remedy}"
     )
 
 
 class _FromFile(str):
-    """The name of an app as a file gave it. Whoever wrote that may run no code."""
+    """An app name read from a file; it is untrusted and never triggers an import."""
 
     def __reduce__(self) -> tuple[type[str], tuple[str]]:
-        """Let a worker import what the user has imported here."""
+        """Allow a worker to import the app only if the user imported it here."""
         imported = self.partition(":")[0] in sys.modules
         return str if imported else _FromFile, (str(self),)
 
@@ -257,7 +268,7 @@ def _client_app(name: str) -> ClientApp:
 
 
 def _sendable(name: str, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of settings that both a message and a manifest can hold."""
+    """Return a copy of settings that fit in both a message and a manifest."""
     validate.of_type(Mapping, why="e.g. {'lr': 0.1}", **{name: given})
     found = {k: list(v) if isinstance(v, list | tuple) else v for k, v in given.items()}
     for key, value in found.items():
@@ -268,7 +279,7 @@ def _sendable(name: str, given: Mapping[str, Any]) -> dict[str, Any]:
         )
         if not isinstance(key, str) or not plain or len(set(map(type, values))) > 1:
             raise InvalidArgumentError(
-                f"{name}: must name finite numbers, texts or lists of one type, "
-                f"got {validate.show({key: value})}; convert it"
+                f"{name}: must map names to finite numbers, strings or lists of one "
+                f"type, got {validate.show({key: value})}; convert it"
             )
     return found

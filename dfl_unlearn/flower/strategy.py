@@ -1,4 +1,4 @@
-"""Gossip as a Flower strategy: every node trains its own model, neighbours average."""
+"""Gossip as a Flower strategy: clients train local models and neighbours average."""
 
 import logging
 import os
@@ -27,19 +27,26 @@ _PARTITION = "partition-id"
 
 
 class Gossip(Strategy):
-    """In the place of ``FedAvg``: training without a global model, on Flower's engine.
+    """A drop-in replacement for ``FedAvg`` that trains without a global model.
 
-    The server still carries all messages and sees all models. What ``start`` returns
-    as ``arrays``, and what its ``evaluate_fn`` gets, is their mean.
+    It runs on Flower's engine, so the server still relays all messages and sees all
+    models. The ``arrays`` that ``start`` returns and passes to ``evaluate_fn`` are the
+    mean of the models.
 
-    Flower draws node ids at random. Peers are numbered by the metric ``partition-id``
-    of their first replies, and by node id, with a warning, where that is missing.
+    Flower assigns random node ids. Peers are numbered by the metric ``partition-id`` of
+    their first replies or, if it is missing, by node id with a warning.
 
     Attributes:
-        nodes: The node id of every peer.
-        trained: For every round, what the app reported of training, by peer.
-        evaluated: Likewise of evaluation, after the round's averaging.
-        failures: What went wrong with ``strict=False``.
+        nodes: The Flower node id of each peer.
+        trained: The app's training metrics, per round and peer.
+        evaluated: Its evaluation metrics after each round's averaging, per peer.
+        failures: Error messages collected with ``strict=False``.
+
+    Example:
+        >>> from dfl_unlearn import Gossip
+        >>> strategy = Gossip("ring", peers=4)
+        >>> def main(grid, arrays):  # in your ServerApp
+        ...     return strategy.start(grid, arrays, num_rounds=2)
     """
 
     def __init__(
@@ -53,23 +60,23 @@ class Gossip(Strategy):
         strict: bool = True,
         **parameters: Any,
     ) -> None:
-        """Choose the network.
+        """Configure the topology and the averaging.
 
         Args:
             topology: A name, a file, a graph, a ``Topology`` or a schedule of them.
-            peers: How many nodes to wait for. With a name or a file, None takes those
-                that are there once no more have come for a second.
-            form: ``atc`` averages trained models; ``cta`` averages those from before
-                and adds each peer's own change.
-            weighted_by_key: A metric n_i, such as ``"num-examples"``. A peer's change
-                then counts N n_i / sum(n) times, which on ``"complete"`` is FedAvg.
+            peers: Number of Flower nodes to wait for. With a name or a file, None takes
+                those connected once none has joined for a second.
+            form: ``atc`` averages the trained models; ``cta`` averages the previous
+                models and adds each peer's local update.
+            weighted_by_key: A metric n_i, such as ``"num-examples"``. A peer's update
+                is then scaled by N n_i / sum(n), which on ``"complete"`` is FedAvg.
             evaluate_every: Rounds between evaluations at the peers; 0 is never.
-            strict: Whether a node that fails or is late ends the run. Otherwise its
-                peer only passes models on in that round.
-            **parameters: Of a named topology, as for ``load_topology``.
+            strict: Whether a failed or late client ends the run. Otherwise its peer
+                only relays models in that round.
+            **parameters: Parameters of a named topology, as for ``load_topology``.
 
         Raises:
-            InvalidArgumentError: If parameters come with a finished network.
+            InvalidArgumentError: If parameters are passed with a topology object.
         """
         validate.one_of(("atc", "cta"), form=form)
         validate.integer(evaluate_every=evaluate_every, at_least=0)
@@ -97,11 +104,11 @@ class Gossip(Strategy):
 
     @property
     def rows(self) -> Rows:
-        """The floating-point arrays of every peer, flat: shape ``(N, P)``."""
+        """Each peer's floating-point arrays, flattened; shape ``(N, P)``."""
         return self._started().rows
 
     def arrays(self, peer: int) -> ArrayRecord:
-        """Return a peer's model as the app takes it."""
+        """Return a peer's model as a Flower ``ArrayRecord``."""
         validate.integer(peer=peer, at_least=0, at_most=len(self.rows) - 1)
         return self._started().arrays(peer)
 
@@ -112,7 +119,7 @@ class Gossip(Strategy):
     def configure_train(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> list[Message]:
-        """Send every node its own model; in round 1 that is ``arrays`` for all."""
+        """Send each client its local model; in round 1 all receive ``arrays``."""
         if server_round == 1 or self._models is None:
             self.nodes = self._gathered(grid)
             schedule = schedule_of(
@@ -125,9 +132,9 @@ class Gossip(Strategy):
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord, MetricRecord | None]:
-        """Let neighbours average, and return the means of models and metrics."""
+        """Average between neighbours, and return the mean model and metrics."""
         models, received = self._started(), list(replies)
-        if not models.rounds:  # all began alike, so numbers did not matter until here
+        if not models.rounds:  # all models were equal until now
             self._number_peers(received)
         answers = self._answers("train", server_round, received)
         for peer, content in answers.items():
@@ -142,7 +149,7 @@ class Gossip(Strategy):
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> list[Message]:
-        """Send every node its own model, if an evaluation is due."""
+        """Send each client its local model, if an evaluation is due."""
         due = self._is_due(server_round)
         return self._messages("evaluate", server_round, config) if due else []
 
@@ -166,13 +173,15 @@ class Gossip(Strategy):
         return self._every > 0 and round % self._every == 0
 
     def _gathered(self, grid: Grid) -> list[int]:
-        """Wait for the nodes, which join one by one, in a simulation too."""
+        """Wait for the Flower nodes, which join one by one even in a simulation."""
         before: list[int] = []
         while True:
             nodes = sorted(grid.get_node_ids())
             if len(nodes) >= (self._wanted or 2) and (self._wanted or nodes == before):
                 return nodes
-            logging.getLogger("flwr").info("Waiting for nodes: %d are here", len(nodes))
+            logging.getLogger("flwr").info(
+                "Waiting for nodes: %d connected", len(nodes)
+            )
             before = nodes
             time.sleep(1)
 
@@ -203,7 +212,7 @@ class Gossip(Strategy):
     def _answers(
         self, kind: str, round: int, replies: Iterable[Message]
     ) -> dict[int, RecordDict]:
-        """Return the contents by peer, in the order of peers."""
+        """Return the contents of the replies by peer, in peer order."""
         by_node, answers = {one.metadata.src_node_id: one for one in replies}, {}
         for peer, reply in enumerate(map(by_node.get, self.nodes)):
             if reply is not None and reply.has_content():
@@ -214,14 +223,14 @@ class Gossip(Strategy):
                 got = show(str(reply.error.reason).strip().rpartition("\n")[2])
             words = unanswered(kind, peer, round, got)
             if self._strict:
-                raise AppError(f"{words}, or go on with strict=False")
+                raise AppError(f"{words}, or continue with strict=False")
             _LOG.warning("%s", words)
             self.failures.append(words)
         return answers
 
 
 def _mean_figures(told: Mapping[int, Figures]) -> MetricRecord | None:
-    """Return the mean of each metric over the examples of those that report it."""
+    """Return each metric's sample-weighted mean over the peers that report it."""
     means = MetricRecord()
     for name in dict.fromkeys(name for one in told.values() for name in one):
         pairs = [

@@ -1,4 +1,4 @@
-"""Graphs at the peers: node classifiers, what they forget, and whether they did.
+"""Graph unlearning: GNN node classifiers, unlearning methods and their verification.
 
 Start with ``load_graph``, ``train`` and ``forget``.
 """

@@ -1,9 +1,9 @@
-"""What a graph network carries of earlier requests, and what an attempt is known by.
+"""Request history of a GNN, and the identity of an unlearning attempt.
 
-Noise that two releases share is no noise: who has both takes their difference. So the
-key of an attempt's noise covers all that its releases follow from, but for the data
-themselves: in worlds that differ only in what is forgotten the noise is the same. The
-same attempt repeated is the same release.
+Noise shared by two releases protects nothing, because their difference cancels it. The
+key of an attempt's noise therefore covers everything its releases depend on except the
+data: neighbouring datasets that differ only in the forget set get the same noise.
+Repeating an attempt gives the same release.
 """
 
 import json
@@ -28,13 +28,13 @@ Numbers = NDArray[np.int64]
 
 @dataclass(frozen=True, kw_only=True)
 class CarriedRequest:
-    """A request that a network carries.
+    """An earlier request that was applied to a GNN.
 
     Attributes:
-        request: What was asked for, under its id.
-        settings: The method with its fields, and its limits, as one text.
-        hidden: Whether the network came with a claim, so that it tells of what went,
-            and of what went before that, no more than the claim allows.
+        request: The request, with its id.
+        settings: The method, its hyperparameters and its budget, as one string.
+        hidden: Whether the result came with a guarantee, which then limits what the
+            model reveals about this and all earlier forget sets.
     """
 
     request: ForgetRequest
@@ -48,18 +48,15 @@ class CarriedRequest:
 
 
 def named_request(trained: "TrainedGraph", request: ForgetRequest) -> ForgetRequest:
-    """Return a request under an id that no other request of the network has.
+    """Return the request with an id that is unique in the GNN's history.
 
-    Args:
-        trained: The network.
-        request: The request; without an id it gets ``r0``, ``r1``, … by the number of
-            those before it.
+    A request without an id gets ``r0``, ``r1``, … by the number of earlier requests.
 
     Returns:
         The request with its id.
 
     Raises:
-        InvalidForgetSetError: If the network carries another request of this id.
+        InvalidForgetSetError: If a different earlier request has this id.
     """
     known = {past.request_id: past.request for past in trained.carried}
     name = request.request_id
@@ -71,19 +68,14 @@ def named_request(trained: "TrainedGraph", request: ForgetRequest) -> ForgetRequ
     if known.get(name, request) != request:
         raise InvalidForgetSetError(
             f"request_id: must be new for another request, got {validate.show(name)}, "
-            "which this network carries already; leave it out or choose another"
+            "which an earlier request to this model has; leave it out or choose "
+            "another"
         )
     return request
 
 
 def describe_method(name: str, method: object, budget: object) -> str:
-    """Return a method's name and fields, and its limits, as one text.
-
-    Args:
-        name: Registered name.
-        method: The method.
-        budget: Limits, or None.
-    """
+    """Return a method's name, hyperparameters and budget as one string."""
     fields = asdict(method) if is_dataclass(method) else vars(method)  # type: ignore[arg-type]
     return _text(name, repr(method), fields, repr(budget))
 
@@ -91,16 +83,13 @@ def describe_method(name: str, method: object, budget: object) -> str:
 def identify_attempt(
     trained: "TrainedGraph", request: ForgetRequest, how: str
 ) -> Attempt:
-    """Return what all releases of an attempt have in common.
+    """Return the identity shared by all releases of an attempt.
 
-    Args:
-        trained: The network.
-        request: The request, under its id.
-        how: Of ``describe_method``.
+    ``how`` comes from ``describe_method``.
 
     Returns:
-        The attempt. Its key begins with a digest of the request alone. What went since
-        the last claim is still in the parameters, and is paid for again.
+        The attempt. Its key begins with a digest of the request alone. Data removed
+        since the last guarantee still affect the parameters, and spend budget again.
     """
     asked = _asked(request)
     graph, model = trained.graph, trained.model
@@ -124,27 +113,22 @@ def identify_attempt(
 
 
 def refused(request: ForgetRequest, n: int) -> Numbers:
-    """Return what a refused request was about, as numbers for ``Refusals``.
+    """Encode the data of a rejected request on an n-node graph, for ``Refusals``.
 
-    They are below 0, so that they are no row of a network of peers. What a request does
-    not name itself has no part in them: which edges a node has is not public.
+    Only what the request names is encoded, because a node's edges are not public.
 
-    Args:
-        request: The request.
-        n: Nodes of the graph.
+    Returns:
+        Negative ids, which cannot collide with the sample indices of peers.
     """
     nodes, features, edges = _named(request)
     return _numbers(n, nodes=nodes, features=features, edges=edges, ends=edges.ravel())
 
 
 def asked(request: ForgetRequest, n: int) -> Numbers:
-    """Return the numbers of refused requests that were about any of the same data.
+    """Return the ids of ``refused`` that overlap with a request on an n-node graph.
 
-    A node has its features and all its edges.
-
-    Args:
-        request: The request.
-        n: Nodes of the graph.
+    Returns:
+        The ids; a node overlaps with its features and all its edges.
     """
     nodes, features, edges = _named(request)
     return _numbers(
@@ -159,7 +143,7 @@ def asked(request: ForgetRequest, n: int) -> Numbers:
 def _numbers(
     n: int, *, nodes: Numbers, features: Numbers, edges: Numbers, ends: Numbers
 ) -> Numbers:
-    """Return one number each for nodes, their features, edges, and edges' ends."""
+    """Return a distinct id for each node, feature row, edge and edge endpoint."""
     pairs = edges[:, 0] * n + edges[:, 1]
     return -1 - np.concatenate([nodes, n + features, 2 * n + ends, 3 * n + pairs])
 

@@ -1,8 +1,8 @@
-"""A graph with features and classes, and what is left of it after a forget request.
+"""A graph with node features and labels, and the effect of a forget request on it.
 
-Nodes keep their numbers for ever: a deleted node becomes *dead*, without edges,
-features or a place in a mask, so that models before and after can be compared node by
-node. Edges are undirected, without loops or weights.
+Node indices never change: a deleted node becomes *dead*, with no edges, no features and
+in no mask, so that the original and unlearned models can be compared node by node.
+Edges are undirected and unweighted, without self-loops.
 """
 
 import copy
@@ -29,22 +29,22 @@ Mask = NDArray[np.bool_]
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class GraphData:
-    """A graph whose N nodes have features and classes; never written to.
+    """An immutable graph of N nodes with features and class labels.
 
     Attributes:
         x: Features, CSR float32, shape ``(N, d)``.
         edges: Each edge once as (u, v) with u < v, ascending, int64, ``(E, 2)``.
-        y: Classes, int64, shape ``(N,)``.
-        train: Nodes whose classes are trained on, bool, shape ``(N,)``.
-        val: Nodes for choices, likewise.
-        test: Nodes for tests, likewise.
-        num_classes: C >= 2; a public number, which the size of a model tells. Do not
-            count it in the classes of nodes that may have to be forgotten.
-        name: Of the data set.
-        source: Where it comes from, in a sentence.
-        alive: Nodes that are still there, bool, shape ``(N,)``; None is all.
-        conditions: What every claim takes on trust since features or classes were made
-            of more than the node that has them; none where each node brings its own.
+        y: Class labels, int64, shape ``(N,)``.
+        train: Mask of the training nodes, shape ``(N,)``.
+        val: Mask of the validation nodes.
+        test: Mask of the test nodes.
+        num_classes: C >= 2. It is public, since the model's size reveals it, so do not
+            derive it from the labels of nodes that may have to be forgotten.
+        name: Name of the dataset.
+        source: Its origin, in a sentence.
+        alive: Mask of the nodes that are not deleted, shape ``(N,)``; None means all.
+        conditions: Assumptions that every guarantee needs because a node's features or
+            label were derived from other nodes; empty if they were not.
     """
 
     x: csr_array
@@ -60,10 +60,10 @@ class GraphData:
     conditions: tuple[Assumption, ...] = ()
 
     def __post_init__(self) -> None:
-        """Check that the parts fit together.
+        """Check that the fields are consistent.
 
         Raises:
-            DataError: If a shape, a number or an order does not fit; names it.
+            DataError: If a shape, value or ordering is invalid.
         """
         validate.of_type(csr_array, x=self.x)
         validate.integer(num_classes=self.num_classes, at_least=2)
@@ -106,7 +106,7 @@ class GraphData:
 
     @cached_property
     def features(self) -> SparseMatrix:
-        """The features, to be multiplied."""
+        """The features as a ``SparseMatrix``."""
         return SparseMatrix.of(self.x)
 
     @cached_property
@@ -116,7 +116,7 @@ class GraphData:
 
     @cached_property
     def adjacency(self) -> csr_array:
-        """The adjacency matrix A without loops, float64, shape ``(N, N)``."""
+        """The adjacency matrix A without self-loops, float64, shape ``(N, N)``."""
         u, v = self.edges.T
         places = np.concatenate([u, v]), np.concatenate([v, u])
         return csr_array((np.ones(2 * len(u)), places), shape=(self.n, self.n))
@@ -135,24 +135,24 @@ class GraphData:
 
     @cached_property
     def propagation(self) -> SparseMatrix:
-        """P, to be multiplied; it is its own transpose."""
+        """P as a ``SparseMatrix``; it is symmetric."""
         matrix = SparseMatrix.of(self.normalized)
         matrix.__dict__["turned"] = matrix
         return matrix
 
     @cached_property
     def arcs(self) -> Arcs:
-        """The ways over which its nodes hear of each other."""
+        """The directed arcs used for message passing."""
         return Arcs(self.n, self.edges)
 
     @cached_property
     def arc_weights(self) -> Tensor:
-        """P's entry of every arc, float64."""
+        """The entry of P for each arc, float64."""
         scale = 1 / torch.from_numpy(self.degree + 1.0).sqrt()
         return scale[self.arcs.source] * scale[self.arcs.target]
 
     def propagated(self, layers: int) -> NDArray[np.float64]:
-        """Return P^layers X, float64, shape ``(N, d)``: what a linear network reads."""
+        """Return P^layers X, the input of a linear GNN; float64, ``(N, d)``."""
         rows = self.x.astype(np.float64)
         for _ in range(layers):
             rows = self.normalized @ rows
@@ -170,19 +170,18 @@ class GraphData:
         return digest.hexdigest()
 
     def __deepcopy__(self, _: dict[int, Any]) -> "GraphData":
-        """Return the graph itself: nothing writes to it."""
+        """Return the graph itself, since it is immutable."""
         return self
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Surroundings:
-    """The part of a graph that a network's output at some nodes rests on.
+    """The receptive field of some nodes: the subgraph their GNN outputs depend on.
 
     Attributes:
-        graph: The part with its own node numbers; edges weigh what they weigh in the
-            whole graph.
-        nodes: Their numbers in the whole graph, ascending.
-        edges: Its edges, with those numbers, shape ``(E', 2)``.
+        graph: The subgraph, renumbered; edges keep their weights from the full graph.
+        nodes: Its nodes' indices in the full graph, ascending.
+        edges: Its edges in those indices, shape ``(E', 2)``.
     """
 
     graph: GraphData
@@ -193,16 +192,16 @@ class Surroundings:
     def of(
         cls, graph: GraphData, centres: NDArray[np.int64], hops: int
     ) -> "Surroundings":
-        """Return all nodes within some hops of some nodes, and the edges in between.
+        """Return the subgraph induced by the nodes within ``hops`` of the centres.
 
         Args:
-            graph: The whole graph.
-            centres: Node numbers.
-            hops: How far a network of that depth sees. At the centres its output is as
-                on the whole graph, farther out it is not.
+            graph: The full graph.
+            centres: Node indices.
+            hops: Depth of the GNN. Its output equals that on the full graph at the
+                centres, but not farther out.
 
         Returns:
-            The part.
+            The subgraph.
         """
         near = np.zeros(graph.n, dtype=np.bool_)
         near[centres] = True
@@ -229,15 +228,15 @@ class Surroundings:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class GraphDelta:
-    """What a request changed in a graph.
+    """The changes that a request made to a graph.
 
     Attributes:
-        dead: Nodes that went, ascending, shape ``(m,)``.
-        edges: Edges that went, those of dead nodes included, shape ``(k, 2)``.
-        blanked: Nodes that are there and whose features went, ascending.
-        dims: Which of their features; None is all.
-        trained: Dead nodes that were trained on.
-        named_edges: How many of the edges the request itself named.
+        dead: Deleted nodes, ascending, shape ``(m,)``.
+        edges: Deleted edges, including those of deleted nodes, shape ``(k, 2)``.
+        blanked: Remaining nodes whose features were zeroed, ascending.
+        dims: The zeroed feature dimensions; None means all.
+        trained: Deleted nodes that were training nodes.
+        named_edges: Number of edges that the request named explicitly.
         notes: Sentences for the report.
     """
 
@@ -251,12 +250,12 @@ class GraphDelta:
 
     @property
     def size(self) -> int:
-        """Number of nodes, of nodes' features and of edges that were named."""
+        """Number of nodes, feature rows and edges that the request named."""
         return len(self.dead) + len(self.blanked) + self.named_edges
 
     @property
     def touched(self) -> NDArray[np.int64]:
-        """Nodes that the request is about: what went, and ends of lost edges."""
+        """Deleted and zeroed nodes; if no node is deleted, also edge endpoints."""
         named = [self.dead, self.blanked]
         if not len(self.dead):
             named.append(self.edges.ravel())
@@ -266,22 +265,24 @@ class GraphDelta:
 def apply_request(
     graph: GraphData, request: ForgetRequest
 ) -> tuple[GraphData, GraphDelta]:
-    """Return the graph without what a request names.
+    """Remove the nodes, features or edges of a request from a graph.
 
-    A node goes with its edges, features and places in the masks; its class stays in the
-    array and is never read. Features become 0. The ends of an edge stay.
+    A deleted node loses its edges and features and leaves the masks; its label stays in
+    the array but is never read. Removed features become 0. A deleted edge's endpoints
+    remain.
 
     Args:
         graph: The graph.
-        request: About nodes, node features, edges or both; see ``ForgetRequest.graph``.
+        request: A request for nodes, node features, edges or a subgraph; see
+            ``ForgetRequest.graph``.
 
     Returns:
-        The new graph with the same node numbers, and what changed.
+        The new graph with the same node indices, and the changes.
 
     Raises:
         UnsupportedRequestError: If the request is not about a graph.
-        InvalidForgetSetError: If it names what is not there (any more), or leaves
-            nothing to train on.
+        InvalidForgetSetError: If it names nonexistent or already deleted items, or
+            leaves no training node.
     """
     validate.of_type(ForgetRequest, request=request)
     if not request.about_graph:
@@ -328,19 +329,19 @@ def apply_request(
 
 
 def changed_nodes(before: GraphData, after: GraphData, layers: int) -> Mask:
-    """Return the nodes whose output a network may compute differently.
+    """Return a mask of the nodes whose GNN output may change.
 
-    Found from the numbers, not by counting hops: a lost edge changes the degrees of its
-    ends, and so what *their* neighbours receive.
+    The mask is computed from the matrices, not by counting hops: deleting an edge
+    changes its endpoints' degrees, and thus the messages to *their* neighbours.
 
     Args:
-        before: A graph.
-        after: The same after a request.
-        layers: Depth L of the network.
+        before: The original graph.
+        after: The graph after a request.
+        layers: Depth L of the GNN.
 
     Returns:
-        True where an L-layer network that aggregates with P can differ, dead nodes
-        included, shape ``(N,)``. Networks with attention can differ at no other node.
+        True where an L-layer GNN that aggregates with P can differ, dead nodes
+        included, shape ``(N,)``. A GNN with attention can differ at no other node.
     """
     changed = _rows_differ(before.x, after.x)
     mixed = _rows_differ(before.normalized, after.normalized)
@@ -352,41 +353,33 @@ def changed_nodes(before: GraphData, after: GraphData, layers: int) -> Mask:
 
 
 def sorted_edges(pairs: NDArray[np.integer]) -> NDArray[np.int64]:
-    """Return edges as a graph keeps them: no loops, no copies, ends and rows sorted.
+    """Return edges in canonical form: sorted, without self-loops or duplicates.
 
     Args:
-        pairs: Both ends of each edge, in any order, shape ``(K, 2)``.
+        pairs: The endpoints of each edge, in any order, shape ``(K, 2)``.
 
     Returns:
         Shape ``(E, 2)``.
 
     Raises:
-        DataError: If they have another shape or are no whole numbers.
+        DataError: If the shape is wrong or the values are not integers.
     """
     given = np.asarray(pairs)
     if given.size and (given.ndim != 2 or given.shape[1] != 2):
         turned = given.ndim == 2 and len(given) == 2
-        remedy = "turn it by .T" if turned else "give both ends of each edge"
+        remedy = "transpose it with .T" if turned else "give both ends of each edge"
         raise DataError(
             f"edges: must be pairs with shape (K, 2), got {given.shape}; {remedy}"
         )
     whole = given.astype(np.int64)
     if not np.array_equal(whole, given):
-        raise DataError("edges: must be whole numbers of nodes, got fractions")
+        raise DataError("edges: must be integer node indices, got fractions")
     ends = np.sort(whole.reshape(-1, 2), axis=1)
     return np.unique(ends[ends[:, 0] != ends[:, 1]], axis=0)
 
 
 def node_numbers(chosen: Any, n: int) -> NDArray[np.int64]:
-    """Return the numbers of chosen nodes.
-
-    Args:
-        chosen: Numbers, or a yes or no for every node: booleans, or zeros and ones.
-        n: Nodes of the graph.
-
-    Returns:
-        The numbers, in their order.
-    """
+    """Return node indices, in order, from indices or a boolean or 0/1 mask."""
     given = np.asarray(chosen)
     mask = given.dtype == np.bool_ or (
         n > 2 and given.shape == (n,) and bool(((given == 0) | (given == 1)).all())
@@ -401,7 +394,7 @@ def _rows_differ(one: csr_array, other: csr_array) -> Mask:
 
 
 def _check_nodes(graph: GraphData, nodes: NDArray[np.int64]) -> None:
-    """Refuse nodes that are not there, or not any more."""
+    """Reject nodes that do not exist or are already deleted."""
     strange = nodes[(nodes < 0) | (nodes >= graph.n)]
     if len(strange):
         raise InvalidForgetSetError(
@@ -417,7 +410,7 @@ def _check_nodes(graph: GraphData, nodes: NDArray[np.int64]) -> None:
 
 
 def _places(graph: GraphData, edges: Iterable[tuple[int, int]]) -> Mask:
-    """Return which of the graph's edges are named; refuse those it does not have."""
+    """Return a mask of the named edges; reject edges that the graph lacks."""
     named = np.array(list(edges), dtype=np.int64).reshape(-1, 2)
     keys = graph.edges[:, 0] * graph.n + graph.edges[:, 1]
     wanted = named[:, 0] * graph.n + named[:, 1]
@@ -431,7 +424,7 @@ def _places(graph: GraphData, edges: Iterable[tuple[int, int]]) -> Mask:
 
 
 def _some(values: NDArray[np.int64]) -> str:
-    """Return the first few values for a message."""
+    """Format the first few values for an error message."""
     words = ", ".join(str(value) for value in values[:5].tolist())
     return words + (f" and {len(values) - 5} more" if len(values) > 5 else "")
 
@@ -442,7 +435,7 @@ def _blank(
     blanked: NDArray[np.int64],
     dims: tuple[int, ...] | None,
 ) -> csr_array:
-    """Return the features without those of some nodes."""
+    """Return the features with those of some nodes zeroed."""
     if dims is not None and dims[-1] >= graph.num_features:
         raise InvalidForgetSetError(
             f"features: must be in 0..{graph.num_features - 1}, got {dims[-1]}; this "
@@ -465,7 +458,7 @@ def _blank(
 def _check_array(
     name: str, array: Any, dtype: type[np.generic], shape: tuple[int, ...]
 ) -> None:
-    """Refuse an array of another type or shape."""
+    """Reject an array of the wrong dtype or shape."""
     named: dict[str, Any] = {name: array}
     validate.of_type(np.ndarray, **named)
     if array.dtype != dtype or array.shape != shape:

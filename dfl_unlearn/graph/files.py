@@ -1,7 +1,7 @@
-"""Readers of published graph files: Planetoid's pickles and the co-author archives.
+"""Readers of published graph datasets: Planetoid pickles and Coauthor archives.
 
-Planetoid's files are pickles, which can run code when they are read. Only the published
-ones are read, known by their SHA-256, and only by an unpickler that knows the six names
+Planetoid's files are pickles, which can run code when loaded. Only the published files
+are loaded, identified by their SHA-256, with an unpickler restricted to the six names
 that occur in them.
 """
 
@@ -24,7 +24,7 @@ from dfl_unlearn.graph.data import sorted_edges
 
 PARTS = ("x", "tx", "allx", "y", "ty", "ally", "graph", "test.index")
 
-_PUBMED_FEATURES = "3b86bccf08111c37c632a9dd8ab63db25ea76361"  # of git, not SHA-256
+_PUBMED_FEATURES = "3b86bccf08111c37c632a9dd8ab63db25ea76361"  # git blob id
 
 _KNOWN = {
     "ind.citeseer.allx": (
@@ -93,13 +93,13 @@ _KNOWN = {
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class RawGraph:
-    """What a published file holds.
+    """The contents of a published dataset.
 
     Attributes:
-        x: Features, CSR float32, shape ``(N, d)``; None where they are not asked for.
-        edges: As ``GraphData`` keeps them.
+        x: Features, CSR float32, shape ``(N, d)``; None if not requested.
+        edges: Edges in the form of ``GraphData.edges``.
         y: Classes, shape ``(N,)``.
-        public: The published nodes for training, choices and tests, or None.
+        public: The published training, validation and test nodes, or None.
     """
 
     x: csr_array | None
@@ -109,7 +109,7 @@ class RawGraph:
 
 
 class _Reader(pickle.Unpickler):
-    """Knows the names that occur in the published files, and no other."""
+    """An unpickler restricted to the names in the published files."""
 
     _NAMES: ClassVar[dict[tuple[str, str], Any]] = {
         ("scipy.sparse.csr", "csr_matrix"): csr_matrix,
@@ -123,7 +123,7 @@ class _Reader(pickle.Unpickler):
     }
 
     def find_class(self, module: str, name: str) -> Any:
-        """Return one of the known names."""
+        """Return an allowed class or function."""
         if (module, name) not in self._NAMES:
             raise UnsafeFormatError(
                 f"file: must use known names only, got {module}.{name}; take the "
@@ -139,8 +139,8 @@ def read_planetoid(
 
     Args:
         name: ``cora``, ``citeseer`` or ``pubmed``.
-        folder: Of it below ``planetoid``, e.g. ``Cora``.
-        root: Folder to look in first.
+        folder: Its folder below ``planetoid``, e.g. ``Cora``.
+        root: Folder to search first.
         features: Whether features are read.
 
     Returns:
@@ -177,13 +177,13 @@ def read_planetoid(
 def read_coauthor(
     name: str, folder: str, file: str, root: str | Path | None
 ) -> RawGraph:
-    """Return one of the co-author graphs; counted keywords become 0 and 1.
+    """Return one of the Coauthor graphs, with keyword counts binarized.
 
     Args:
-        name: Of the data set, for messages.
-        folder: Of it below ``coauthor``, e.g. ``CS``.
+        name: Name of the dataset, for error messages.
+        folder: Its folder below ``coauthor``, e.g. ``CS``.
         file: Name of the archive.
-        root: Folder to look in first.
+        root: Folder to search first.
 
     Returns:
         The graph.
@@ -209,7 +209,7 @@ def read_coauthor(
     except (ValueError, KeyError, OSError) as error:
         raise InputFileError(
             f"{name}: {validate.clean(str(place / file))} must be the published "
-            f"archive, got {validate.clean(str(error))}; take it again"
+            f"archive, got {validate.clean(str(error))}; download it again"
         ) from error
     x = csr_array((x > 0).astype(np.float32))
     return RawGraph(x=x, edges=sorted_edges(np.column_stack(links.nonzero())), y=y)
@@ -236,7 +236,7 @@ def _find(name: str, below: Path, files: list[str], root: str | Path | None) -> 
 
 
 def _read(path: Path) -> Any:
-    """Return what one of Planetoid's files holds, if it is the published one."""
+    """Load one Planetoid file after verifying its checksum."""
     content = path.read_bytes()
     known = _KNOWN.get(path.name) == sha256(content).hexdigest()
     if path.name == "ind.pubmed.allx":
@@ -245,7 +245,8 @@ def _read(path: Path) -> Any:
     if not known:
         raise UnsafeFormatError(
             f"{validate.clean(str(path))}: must be the published file, got other "
-            "bytes; files of this kind can run code, so take it again from its source"
+            "bytes; files of this kind can run code, so download it again from its "
+            "source"
         )
     if path.name.endswith(".index"):
         return np.array(content.split(), dtype=np.int64)

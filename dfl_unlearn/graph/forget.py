@@ -1,13 +1,13 @@
-"""One graph network forgets: by a method for graphs, or by any method for one model.
+"""Unlearning in a single GNN, with a graph method or any single-model method.
 
-Methods for one model see nodes as rows: those that go on the graph as it was, those
-that stay on the graph as it is now. Of a request that lets no trained node go, but
-edges or features, only methods that read retained rows alone can make something.
+Single-model methods treat nodes as samples: the forget set on the original graph, the
+retain set on the updated graph. If a request removes only edges or features and no
+training node, only those that read nothing but the retain set apply.
 """
 
 import time
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol
 
 import numpy as np
 
@@ -42,26 +42,24 @@ from dfl_unlearn.unlearning.one_model.local import (
     uses_of,
 )
 
-M = TypeVar("M")
-
 _OPERATED = Assumption(
     name="network without operators",
     value="has those of gnn-delete",
     source="proven",
     state="violated",
-    note="they were made with what is forgotten",
+    note="they were trained with the forget set",
 )
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class GraphTask(LocalTask[TensorBatch]):
-    """A task whose rows are nodes, with the graphs that they are nodes of.
+    """An unlearning task whose samples are nodes, with the graphs they belong to.
 
     Attributes:
-        before: The graph that the network was trained on.
-        after: The same without what the request names.
-        delta: What changed.
-        recipe: How the network was trained.
+        before: The graph that the GNN was trained on.
+        after: The graph with the request applied.
+        delta: The changes between the two.
+        recipe: The GNN's training recipe.
     """
 
     before: GraphData
@@ -71,7 +69,7 @@ class GraphTask(LocalTask[TensorBatch]):
 
     @property
     def network(self) -> GraphModel:
-        """The model, on ``before``."""
+        """The GNN, on ``before``."""
         assert isinstance(self.model, GraphModel)
         return self.model
 
@@ -84,12 +82,11 @@ class GraphTask(LocalTask[TensorBatch]):
 
 
 class GraphMethod(Protocol):
-    """A method for graph networks, filed with the methods for one model.
+    """An unlearning method for GNNs, registered with the single-model methods.
 
-    Class attributes: ``data_types``, with ``GraphData`` in it; ``kinds``, the requests
-    that it serves; ``backbones``, names of the networks that it can change; and
-    ``trained_by``, the recipe of the linear networks that it can change, if it needs a
-    certain one.
+    Class attributes: ``data_types``, which includes ``GraphData``; ``kinds``, the
+    supported request kinds; ``backbones``, the supported architectures; and, if the
+    method needs one, ``trained_by``, the recipe that a linear GNN must be trained with.
     """
 
     data_types: ClassVar[frozenset[type]]
@@ -97,23 +94,22 @@ class GraphMethod(Protocol):
     backbones: ClassVar[frozenset[str]]
 
     def unlearn(self, task: GraphTask, rng: RngTree) -> LocalOutcome:
-        """Return new parameters."""
+        """Return the unlearned parameters."""
         ...
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Forgotten:
-    """What came of a request to a graph network.
+    """The result of a forget request to a GNN.
 
     Attributes:
-        before: The network as it was.
-        after: The network as it is, on what is left of the graph; it takes the next
-            request.
-        request: What was asked for.
-        delta: What changed in the graph.
+        before: The original model.
+        after: The unlearned model on the updated graph; it takes the next request.
+        request: The request.
+        delta: The changes to the graph.
         method: Name of the method.
-        how: The method itself; None where its step alone counts, see ``processed``.
-        outcome: What the method gave back: certificate, cost, notes.
+        how: The method object; None if only its step counts, see ``processed``.
+        outcome: The method's result: certificate, cost and notes.
     """
 
     before: TrainedGraph
@@ -125,17 +121,18 @@ class Forgotten:
     outcome: LocalOutcome
 
     def processed(self, trained: TrainedGraph, rng: RngTree) -> TrainedGraph:
-        """Return what the method makes of a network when nothing is to be forgotten.
+        """Apply the method to a model with an empty forget set.
 
-        A method changes a network for other reasons than forgetting, too: more epochs,
-        a last layer solved anew. Networks are alike only where that was done to all.
+        A method can change a model apart from unlearning, by further epochs or by
+        refitting the last layer. Models are comparable only if all had that treatment.
 
         Args:
-            trained: A network.
-            rng: The method's draws.
+            trained: A trained GNN.
+            rng: The method's random streams.
 
         Returns:
-            The network itself for methods that only step away from what goes.
+            The processed model; unchanged if the method only steps away from the forget
+            set.
         """
         own = getattr(self.how, "processed", None)
         if own is not None:
@@ -169,26 +166,26 @@ def forget(
     budget: Budget | None = None,
     ledger: PrivacyLedger | None = None,
 ) -> Forgotten:
-    """Let a trained graph network forget parts of its graph.
+    """Unlearn nodes, edges or features from a trained GNN.
 
     Args:
-        trained: The network; it stays as it is.
-        request: What goes; see ``ForgetRequest.graph``. Without an id it is ``r0``,
-            ``r1``, … by the number of requests that the network carries.
-        method: A method, or its name with its defaults.
-        seed: Of the method's draws.
-        budget: Limits.
-        ledger: Where noise is written down first; None is a fork of the network's.
+        trained: The trained GNN; it is not modified.
+        request: The forget request; see ``ForgetRequest.graph``. Its default id is
+            ``r0``, ``r1``, … by the number of earlier requests.
+        method: A method, or its registered name for default settings.
+        seed: Seed of the method's randomness.
+        budget: Resource limits of the method.
+        ledger: Ledger that records noise before its release; None forks the model's.
 
     Returns:
-        The network before and after; the latter has the ledger.
+        The original and the unlearned model; the latter holds the ledger.
 
     Raises:
-        UnsupportedRequestError: If the method cannot serve the request or the network;
-            names what it serves.
-        ResidualExceedsCapError: If a claim does not hold. Where that depends on what is
-            forgotten, later claims on it are conditional.
-        NumericalError: If a solver fails; under a claim to the same effect.
+        UnsupportedRequestError: If the method does not support the request or the
+            architecture; the message lists what it supports.
+        ResidualExceedsCapError: If the guarantee does not hold. If that depends on the
+            forget set, later guarantees for the same data are conditional.
+        NumericalError: If a solver fails; for a certified method, with the same effect.
 
     Example:
         >>> from dfl_unlearn.graph.sources import load_graph
@@ -246,15 +243,15 @@ def _attempted(
     task: GraphTask,
     rng: RngTree,
 ) -> LocalOutcome:
-    """Carry out a request; note it if the forgotten data themselves turn it down.
+    """Execute a request, and record a rejection that depends on the forget set.
 
     Returns:
-        What the method gives back.
+        The method's outcome.
 
     Raises:
-        ResidualExceedsCapError: If a claim does not hold.
-        NumericalError: If a solver fails. Of a method that can claim something the
-            message has no numbers; the first error, which has them, is its context.
+        ResidualExceedsCapError: If the guarantee does not hold.
+        NumericalError: If a solver fails. For a method that can certify, the message
+            has no numbers; the original error, which has them, is its context.
     """
     about = attempts.refused(task.request, task.after.n)
     try:
@@ -268,16 +265,17 @@ def _attempted(
             raise
         trained.refusals.note(about, settings)
         raise type(error)(
-            f"request: must be one that the solver of {name} gets done, got one that "
-            "it does not; nothing was released. Fix more iterations, or train with a "
-            f"larger l2 or penalty, for all requests in advance; {HINDSIGHT}"
+            f"request: must be one on which the solver of {name} converges, got one "
+            "on which it does not; nothing was released. Allow more iterations, or "
+            "train with a larger l2 or penalty, for all requests in advance; "
+            f"{HINDSIGHT}"
         ) from None
 
 
 def _carried_out(
     method: Any, name: str, trained: TrainedGraph, task: GraphTask, rng: RngTree
 ) -> LocalOutcome:
-    """Return what a method of any kind gives back."""
+    """Run a method of any kind and return its outcome."""
     if isinstance(method, Retrain):
         return _retrained(method, trained, task, rng)
     if GraphData in getattr(method, "data_types", ()):
@@ -296,7 +294,7 @@ def _task(
     budget: Budget | None,
     ledger: PrivacyLedger,
 ) -> GraphTask:
-    """Return what a method gets: the model on the graph as it was."""
+    """Build a method's task, with the model on the original graph."""
     model, kept = trained.model, np.flatnonzero(after.train)
     return GraphTask(
         model=model,
@@ -325,35 +323,35 @@ def _task(
 
 
 def _check_serves(method: Any, name: str, task: GraphTask) -> None:
-    """Refuse a request or a network that a graph method does not serve."""
+    """Reject a request kind or a backbone that a graph method does not support."""
     if task.request.kind not in method.kinds:
         raise UnsupportedRequestError(
-            f"request: {name} serves {', '.join(sorted(method.kinds))}, got kind "
+            f"request: {name} supports {', '.join(sorted(method.kinds))}, got kind "
             f"{task.request.kind!r}; use a method that does, such as retrain"
         )
     backbone = backbone_name(task.network.backbone)
     if backbone not in method.backbones:
         raise UnsupportedRequestError(
-            f"backbone: {name} serves {', '.join(sorted(method.backbones))}, got "
+            f"backbone: {name} supports {', '.join(sorted(method.backbones))}, got "
             f"{backbone!r}; use a method that does, such as retrain"
         )
 
 
 def _rows(task: GraphTask, method: object, name: str) -> LocalTask[TensorBatch]:
-    """Return the task for a method that knows rows only.
+    """Return the task for a single-model method, which sees nodes as samples.
 
-    It gets no state of earlier requests: that was made of rows on a graph with what is
-    forgotten now, which had reached the rows of neighbours that stay.
+    The method gets no state from earlier requests. That state was computed on a graph
+    that contained the current forget set, which had reached retained neighbours.
 
     Raises:
-        MissingInputError: If the method needs the history of training.
-        UnsupportedRequestError: If it needs rows that go, and none do.
+        MissingInputError: If the method needs the training history.
+        UnsupportedRequestError: If it needs forget samples and there are none.
     """
     uses = uses_of(method)
     if "history" in uses:
         raise MissingInputError(
-            f"task: must have a training history for {name}, got none; graph networks "
-            "keep none, so use retrain, fine-tune or a method for graphs"
+            f"task: must have a training history for {name}, got none; GNNs store "
+            "none, so use retrain, fine-tune or a method for graphs"
         )
     request = task.request
     graphs: tuple[GraphData, ...] = (task.after,)
@@ -385,13 +383,13 @@ def _rows(task: GraphTask, method: object, name: str) -> LocalTask[TensorBatch]:
 def _retrained(
     method: Retrain, trained: TrainedGraph, task: GraphTask, rng: RngTree
 ) -> LocalOutcome:
-    """Return the network trained again, the same way, on what is left."""
+    """Return the outcome of retraining from scratch on the updated graph."""
     began = time.perf_counter()
     draws = (
         trained.rng if method.coupled else rng.child(f"retrain/{method.seed_offset}")
     )
     recipe = trained.recipe if method.recipe is None else method.recipe
-    if isinstance(recipe, Logistic):  # its noise belongs to one network alone
+    if isinstance(recipe, Logistic):  # its noise must not be reused
         assert task.ledger.attempt is not None
         draws = draws.child(task.ledger.attempt.key)
     again = train(
@@ -406,14 +404,14 @@ def _retrained(
         params=again.params,
         certificate=exact_certificate(
             "retrain",
-            replace(  # a new network, without operators
+            replace(  # a new model has no operators
                 task, conditions=tuple(c for c in task.conditions if c != _OPERATED)
             ),
             Assumption(
                 name="training data",
                 value="what is left of the graph",
                 source="proven",
-                note="started again from parameters that no data went into",
+                note="restarted from data-independent initial parameters",
             ),
         ),
         cost=Cost(

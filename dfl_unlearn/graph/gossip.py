@@ -1,13 +1,12 @@
-r"""One peer of a network forgets parts of its graph: do the others forget, too?
+r"""Graph unlearning at one peer, and its propagation to the others.
 
-Peers that hold parts of one graph (``partition_graph``) train one graph network by
-gossip. The peer steps away from what goes, and the peers go on averaging. On a network
-with doubly stochastic weights a change :math:`\delta` of one of N peers moves their
-mean by :math:`\delta / N`. The mean loss of all peers' minimum moves by :math:`1/N` of
-what the peer's own loss asks for, so that a step by the *peer's* loss is diluted to the
-right one - but until the network has averaged, the peer has gone too far and all others
-have not moved. A step that everybody takes at once, divided by N, gets there without
-waiting.
+Peers that hold parts of one graph (``partition_graph``) train one GNN by gossip. The
+requester takes an unlearning step, and the peers continue averaging. With a doubly
+stochastic mixing matrix, a change :math:`\delta` at one of N peers moves their mean by
+:math:`\delta / N`. The minimizer of the mean loss also moves by :math:`1/N` of the step
+that the requester's local loss calls for, so averaging dilutes the local step to the
+correct one. Until consensus, however, the requester has overshot and the others have
+not moved. Broadcasting the step, divided by N, gives the result at once.
 
 Edges between peers are dropped, so that no peer holds copies of another's nodes.
 """
@@ -47,19 +46,19 @@ _SENT = Assumption(
     value="every peer gets a share of the step",
     source="proven",
     state="violated",
-    note="a step tells of the network before it, which has no noise",
+    note="the step reveals information about the original model, which has no noise",
 )
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class PeerForgot:
-    """What a request at one peer did to a network of peers.
+    """The effect of one peer's graph forget request on all peers.
 
     Attributes:
-        run: The network before.
-        parts: Who holds what.
-        own: What came of it at the peer, about its own part of the graph.
-        params: Every peer's parameters right after it, shape ``(N, P)``.
+        run: The run before the request.
+        parts: The partition of the graph among the peers.
+        own: The result at the requester, on its part of the graph.
+        params: All peers' parameters right after unlearning, shape ``(N, P)``.
     """
 
     run: TrainedRun
@@ -69,7 +68,7 @@ class PeerForgot:
 
     @property
     def peer(self) -> int:
-        """The peer that forgot."""
+        """The requester."""
         return self.own.request.requester
 
     def verify(
@@ -78,15 +77,15 @@ class PeerForgot:
         rounds: Sequence[int] = (0, 1, 2, 5, 10),
         references: Sequence[TrainedRun] | None = None,
     ) -> Iterator["PeerVerdict"]:
-        """Ask every peer's network after some rounds of averaging whether it forgot.
+        """Verify unlearning at every peer after given numbers of gossip rounds.
 
-        A measurement of the simulator: the forgotten data are shown to all networks,
-        which no peer could do. Networks before and retrained ones average as often.
+        Only a simulator can measure this: the forget set is shown to all models, which
+        no peer could do. The original and retrained models are averaged equally often.
 
         Args:
-            verifier: Gives the number of references, and judges.
-            rounds: After how many rounds; ascending.
-            references: Networks of ``retrained``; None trains them.
+            verifier: Sets the number of references and gives the verdicts.
+            rounds: Numbers of gossip rounds, ascending.
+            references: Result of ``retrained``; None trains them.
 
         Yields:
             One verdict per peer and number of rounds.
@@ -117,7 +116,7 @@ class PeerForgot:
                 yield PeerVerdict(peer, int(hops[peer]), wanted, report)
 
     def retrained(self, count: int, seed: int = 0) -> list[TrainedRun]:
-        """Train the network of peers again on what is left, from other starts."""
+        """Retrain all peers on the updated graph ``count`` times, with new seeds."""
         data, model = peers_of(
             replace(self.parts, graph=self._left),
             self._model.backbone,
@@ -137,7 +136,7 @@ class PeerForgot:
 
     @property
     def _left(self) -> GraphData:
-        """What is left of the graph, with all peers' training nodes."""
+        """The updated graph, with the training nodes of all peers."""
         graph = self.own.after.graph
         return replace(graph, train=self.parts.graph.train & graph.alive)
 
@@ -147,12 +146,12 @@ class PeerForgot:
 
 @dataclass(frozen=True)
 class PeerVerdict:
-    """Whether one peer's network forgot, some rounds later.
+    """The verification of one peer's model after some gossip rounds.
 
     Attributes:
-        peer: Whose network.
-        hop: Its distance to the peer that forgot.
-        rounds: Rounds of averaging since.
+        peer: The verified peer.
+        hop: Its distance in hops from the requester.
+        rounds: Gossip rounds since the request.
         report: The verdict.
     """
 
@@ -171,26 +170,26 @@ def forget_at_peer(
     spread: Spread = "gossip",
     seed: int | RngTree = 0,
 ) -> PeerForgot:
-    """Let one peer of a trained network forget parts of its graph.
+    """Unlearn part of the graph at one peer of a trained run.
 
     Args:
-        run: Of ``simulate`` with what ``peers_of`` gives.
-        parts: The same parts.
-        request: What goes; all of it belongs to the request's peer.
-        method: Changes the peer's own network on the peer's own part.
-        spread: ``gossip``: the peer alone changes, and the others hear of it by
-            averaging; ``broadcast``: it sends its step, and everybody takes an N-th,
-            which leaves no claim but a heuristic one.
-        seed: Of the method's draws.
+        run: Result of ``simulate`` on the data and model from ``peers_of``.
+        parts: The partition that was passed to ``peers_of``.
+        request: The forget request; all its items must belong to the requester.
+        method: The method, applied to the requester's model on its part of the graph.
+        spread: With ``gossip``, only the requester changes and averaging spreads the
+            update. With ``broadcast``, every peer applies 1/N of the step, and any
+            certificate is only heuristic.
+        seed: Seed of the method's randomness.
 
     Returns:
-        All peers' networks after it.
+        All peers' models after unlearning.
 
     Raises:
         InvalidArgumentError: If run and parts are of different graphs.
-        InvalidForgetSetError: If another peer holds some of what is named.
-        UnsupportedRequestError: If the method keeps what it does at the peer, or
-            trains a new network: there is nothing that others could take over.
+        InvalidForgetSetError: If another peer holds part of the forget set.
+        UnsupportedRequestError: If the method's result is local state or a new model,
+            which other peers cannot adopt.
 
     Example:
         >>> from dfl_unlearn import SimulationConfig, simulate
@@ -224,7 +223,7 @@ def forget_at_peer(
         model=model.on(own),
         params=run.state.params[peer],
         recipe=default_recipe(model.backbone),
-        rng=RngTree(0).child(origin),  # networks of other runs have other noise
+        rng=RngTree(0).child(origin),  # other runs get other noise
         refusals=run.refusals,
     )
     done = forget(before, request, method, seed=seed)
@@ -236,9 +235,9 @@ def forget_at_peer(
         )
     if done.method in ("retrain", "graph-eraser") or done.after.model.operators:
         raise UnsupportedRequestError(
-            f"method: must change the network that peers share, got {done.method!r}, "
-            "which makes one of the peer's own; use gif, idea or fine-tune, or train "
-            "the whole network again with PeerForgot.retrained"
+            f"method: must change the model that peers share, got {done.method!r}, "
+            "which builds a local one; use gif, idea or fine-tune, or retrain all "
+            "peers with PeerForgot.retrained"
         )
     change = (done.after.params - before.params).double()
     params = run.state.params.double()

@@ -1,7 +1,7 @@
-"""Graphs of one's own, from NetworkX and PyTorch Geometric, as people have them.
+"""Conversion of user-supplied NetworkX and PyTorch Geometric graphs.
 
-What such a graph has and a ``GraphData`` has not is left out and said, in the log and
-in the graph's ``source``: directions, weights, loops, other names of classes.
+``GraphData`` has no edge directions, weights, self-loops or class names. They are
+dropped, which is reported in the log and in the graph's ``source``.
 """
 
 import logging
@@ -18,7 +18,7 @@ from dfl_unlearn.graph.data import GraphData, Mask, sorted_edges
 from dfl_unlearn.graph.sources import drawn_split
 
 Chosen = str | Iterable[Hashable] | None
-"""Nodes: an attribute that says yes or no, their names, or None."""
+"""A node selection: the name of a boolean attribute, node names, or None."""
 
 _PARTS = ("train", "val", "test")
 _MOST_NAMES = 10
@@ -35,27 +35,27 @@ def from_networkx(
     test: Chosen = None,
     seed: int = 0,
 ) -> GraphData:
-    """Return a NetworkX graph whose nodes have classes.
+    """Convert a NetworkX graph with labelled nodes.
 
     Node k is the k-th of ``list(graph)``, whatever its name is.
 
     Args:
         graph: A ``networkx.Graph`` of any kind.
-        label: Attribute with a node's class, of any type; nodes without one, or with
-            None, are in the graph and in no part of the data.
-        features: Attribute with a number or a vector, or several attributes with one
-            number each; None is one number per node, as ``load_graph`` has it.
-        train: Nodes to train on; None draws all parts: 60, 20 and 20 %.
-        val: Nodes for choices.
-        test: Nodes for tests; None is all others where ``train`` is given.
-        seed: Of the draw.
+        label: Attribute that holds a node's class, of any type. Nodes without it, or
+            with None, stay in the graph but belong to no split.
+        features: An attribute that holds a number or a vector, or several scalar
+            attributes; None gives one-hot node features, as in ``load_graph``.
+        train: Training nodes; None samples a 60/20/20 % split.
+        val: Validation nodes.
+        test: Test nodes; None means all others if ``train`` is given.
+        seed: Seed of the random split.
 
     Returns:
         The graph.
 
     Raises:
-        InvalidTypeError: If it is no graph of NetworkX.
-        DataError: If nodes lack an attribute, or one has another shape.
+        InvalidTypeError: If it is not a NetworkX graph.
+        DataError: If nodes lack an attribute, or its shapes differ.
 
     Example:
         >>> import networkx as nx
@@ -98,26 +98,26 @@ def from_networkx(
 
 
 def from_pyg(data: Any, *, split: int | None = None, seed: int = 0) -> GraphData:
-    """Return a graph of PyTorch Geometric, such as ``Planetoid(root, "Cora")[0]``.
+    """Convert a PyTorch Geometric graph, such as ``Planetoid(root, "Cora")[0]``.
 
     Args:
         data: A ``torch_geometric.data.Data`` with ``edge_index`` and ``y``, and with
             ``x`` and masks where it has them.
-        split: Which of several, where masks have a column each.
-        seed: Of the draw, where it has no masks: 60, 20 and 20 %.
+        split: Column to use if the masks hold several splits.
+        seed: Seed of the random 60/20/20 % split, if there are no masks.
 
     Returns:
-        The graph, with its node numbers.
+        The graph, with the same node indices.
 
     Raises:
-        InvalidTypeError: If it is no such graph.
-        DataError: If a part has another shape.
+        InvalidTypeError: If it is not such a graph.
+        DataError: If a field has the wrong shape.
     """
     arcs, y = (getattr(data, name, None) for name in ("edge_index", "y"))
     if arcs is None or y is None:
         raise InvalidTypeError(
             "data: must be one graph with edge_index and y, got "
-            f"{type(data).__name__}; of a data set take dataset[0]"
+            f"{type(data).__name__}; for a dataset, pass dataset[0]"
         )
     labels = np.asarray(y)
     n = len(labels)
@@ -129,7 +129,7 @@ def from_pyg(data: Any, *, split: int | None = None, seed: int = 0) -> GraphData
             )
         labels = np.where(labels.any(axis=1), labels.argmax(axis=1), -1)
     labels = labels.reshape(n).astype(object)
-    if (labels == -1).any() and 0 in labels:  # not where classes are -1 and 1
+    if (labels == -1).any() and 0 in labels:  # unless the classes are -1 and 1
         labels[labels == -1] = None
     masks = [getattr(data, f"{part}_mask", None) for part in _PARTS]
     x = getattr(data, "x", None)
@@ -164,7 +164,7 @@ def _made(
     weighted: bool,
     seed: int,
 ) -> GraphData:
-    """Put a graph together, and say what it is not."""
+    """Build the graph, and report what was dropped from the input."""
     n = len(labels)
     y, classes, notes = _counted(labels)
     edges = sorted_edges(arcs)
@@ -207,7 +207,7 @@ def _made(
 
 
 def _counted(labels: NDArray[Any]) -> tuple[NDArray[np.int64], int, list[str]]:
-    """Return classes from 0 on (-1: none), their number, and what they were called."""
+    """Return labels from 0 (-1 if missing), the class count and notes on names."""
     given = [None if each != each else each for each in labels.tolist()]
     try:
         found = set(given) - {None}
@@ -234,7 +234,7 @@ def _counted(labels: NDArray[Any]) -> tuple[NDArray[np.int64], int, list[str]]:
 
 
 def _order(label: Any) -> tuple[bool, float, str]:
-    """Return what puts numbers first, by size, those written as text too."""
+    """Return a sort key that puts numbers, also numeric strings, first by value."""
     try:
         return False, float(label), ""
     except (TypeError, ValueError):
@@ -242,13 +242,13 @@ def _order(label: Any) -> tuple[bool, float, str]:
 
 
 def _checked(parts: list[Mask | None], y: NDArray[np.int64]) -> list[Mask]:
-    """Return the three parts; refuse those that overlap or have nodes without class."""
+    """Return the three splits; reject train-test overlap and unlabelled nodes."""
     train, val, test = parts
     none = np.zeros(len(y), dtype=np.bool_)
     if train is None:
         raise InvalidArgumentError(
-            "train: must be given with val or test, got none; name it, or none of them "
-            "to have all drawn"
+            "train: must be given with val or test, got none; pass it, or pass none "
+            "of them for a random split"
         )
     if test is None:
         test = (y >= 0) & ~train & ~(none if val is None else val)
@@ -264,13 +264,13 @@ def _checked(parts: list[Mask | None], y: NDArray[np.int64]) -> list[Mask]:
     if both:
         raise DataError(
             f"test: must share no node with train, got {both} in both; accuracy on "
-            "them would say nothing"
+            "them would be meaningless"
         )
     return found
 
 
 def _mask(name: str, given: NDArray[Any], n: int, split: int | None) -> Mask:
-    """Return a mask of booleans, or of zeros and ones, or the one that is asked for."""
+    """Return a boolean mask from a boolean or 0/1 array, selecting ``split``."""
     if given.ndim == 2 and given.shape[1] == 1:
         given = given[:, 0]
     if given.ndim == 2:
@@ -283,8 +283,8 @@ def _mask(name: str, given: NDArray[Any], n: int, split: int | None) -> Mask:
         given = given[:, split]
     if given.shape != (n,) or not np.isin(given, (0, 1)).all():
         raise DataError(
-            f"{name}: must be a yes or no for each of {n} nodes, got shape "
-            f"{given.shape} of {given.dtype}; make a mask of it"
+            f"{name}: must be a boolean mask over {n} nodes, got shape {given.shape} "
+            f"of {given.dtype}; convert it to a mask"
         )
     return given.astype(np.bool_)
 
@@ -292,7 +292,7 @@ def _mask(name: str, given: NDArray[Any], n: int, split: int | None) -> Mask:
 def _named(
     graph: Any, places: dict[Hashable, int], part: str, given: str | Iterable[Hashable]
 ) -> Mask:
-    """Return the nodes that an attribute or a list of names chooses."""
+    """Return the mask of the nodes that an attribute or a list of names selects."""
     if isinstance(given, str):
         said = [graph.nodes[name].get(given) for name in places]
         if all(each is None for each in said):
@@ -317,7 +317,7 @@ def _named(
 def _columns(
     graph: Any, names: list[Hashable], features: str | Sequence[str]
 ) -> NDArray[np.float32]:
-    """Return nodes' numbers as rows; every node must have as many."""
+    """Return the node feature matrix; all nodes must have the same width."""
     wanted = [features] if isinstance(features, str) else list(features)
     rows = []
     for name in names:
@@ -336,14 +336,14 @@ def _columns(
     widths = {len(row) for row in rows}
     if len(widths) > 1:
         raise DataError(
-            f"features: must be as many at every node, got {min(widths)} to "
-            f"{max(widths)}; pad or choose them"
+            f"features: must have the same length at every node, got {min(widths)} to "
+            f"{max(widths)}; pad or select them"
         )
     return np.stack(rows)
 
 
 def _plain(value: Any) -> Any:
-    """Return a label as Python has it: 2 for an array with a 2 in it."""
+    """Return a label as a Python scalar, e.g. 2 for ``array([2])``."""
     found = value.tolist() if hasattr(value, "tolist") else value
     return found[0] if isinstance(found, list) and len(found) == 1 else found
 

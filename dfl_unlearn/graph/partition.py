@@ -1,8 +1,8 @@
-"""One graph dealt to peers: who holds which nodes, and which edges that cuts.
+"""Partitioning of one graph's nodes among peers.
 
-By default edges between peers are dropped: no peer sees another's nodes. What a network
-of peers trains on is then one graph without those edges, so that a ``GraphModel`` on it
-and node numbers as rows are all that ``simulate`` needs.
+By default, edges between peers are dropped, so no peer sees another's nodes. The peers
+then train on a single graph without those edges, and ``simulate`` needs only a
+``GraphModel`` on it and node indices as samples.
 """
 
 from collections import Counter
@@ -24,12 +24,12 @@ Owners = NDArray[np.int64]
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class GraphParts:
-    """A graph and who holds its nodes.
+    """A graph and the assignment of its nodes to peers.
 
     Attributes:
-        graph: The whole graph.
+        graph: The full graph.
         owner: Peer of every node, shape ``(N,)``.
-        peers: Their number.
+        peers: Number of peers.
     """
 
     graph: GraphData
@@ -45,12 +45,12 @@ class GraphParts:
 
     @property
     def cut_ratio(self) -> float:
-        """Share of all edges that lie between peers."""
+        """Fraction of edges that connect different peers."""
         return len(self.cut) / max(1, len(self.graph.edges))
 
     @property
     def homophily(self) -> float:
-        """Share of edges whose ends have the same class."""
+        """Fraction of edges whose endpoints have the same class."""
         classes = self.graph.y[self.graph.edges]
         return float((classes[:, 0] == classes[:, 1]).mean()) if len(classes) else 0.0
 
@@ -69,23 +69,23 @@ class GraphParts:
 def partition_graph(
     graph: GraphData, peers: int, method: str = "louvain", *, seed: int = 0
 ) -> GraphParts:
-    """Deal a graph's nodes to peers.
+    """Partition a graph's nodes among peers.
 
     Args:
         graph: The graph.
-        peers: How many.
-        method: ``louvain``: communities, packed into peers of about equal size;
-            ``metis``: equal shares that cut few edges, by METIS (extra ``graph``);
-            ``labels``: label propagation with a cap on sizes, as GraphEraser has it;
-            ``random``: equal shares that cut most edges.
-        seed: Of the draws.
+        peers: Number of peers.
+        method: ``louvain`` packs communities into parts of similar size; ``metis``
+            gives equal parts that cut few edges (extra ``graph``); ``labels`` is
+            size-bounded label propagation, as in GraphEraser; ``random`` gives equal
+            parts that cut most edges.
+        seed: Random seed.
 
     Returns:
-        Who holds what.
+        The partition.
 
     Raises:
         InvalidArgumentError: If a peer would get no node to train on.
-        DependencyError: If METIS is asked for and not installed.
+        DependencyError: If METIS is requested and not installed.
 
     Example:
         >>> from dfl_unlearn.graph.sources import load_graph
@@ -108,14 +108,14 @@ def partition_graph(
 def peers_of(
     parts: GraphParts, backbone: Backbone | str = "gcn", *, l2: float = 5e-4
 ) -> tuple[PeerData, GraphModel]:
-    """Return what ``simulate`` takes: rows that are nodes, and the network on them.
+    """Return the ``PeerData`` and the GNN for ``simulate``, with nodes as samples.
 
-    Every peer trains on its own nodes and sees its own part of the graph alone. Row k
-    of a peer is its k-th training node; test nodes are everybody's.
+    Each peer trains on its own nodes and sees only its part of the graph. Sample k of a
+    peer is its k-th training node; the test nodes are shared.
 
     Args:
-        parts: Who holds what.
-        backbone: Kind of network; without dropout, which networks of peers leave out.
+        parts: The partition.
+        backbone: The architecture; decentralized training does not apply its dropout.
         l2: Weight of the loss's l2 term.
 
     Returns:
@@ -161,7 +161,7 @@ def _louvain(graph: GraphData, peers: int, rng: RngTree) -> Owners:
             pieces.append(nodes)
             continue
         smaller = _communities(graph, nodes, seed)
-        if len(smaller) == 1:  # one dense lump: cut anywhere
+        if len(smaller) == 1:  # one dense community: split it arbitrarily
             smaller = np.array_split(nodes, int(np.ceil(len(nodes) / limit)))
         found += smaller
     pieces.sort(key=lambda nodes: (-len(nodes), int(nodes[0])))
@@ -176,7 +176,7 @@ def _louvain(graph: GraphData, peers: int, rng: RngTree) -> Owners:
 def _communities(
     graph: GraphData, nodes: NDArray[np.int64], seed: int
 ) -> list[NDArray[np.int64]]:
-    """Return Louvain's communities of a part of the graph."""
+    """Return the Louvain communities of an induced subgraph."""
     import networkx as nx
 
     part = nx.Graph()
@@ -213,7 +213,7 @@ def _labels(graph: GraphData, peers: int, rng: RngTree) -> Owners:
 
 
 def _metis(graph: GraphData, peers: int, rng: RngTree) -> Owners:
-    """Karypis and Kumar (1998), by the package pymetis."""
+    """Partition with METIS (Karypis and Kumar 1998), using pymetis."""
     try:
         import pymetis
     except ImportError as error:

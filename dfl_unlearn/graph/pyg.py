@@ -1,6 +1,6 @@
-"""The same networks in PyTorch Geometric, and its GNNExplainer as a second opinion.
+"""Export of the GNNs to PyTorch Geometric, and GNNExplainer as a cross-check.
 
-Needs the extra ``graph``; nothing else of the package does.
+Needs the extra ``graph``.
 """
 
 from typing import Any
@@ -20,14 +20,14 @@ from dfl_unlearn.models.modules.initial import drawing_from
 
 
 def twin(model: GraphModel, params: Tensor) -> nn.Module:
-    """Return a network of PyTorch Geometric's layers that computes the same.
+    """Return an equivalent GNN built from PyTorch Geometric's layers.
 
     Args:
-        model: The network, without operators.
+        model: The GNN, without deletion operators.
         params: Its parameters, shape ``(P,)``.
 
     Returns:
-        Takes dense features ``(N, d)`` and edges in both directions, ``(2, 2 E)``.
+        A module that takes dense features ``(N, d)`` and an edge index ``(2, 2 E)``.
 
     Raises:
         DependencyError: If torch_geometric is not installed.
@@ -48,21 +48,21 @@ def gnn_explanations(
     epochs: int = 200,
     seed: int = 0,
 ) -> list[Explanation]:
-    """Return what GNNExplainer finds that some nodes' predictions rest on.
+    """Explain the predictions of some nodes with GNNExplainer.
 
-    Ying et al. (2019), *GNNExplainer*. It fits a mask over all edges per node, by
-    chance and slowly: seconds per node on a small graph, half a minute on Cora. For a
-    look beside ``explain``; no verdict rests on it.
+    Ying et al. (2019), *GNNExplainer*. It fits a mask over all edges per node, which is
+    stochastic and slow: seconds per node on a small graph, half a minute on Cora. It is
+    meant for comparison with ``explain``; no verdict depends on it.
 
     Args:
-        trained: The network.
-        anchors: Whose predictions.
-        size: Most edges of an explanation.
-        epochs: Steps that fit a mask.
-        seed: Of its start.
+        trained: The trained GNN.
+        anchors: The nodes to explain.
+        size: Maximum number of edges per explanation.
+        epochs: Optimization steps per mask.
+        seed: Seed of the mask's initialization.
 
     Returns:
-        One per anchor, as ``explain`` does.
+        One explanation per anchor, as from ``explain``.
 
     Raises:
         DependencyError: If torch_geometric is not installed.
@@ -102,7 +102,7 @@ def both_ways(edges: NDArray[np.int64]) -> Tensor:
 
 
 class _Twin(nn.Module):
-    """Layers of PyTorch Geometric with the names that ours have."""
+    """PyTorch Geometric layers with this package's parameter names."""
 
     def __init__(self, model: GraphModel) -> None:
         try:

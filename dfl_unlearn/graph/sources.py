@@ -1,4 +1,4 @@
-"""Graphs by name: small ones that come with a library, published ones from files."""
+"""Graph datasets by name: small ones from NetworkX, published ones from files."""
 
 from pathlib import Path
 from typing import Any, Literal
@@ -26,18 +26,21 @@ _COAUTHOR = {
 }
 NAMES = (*_EMBEDDED, *_PLANETOID, *_COAUTHOR)
 
-_COMMON = "taken as public: what forgotten nodes and edges did to them is not covered; "
+_COMMON = (
+    "treated as public: the effect of forgotten nodes and edges on them is not "
+    "covered; "
+)
 _STRUCTURAL = Assumption(
     name="features of the nodes",
     value="their places in the whole graph, standardized over all nodes",
     source="assumed",
-    note=f"{_COMMON}use features='identity', or features that nodes bring with them",
+    note=f"{_COMMON}use features='identity', or features intrinsic to each node",
 )
 _COMMUNITIES = Assumption(
     name="classes of the nodes",
     value="communities found in the whole graph",
     source="assumed",
-    note=f"{_COMMON}use classes that nodes bring with them",
+    note=f"{_COMMON}use labels intrinsic to each node",
 )
 
 _EIGENVECTORS = 8
@@ -52,31 +55,31 @@ def load_graph(
     seed: int = 0,
     root: str | Path | None = None,
 ) -> GraphData:
-    """Return a graph by name.
+    """Load a graph dataset by name.
 
     ``karate`` (34 nodes, 78 edges, 2 classes), ``lesmis`` (77, 254) and ``davis`` (32,
-    89) come with NetworkX; the classes of the latter two are communities found here.
+    89) come with NetworkX; the classes of the last two are detected communities.
     ``cora``, ``citeseer``, ``pubmed``, ``coauthor-cs`` and ``coauthor-physics`` are
-    looked for in ``graphs`` below ``root``, below the folder that the variable
-    ``DFL_UNLEARN_DATA`` names, and below the user's cache.
+    searched for in the folder ``graphs`` under ``root``, under ``DFL_UNLEARN_DATA`` and
+    under the user's cache.
 
     Args:
-        name: One of these.
-        features: ``own``, one number per node (``identity``), or degrees, clustering,
-            centralities and eigenvectors (``structural``); None is the first that there
-            is.
-        split: 60 % of the nodes to train on, 20 % for choices, 20 % for tests, drawn;
-            or Planetoid's public split.
-        seed: Of the draw.
-        root: Folder to look in first.
+        name: One of the names above.
+        features: ``own`` (the dataset's), ``identity`` (one-hot per node) or
+            ``structural`` (degrees, clustering, centralities and eigenvectors); None
+            uses the first available.
+        split: A random 60/20/20 % training, validation and test split, or Planetoid's
+            public split.
+        seed: Seed of the random split.
+        root: Folder to search first.
 
     Returns:
-        The graph. Its ``conditions`` say so where features or classes were computed
-        from the whole graph; claims are conditional then.
+        The graph. If features or classes were computed from the entire graph, its
+        ``conditions`` record that, and guarantees are conditional.
 
     Raises:
         UnknownNameError: If there is no such graph.
-        InvalidArgumentError: If it has no features or no public split of its own.
+        InvalidArgumentError: If it lacks the requested features or public split.
 
     Example:
         >>> graph = load_graph("karate")
@@ -132,12 +135,12 @@ def load_graph(
 
 
 def drawn_split(n: int, name: str, seed: int) -> tuple[NDArray[np.int64], ...]:
-    """Deal numbers below n: 60 % to train on, 20 % for choices, 20 % for tests.
+    """Split ``range(n)`` at random into 60 % training, 20 % validation, 20 % test.
 
     Args:
-        n: How many.
-        name: Of the graph; graphs have draws of their own.
-        seed: Of the draw.
+        n: Number of nodes.
+        name: Name of the graph; each graph has its own random stream.
+        seed: Random seed.
 
     Returns:
         The three parts.
@@ -148,7 +151,7 @@ def drawn_split(n: int, name: str, seed: int) -> tuple[NDArray[np.int64], ...]:
 
 
 def structural_features(edges: NDArray[np.int64], n: int) -> NDArray[np.float32]:
-    """Return what a node's place in the graph says, each column standardized.
+    """Return structural node features, with each column standardized.
 
     A constant, log(1 + degree), clustering, core number, PageRank times N, and for at
     most 2,000 nodes the 8 leading eigenvectors of P after the first, whose largest
@@ -192,7 +195,7 @@ def structural_features(edges: NDArray[np.int64], n: int) -> NDArray[np.float32]
 
 
 def _raw(name: str, root: str | Path | None, *, own: bool) -> tuple[RawGraph, str]:
-    """Return a graph as published, and where it comes from."""
+    """Return a graph as published, and its source."""
     if name in _PLANETOID:
         raw = read_planetoid(name, _PLANETOID[name], root, features=own)
         return raw, "Planetoid (Yang, Cohen and Salakhutdinov 2016); Sen et al. (2008)"

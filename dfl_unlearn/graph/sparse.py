@@ -1,8 +1,8 @@
-"""Products with constant sparse matrices, and sums over arcs, differentiable at will.
+"""Sparse matrix products and message passing, differentiable to any order.
 
-torch multiplies them: on Coauthor CS in half of SciPy's time with 64 columns, in two
-thirds with 16. Its CSR layout does not take part in second derivatives, so that these
-are said here.
+The products use torch, which on Coauthor CS takes half of SciPy's time with 64 columns
+and two thirds with 16. Its CSR layout does not support second derivatives, so the
+derivatives are defined here.
 """
 
 import warnings
@@ -17,13 +17,13 @@ from torch import Tensor
 
 __all__ = ["Arcs", "SparseMatrix"]
 
-_NUMBERS = 2**17  # gathered for arcs at a time, so that they stay in the cache
-_LARGEST_POWER = 40.0  # exp(x) and exp(-x) and their sums are far from float32's ends
+_NUMBERS = 2**17  # values gathered per block of arcs, so that they stay in cache
+_LARGEST_POWER = 40.0  # exp(x), exp(-x) and their sums stay well within float32
 
 
 @dataclass(frozen=True, eq=False)
 class _Pattern:
-    """Where a matrix has entries, in CSR order, with 32-bit numbers."""
+    """The sparsity pattern of a CSR matrix, with 32-bit indices."""
 
     offsets: Tensor
     columns: Tensor
@@ -31,14 +31,14 @@ class _Pattern:
 
     @cached_property
     def transposed(self) -> tuple["_Pattern", Tensor]:
-        """The transpose's, and where each of its entries stands in this one."""
+        """The transposed pattern, and the position of each of its entries here."""
         places = np.arange(len(self.columns))
         parts = places, self.columns.numpy(), self.offsets.numpy()
         turned = csr_array(csr_array(parts, shape=self.shape).T)
         return _pattern(turned), torch.from_numpy(turned.data)
 
     def filled(self, values: Tensor) -> Tensor:
-        """Return the matrix with these entries, as torch multiplies it."""
+        """Return the torch CSR matrix with these entries."""
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # torch calls the layout a beta
             return torch.sparse_csr_tensor(
@@ -79,15 +79,15 @@ class SparseMatrix:
 
     @property
     def transposed(self) -> "Transposed":
-        """The transpose, to be multiplied."""
+        """A lazy transpose, for multiplication."""
         return Transposed(self)
 
     @cached_property
     def turned(self) -> "SparseMatrix":
-        """The transpose as a matrix of its own, made once.
+        """The materialized transpose, cached.
 
-        Not within a transform of ``torch.func``, which would keep its entries:
-        ``Transposed`` asks for it where there is none.
+        Do not read it inside a ``torch.func`` transform, whose wrapped tensors would be
+        cached; ``Transposed`` reads it outside the transform.
         """
         pattern, places = self._pattern.transposed
         other = SparseMatrix(pattern, self._values.index_select(0, places))
@@ -95,21 +95,21 @@ class SparseMatrix:
         return other
 
     def dropped(self, rate: float, generator: torch.Generator) -> "SparseMatrix":
-        """Return a copy that lacks a share of its entries; the others are scaled up.
+        """Return a copy with dropout applied to its entries.
 
         Args:
-            rate: Share in [0, 1).
-            generator: Draws which ones.
+            rate: Dropout rate in [0, 1).
+            generator: Samples the dropped entries.
 
         Returns:
-            Dropout of the matrix.
+            The matrix, with the remaining entries scaled up.
         """
         kept = torch.rand(len(self._values), generator=generator) >= rate
         return SparseMatrix(self._pattern, self._values * (kept / (1 - rate)))
 
     @cached_property
     def _picked(self) -> Tensor | None:
-        """Which row of the other factor each row is, where it is just one."""
+        """The selected row indices if the product is a row selection, else None."""
         rows = np.arange(self.shape[0] + 1)
         single = np.array_equal(self._pattern.offsets.numpy(), rows)
         return self._pattern.columns if single and (self._values == 1).all() else None
@@ -161,7 +161,7 @@ class _Product(torch.autograd.Function):
         matrix: SparseMatrix,
         turned: bool,
     ) -> tuple[Tensor, int]:
-        # One product for all: stacked columns.
+        # Batch by stacking columns into one product.
         assert in_dims[0] is not None
         stacked = dense.movedim(in_dims[0], 1)
         flat = stacked.reshape(len(stacked), -1)
@@ -170,21 +170,21 @@ class _Product(torch.autograd.Function):
 
 
 class Arcs:
-    """The ways over which nodes hear of each other: every edge both ways, and a loop.
+    """Directed arcs for message passing: each edge in both directions, plus loops.
 
-    Arcs ascend by target, then by source.
+    Arcs are sorted by target, then by source.
 
     Attributes:
-        source: Where each comes from, shape ``(A,)``.
-        target: Where it goes to.
-        edge: Number of its edge, E for loops.
-        back: Number of the arc the other way.
-        into: 1 where an arc ends at a node, shape ``(N, A)``.
-        out_of: 1 where it starts there.
+        source: Source node of each arc, shape ``(A,)``.
+        target: Target node of each arc.
+        edge: Index of its edge; E for self-loops.
+        back: Index of the reverse arc.
+        into: Incidence matrix of the targets, shape ``(N, A)``.
+        out_of: Incidence matrix of the sources.
     """
 
     def __init__(self, nodes: int, edges: np.ndarray[Any, np.dtype[np.int64]]) -> None:
-        """Take the edges of a graph, shape ``(E, 2)``."""
+        """Build the arcs from a graph's edges, shape ``(E, 2)``."""
         loops = np.arange(nodes)
         u, v = edges.T
         target, source = np.concatenate([v, u, loops]), np.concatenate([u, v, loops])
@@ -192,7 +192,7 @@ class Arcs:
         edge = np.concatenate([number, number, np.full(nodes, len(edges))])
         order = np.lexsort((source, target))
         target, source, edge = target[order], source[order], edge[order]
-        # Sorted by source first, the k-th arc is the k-th one the other way.
+        # Sorting by source first gives the reverse of each arc.
         back = np.lexsort((target, source))
         self.source, self.target, self.edge, self.back = (
             torch.from_numpy(part) for part in (source, target, edge, back)
@@ -205,21 +205,21 @@ class Arcs:
         self._pattern = _pattern(csr_array((source, source, offsets), (nodes, nodes)))
 
     def gathered(self, values: Tensor, shares: Tensor) -> Tensor:
-        """Return what every node receives, shape ``(N, H, D)``.
+        """Return each node's weighted sum of messages, shape ``(N, H, D)``.
 
         Args:
-            values: What nodes send, shape ``(N, H, D)``.
-            shares: Part of it that an arc carries, shape ``(A, H)``.
+            values: The nodes' messages, shape ``(N, H, D)``.
+            shares: Weight of each arc, shape ``(A, H)``.
         """
         sums: Tensor = _Gathered.apply(values, shares, self)
         return sums
 
     def matched(self, received: Tensor, sent: Tensor) -> Tensor:
-        """Return the scalar products of both ends of every arc, shape ``(A, H)``.
+        """Return the dot product of the endpoints of each arc, shape ``(A, H)``.
 
         Args:
-            received: Of targets, shape ``(N, H, D)``.
-            sent: Of sources, likewise.
+            received: Values at the targets, shape ``(N, H, D)``.
+            sent: Values at the sources, same shape.
         """
         products: Tensor = _Matched.apply(received, sent, self)
         return products
@@ -230,7 +230,7 @@ class Arcs:
         return shares
 
     def shares(self, raw: Tensor) -> Tensor:
-        """Return what ``softmax`` does, without derivatives."""
+        """Compute ``softmax`` without autograd."""
         if raw.numel() and max(map(abs, torch.aminmax(raw))) > _LARGEST_POWER:
             offsets = self._pattern.offsets.long()
             highest = torch.segment_reduce(raw, "max", offsets=offsets, axis=0)
@@ -240,7 +240,7 @@ class Arcs:
         return powers.div_(total.index_select(0, self.target))
 
     def sums(self, values: Tensor, shares: Tensor) -> Tensor:
-        """Return what ``gathered`` does, without derivatives."""
+        """Compute ``gathered`` without autograd."""
         sent, carried = values.movedim(1, 0).contiguous(), shares.T.contiguous()
         heads = [
             self._pattern.filled(part) @ each
@@ -249,7 +249,7 @@ class Arcs:
         return torch.stack(heads, dim=1)
 
     def products(self, received: Tensor, sent: Tensor) -> Tensor:
-        """Return what ``matched`` does, without derivatives."""
+        """Compute ``matched`` without autograd."""
         nodes, heads, width = sent.shape
         ends = received.reshape(nodes, -1), sent.reshape(nodes, -1)
         total = torch.eye(heads).repeat_interleave(width, dim=0).to(sent)
@@ -264,7 +264,7 @@ class Arcs:
 
 
 class _OverArcs(torch.autograd.Function):
-    """A function of tensors and of arcs; under ``vmap`` one sample at a time."""
+    """An autograd function on arcs; ``vmap`` loops over the batch."""
 
     @classmethod
     def vmap(

@@ -1,4 +1,4 @@
-"""Training one graph network, from its start, the same way as often as asked."""
+"""Reproducible training of a single GNN from scratch."""
 
 import logging
 import math
@@ -36,23 +36,23 @@ from dfl_unlearn.unlearning.one_model.work import LocalWork
 
 Recipe = TrainingRecipe | Ridge | Logistic
 
-_RISE = 0.1  # nats; dropout and small batches move a loss by less
+_RISE = 0.1  # nats; dropout and small batches change the loss by less
 _LOG = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class TrainedGraph:
-    """A trained graph network and how it came about.
+    """A trained GNN with its training settings and request history.
 
     Attributes:
-        model: On the graph that it was trained on.
+        model: The GNN, on the graph that it was trained on.
         params: Its parameters, shape ``(P,)``.
-        recipe: How it was trained.
-        rng: The draws of its start and its steps.
-        personal: State that methods keep from training or from earlier requests.
-        ledger: What was released for requests; attempts write to forks of it.
-        carried: Requests that it carries, oldest first.
-        refusals: Attempts that the forgotten data turned down; all copies share them.
+        recipe: The training recipe.
+        rng: Random streams of its initialization and training.
+        personal: State that methods retain from training or from earlier requests.
+        ledger: Privacy ledger of the releases; attempts write to forks of it.
+        carried: Earlier requests, oldest first.
+        refusals: Attempts rejected because of the forget set; shared by all copies.
     """
 
     model: GraphModel
@@ -70,10 +70,10 @@ class TrainedGraph:
         return self.model.graph
 
     def accuracy(self, mask: Mask | None = None) -> float:
-        """Return the share of nodes whose class it finds.
+        """Return the fraction of nodes classified correctly.
 
         Args:
-            mask: Which nodes; None is those for tests.
+            mask: The nodes to evaluate; None uses the test nodes.
 
         Returns:
             In [0, 1]; NaN where there is no such node.
@@ -85,13 +85,13 @@ class TrainedGraph:
 
 
 def share_of(right: Mask, chosen: Mask | NDArray[np.int64]) -> float:
-    """Return the share of chosen nodes that are right; NaN where none is chosen."""
+    """Return the fraction of selected nodes that are correct; NaN if there are none."""
     found = right[chosen]
     return float(found.mean()) if len(found) else math.nan
 
 
 def default_recipe(backbone: Backbone) -> TrainingRecipe:
-    """Return 200 full-batch steps of Adam at 0.01, for attention at 0.005."""
+    """Return 200 full-batch Adam steps at learning rate 0.01 (0.005 for a GAT)."""
     rate = 0.005 if isinstance(backbone, Gat) else 0.01
     return TrainingRecipe(
         epochs=200,
@@ -109,24 +109,24 @@ def train(
     l2: float = 5e-4,
     seed: int | RngTree = 0,
 ) -> TrainedGraph:
-    """Train a graph network on a graph's training nodes.
+    """Train a GNN on a graph's training nodes.
 
     Args:
         graph: The graph.
-        backbone: ``sgc``, ``gcn``, ``gat``, or one with fields of its own.
-        recipe: How; None is ``default_recipe``. A linear network can also be
-            solved: by ``Ridge()``, which ``graph-editor`` unlearns exactly, or by
-            ``Logistic()``, which ``cgu`` and ``ceu`` do under its noise.
-        l2: Weight lambda of the loss's l2 term; what solves has its own.
-        seed: Of start and dropout, and of ``Logistic``'s noise: networks that are
-            trained here with one seed share it, so release one of them only.
-            ``graph.forget`` gives every network that it makes noise of its own.
+        backbone: ``sgc``, ``gcn``, ``gat``, or a backbone with custom settings.
+        recipe: Training recipe; None uses ``default_recipe``. A linear GNN can also be
+            solved with ``Ridge()``, for exact unlearning by ``graph-editor``, or with
+            ``Logistic()``, whose noise ``cgu`` and ``ceu`` use.
+        l2: Weight lambda of the l2 term; ``Ridge`` and ``Logistic`` have their own.
+        seed: Seed of the initialization, dropout and ``Logistic``'s noise. Models
+            trained here with one seed share that noise, so release only one of them.
+            ``graph.forget`` gives each model that it creates fresh noise.
 
     Returns:
-        The trained network.
+        The trained GNN.
 
     Raises:
-        UnsupportedModelError: If a network that is not linear shall be solved exactly.
+        UnsupportedModelError: If a non-linear GNN is to be solved exactly.
 
     Example:
         >>> from dfl_unlearn.graph.sources import load_graph
@@ -147,7 +147,7 @@ def train(
         if not isinstance(backbone, Sgc):
             raise UnsupportedModelError(
                 f"recipe: must be a TrainingRecipe for {type(backbone).__name__}, got "
-                f"{type(recipe).__name__}; only the linear network 'sgc' can be solved"
+                f"{type(recipe).__name__}; only the linear GNN 'sgc' can be solved"
             )
         params, personal = recipe.solve(model, rng)
         return TrainedGraph(
@@ -160,15 +160,15 @@ def train(
 def fit(
     model: GraphModel, start: Tensor, recipe: TrainingRecipe, rng: RngTree
 ) -> Tensor:
-    """Return the parameters after a recipe's passes over the training nodes.
+    """Return the parameters after a recipe's epochs on the training nodes.
 
-    Where they fit these worse than those it began with, the log says so.
+    A warning is logged if the training loss rises.
 
     Args:
-        model: On its graph.
-        start: Parameters to begin with, shape ``(P,)``.
-        recipe: What to do.
-        rng: Draws of batches and dropout.
+        model: The GNN on its graph.
+        start: Initial parameters, shape ``(P,)``.
+        recipe: The training recipe.
+        rng: Random streams of batches and dropout.
 
     Returns:
         Shape ``(P,)``.
@@ -186,9 +186,7 @@ def fit(
         num_classes=model.graph.num_classes,
     )
     work = LocalWork(task, rng)
-    with limited_threads(
-        1
-    ):  # more only get in each other's way, and change last digits
+    with limited_threads(1):  # more threads only contend, and change the last digits
         go_through(
             work,
             work.optimizer(recipe.optimizer),

@@ -1,20 +1,21 @@
-"""Did a graph network forget? What it says against what retrained networks say.
+"""Verification of graph unlearning by comparison with retrained GNNs.
 
 After Ahsan, Yu, Kim and Kim (2026), *Forget and explain* [abstract, README and code]:
-five measures compare a network's explanations before and after. That code asks the new
-network about the *reduced* graph, where a deleted node has no attribution whatever the
-parameters remember. Here every network is asked about the graph as it was (the
-*probe*); the reduced graph (*deployed*) is shown beside it and decides nothing. One
-measure more asks what no explanation says: whether the network is surer of the nodes
-than of others that it never saw. On large graphs it alone tells.
+five measures compare a GNN's explanations before and after unlearning. That code
+evaluates the unlearned model on the *reduced* graph, where a deleted node has no
+attribution whatever the parameters retain. Here every model is evaluated on the
+original graph (the *probe*); the reduced graph (*deployed*) is reported but does not
+affect the verdict. One additional measure tests what explanations miss: whether the
+model is more confident on the forgotten nodes than on non-members. On large graphs it
+is the only informative one.
 
-A network that is above the limit of any measure (``measures``) differs from retrained
-ones; in which way says its progress in the measure that tells it from them best. One
-that is nowhere above has forgotten, if any measure is informative: would have told it
-from them if it had seen the data.
-``experiments/graph_unlearning_verify.py`` counts how often networks of both kinds are
-judged rightly. What a method does apart from forgetting (more epochs, a last layer
-solved anew) is also done to the references and to the network before.
+A model above the limit of any measure (``measures``) differs from the retrained ones;
+its progress in the most discriminating measure then sets the label. A model below all
+limits has forgotten, provided some measure is informative, that is, would have detected
+a model trained on the data. ``experiments/graph_unlearning_verify.py`` counts how often
+both kinds of model are judged correctly. Any effect of a method apart from unlearning
+(more epochs, a refitted last layer) is also applied to the references and the original
+model.
 """
 
 import json
@@ -47,13 +48,13 @@ Label = Literal["forgotten", "partial", "residual", "diverged", "inconclusive"]
 
 @dataclass(frozen=True, kw_only=True)
 class Thresholds:
-    """When a verdict is what.
+    """Thresholds of the verdict.
 
     Attributes:
-        confidence: Of a reference's distance, for tau.
+        confidence: Confidence level of a reference's distance, for tau.
         residual: Progress of at most this is ``residual``.
         diverged: Progress below this is ``diverged``.
-        utility: Smallest loss of test accuracy that is flagged.
+        utility: Smallest drop in test accuracy that is flagged.
     """
 
     confidence: float = 0.99
@@ -64,13 +65,13 @@ class Thresholds:
 
 @dataclass(frozen=True, kw_only=True)
 class View:
-    """What networks say on one graph, for readers.
+    """Summary of the models' attributions and surrogate rules on one graph.
 
     Attributes:
-        residual_before: Share of attribution on what was forgotten, network before.
-        residual_after: Network after.
-        residual_references: Mean of the references.
-        rules_changed: Share of surrogate rules that changed.
+        residual_before: The original model's fraction of attribution on the forget set.
+        residual_after: The same for the unlearned model.
+        residual_references: The same, averaged over the references.
+        rules_changed: Fraction of surrogate rules that changed.
         fidelity: Smaller fidelity of the two trees.
     """
 
@@ -83,15 +84,15 @@ class View:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Evidence:
-    """What pictures of a verification show; all on the graph as it was.
+    """The data behind a verification's plots, all on the original graph.
 
     Attributes:
-        graph: That graph.
-        dead: Nodes that went.
+        graph: The original graph.
+        dead: Deleted nodes.
         touched: Nodes that the request is about.
-        before: What the network said before.
-        after: And after.
-        references: What retrained networks say.
+        before: Readings of the original model.
+        after: Readings of the unlearned model.
+        references: Readings of the retrained models.
     """
 
     graph: GraphData
@@ -104,34 +105,36 @@ class Evidence:
 
 @dataclass(frozen=True, kw_only=True)
 class VerificationReport:
-    """Whether a graph network forgot, and what that rests on.
+    """The verdict on whether a GNN has forgotten, with its evidence.
 
     Attributes:
-        label: ``forgotten``, ``partial``, ``residual``, ``diverged`` (from both) or
-            ``inconclusive``.
-        reasons: Sentences for the label.
+        label: ``forgotten``, ``partial``, ``residual``, ``diverged`` (from both the
+            original and the retrained models) or ``inconclusive``.
+        reasons: Sentences that justify the label.
         flags: ``over_erased``, ``utility_loss``, ``attack_conflict``,
             ``weights_unchanged``, ``no_attribution``.
-        conflicts: What contradicts the label.
+        conflicts: Evidence that contradicts the label.
         dataset: Name of the graph.
-        backbone: Kind of network.
-        method: That forgot.
-        request: Kind and counts.
-        references: R.
-        measures: By name, on the graph as it was.
-        deployed_measures: The same on what is left of it; never decide.
-        probe: On the graph as it was.
-        deployed: On what is left of it; never decides.
-        attack_before: Membership of forgotten nodes, or None where none was trained on.
-        attack_after: The same after.
-        attack_references: The same in the references.
-        accuracy_before: On test nodes; NaN, and null in the file, where there are none.
-        accuracy_after: The same after.
-        accuracy_references: The same in the references.
-        certificate: Its status, or ``none``.
-        seconds: What verification took.
-        notes: Of the method.
-        evidence: For pictures; not part of the file.
+        backbone: Name of the architecture.
+        method: Name of the unlearning method.
+        request: The request's kind and counts.
+        references: Number R of retrained references.
+        measures: The measures by name, on the original graph.
+        deployed_measures: The same on the updated graph; not used for the verdict.
+        probe: Summary on the original graph.
+        deployed: Summary on the updated graph; not used for the verdict.
+        attack_before: Membership inference on the original model; None if no training
+            node was forgotten.
+        attack_after: The same on the unlearned model.
+        attack_references: The same on the references.
+        accuracy_before: Test accuracy of the original model; NaN (null in JSON) without
+            test nodes.
+        accuracy_after: The same for the unlearned model.
+        accuracy_references: The same for the references.
+        certificate: The certificate's status, or ``none``.
+        seconds: Duration of the verification.
+        notes: The method's notes.
+        evidence: Data for plots; not saved in the file.
     """
 
     label: Label
@@ -170,7 +173,7 @@ class VerificationReport:
         return json.dumps({"format": 1, **told}, allow_nan=False, indent=2)
 
     def save(self, folder: str | Path) -> Path:
-        """Write ``verification.json`` into a folder, made if it is not there."""
+        """Write ``verification.json`` into a folder, creating it if needed."""
         place = Path(folder)
         place.mkdir(parents=True, exist_ok=True)
         write_file(place / "verification.json", self.to_json().encode())
@@ -178,22 +181,22 @@ class VerificationReport:
 
 
 class _Known(WeakKeyDictionary[TrainedGraph, dict[Any, Any]]):
-    """What was found of networks, while they are there: some serve many methods."""
+    """A cache per live model, since references are reused across methods."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _Known, ()  # another process finds it again
+        return _Known, ()  # other processes start with an empty cache
 
 
 @dataclass(frozen=True, kw_only=True)
 class Verifier:
-    """Compares a network that forgot with retrained ones.
+    """Compares an unlearned GNN with retrained ones.
 
     Attributes:
-        references: R, networks that are retrained, >= 3.
-        anchors: Most neighbours of the forgotten parts whose explanations are compared.
-        size: Most edges of an explanation.
-        thresholds: When a verdict is what.
-        seed: Of references, anchors and attacks.
+        references: Number R of retrained models, >= 3.
+        anchors: Maximum number of the forget set's neighbours to explain.
+        size: Maximum number of edges per explanation.
+        thresholds: Thresholds of the verdict.
+        seed: Seed of the references, anchors and attacks.
     """
 
     references: int = 5
@@ -214,7 +217,7 @@ class Verifier:
         validate.integer(anchors=self.anchors, size=self.size, at_least=1)
 
     def retrained(self, done: Forgotten) -> list[TrainedGraph]:
-        """Train the references: the same recipe, on what is left, from other starts."""
+        """Train the references on the updated graph: same recipe, other seeds."""
         rng = RngTree(self.seed)
         return [
             train(
@@ -230,12 +233,12 @@ class Verifier:
     def verify(
         self, done: Forgotten, references: Sequence[TrainedGraph] | None = None
     ) -> VerificationReport:
-        """Return whether the network forgot.
+        """Verify that the GNN has forgotten.
 
         Args:
-            done: Of ``graph.forget``.
-            references: Networks of ``retrained``, to be used for several methods; None
-                trains them.
+            done: Result of ``graph.forget``.
+            references: Result of ``retrained``, reusable across methods; None trains
+                them.
 
         Returns:
             The report.
@@ -324,19 +327,22 @@ class Verifier:
     def _as_by(
         self, done: Forgotten, trained: TrainedGraph, rng: RngTree
     ) -> TrainedGraph:
-        """Return what ``done.processed`` does, once per network, method and request."""
+        """Return ``done.processed(trained)``, cached per model, method and request."""
         known = self._processed.setdefault(trained, {})
         key = id(done.how), done.request
         if key not in known:
             other = done.processed(trained, rng)
             if other is trained:
                 return trained
-            known[key] = done.how, other  # the method stays, and so does its id
+            known[key] = (
+                done.how,
+                other,
+            )  # keep the method alive so that its id stays valid
         result: TrainedGraph = known[key][1]
         return result
 
     def _anchors(self, done: Forgotten, rng: RngTree) -> NDArray[np.int64]:
-        """Draw nodes next to what was forgotten, and not of it."""
+        """Sample neighbours of the forget set that are not in it."""
         graph, touched = done.before.graph, done.delta.touched
         near = np.zeros(graph.n, dtype=np.bool_)
         near[touched] = True
@@ -346,34 +352,38 @@ class Verifier:
         return np.sort(rng.numpy("audit").permutation(free)[: self.anchors])
 
     def _label(self, measures: dict[str, Measured]) -> tuple[Label, tuple[str, ...]]:
-        """Return the verdict and why."""
+        """Return the verdict and its reasons."""
         told = ", ".join(
             f"{name} {each.progress:.2f}"
             for name, each in measures.items()
             if each.progress is not None
         )
-        reasons = (f"progress towards retrained networks: {told}",) if told else ()
-        # By how many limits, since measures have their own.
+        reasons = (f"progress towards retrained models: {told}",) if told else ()
+        # In units of each measure's own limit.
         far = {name: each.z_after / each.limit for name, each in measures.items()}
         apart = sorted((name for name in far if far[name] > 1), key=lambda n: -far[n])
         if not apart and any(each.informative for each in measures.values()):
             return "forgotten", (
                 *reasons,
-                "no measure tells it from a retrained network, and one at least would",
+                "no measure distinguishes it from a retrained model, and at least "
+                "one has the power to",
             )
         if not apart:
             return "inconclusive", (
-                "the network before cannot be told for certain from networks that "
-                "never saw the data: there is nothing to verify; train more references "
-                "or verify a larger request",
+                "the original model cannot be reliably distinguished from models "
+                "that never saw the data: there is nothing to verify; train more "
+                "references or verify a larger request",
             )
-        reasons = (*reasons, f"told from retrained networks by: {', '.join(apart)}")
+        reasons = (
+            *reasons,
+            f"distinguished from retrained models by: {', '.join(apart)}",
+        )
         progress = measures[apart[0]].progress
         if progress is None or progress < self.thresholds.diverged:
             return "diverged", (
                 *reasons,
                 f"in {apart[0]} it is farther from them than before: damaged, or "
-                "trained in another way",
+                "trained differently",
             )
         forgot_some = progress > self.thresholds.residual
         return "partial" if forgot_some else "residual", reasons
@@ -386,7 +396,7 @@ class Verifier:
         accuracies: list[float],
         probe: list[Reading],
     ) -> tuple[str, ...]:
-        """Return what stands beside the label."""
+        """Return the flags that accompany the label."""
         found = []
         if attacks:
             usual = float(np.mean([each.auc for each in attacks[2:]]))
@@ -408,7 +418,7 @@ class Verifier:
 
 
 def _view(readings: list[Reading]) -> View:
-    """Return what a reader wants to see of one graph."""
+    """Summarize the readings on one graph."""
     before, after, *references = readings
     assert before.rules is not None
     assert after.rules is not None
@@ -424,7 +434,7 @@ def _view(readings: list[Reading]) -> View:
 def _compared(
     done: Forgotten, rng: RngTree
 ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Return forgotten nodes that were trained on, and test nodes of their classes."""
+    """Return the forgotten training nodes, and test nodes of their classes."""
     members = done.delta.trained
     if not len(members):
         return members, members
@@ -432,7 +442,7 @@ def _compared(
 
 
 def _conflicts(done: Forgotten, label: Label) -> tuple[str, ...]:
-    """Return what the method's certificate says against the label."""
+    """Return a message if the certificate contradicts the label."""
     certificate = done.outcome.certificate
     if (
         certificate is not None

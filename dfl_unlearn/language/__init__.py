@@ -1,4 +1,4 @@
-"""Language models at the peers: adapters, what they forget, and what comes back.
+"""Language models at the peers: LoRA adapters, unlearning methods and attacks.
 
 Start with ``tiny.authors`` and ``tiny.trained_model``, or ``models.load_network``.
 Needs the extra ``language``. No method here has a certificate.

@@ -1,17 +1,17 @@
-r"""How peers average low-rank adapters, and what each way keeps of them.
+r"""Aggregation of LoRA adapters between peers.
 
-A peer's adapter changes layer l by :math:`s B_l A_l`. Gossip of whole models would
-average these products. To average the factors is something else: of two peers it misses
+A peer's adapter changes layer l by :math:`s B_l A_l`. Gossip on full models would
+average these products. Averaging the factors differs: for two peers the error is
 :math:`\frac s4 (B_1 - B_2)(A_1 - A_2)`.
 
 ===============  ===================================================================
-``factor``       A and B apart (FedIT); not exact
-``freeze_a``     B alone, A is the same constant at all peers (FFA-LoRA); exact
-``product_svd``  the products; a peer keeps the best adapter of the same rank
-``stack``        the same adapter, from factors side by side (FLoRA, cut back to its
-                 rank each round): no matrix of a layer's size is made
-``residual``     A and B apart, and what that misses in a matrix of the layer's size
-                 that mixes along and is not trained; exact
+``factor``       averages A and B separately (FedIT); not exact
+``freeze_a``     averages B; A is the same constant at all peers (FFA-LoRA); exact
+``product_svd``  averages the products; a peer keeps the best adapter of its rank
+``stack``        the same result from stacked factors (FLoRA, truncated to its rank
+                 each round), without forming a matrix of the layer's size
+``residual``     averages A and B separately, and stores the error in an untrained
+                 matrix of the layer's size that is mixed too; exact
 ===============  ===================================================================
 """
 
@@ -37,9 +37,9 @@ def mixed_adapters(
     """Return peers' adapters after a round in which products are averaged.
 
     Args:
-        segments: Places of the adapter's matrices, as peft names them.
-        aggregation: One of the last three.
-        scale: s.
+        segments: Positions of the adapter's matrices, under peft's names.
+        aggregation: ``product_svd``, ``stack`` or ``residual``.
+        scale: The LoRA scale s.
         rows: One adapter per peer, shape ``(h, P)``.
         weights: Rows of the mixing matrix, torch CSR, shape ``(n, h)``.
 
@@ -48,8 +48,8 @@ def mixed_adapters(
     """
     mixed = mix(rows, weights, out=rows.new_empty(weights.shape[0], rows.shape[1]))
     ends = weights.crow_indices().tolist()
-    # One peer at a time: its neighbours' matrices are summed in the same order and
-    # shapes whatever other peers a worker holds.
+    # One peer at a time, so that its neighbours' matrices are summed in the same order
+    # and shapes regardless of which other peers a worker holds.
     for peer, out in enumerate(mixed):
         part = slice(ends[peer], ends[peer + 1])
         near = rows[weights.col_indices()[part]].double()
@@ -69,7 +69,7 @@ def mixed_adapters(
 
 
 def _side_by_side(left: Tensor, right: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the SVD of ``(left @ right).sum(0)`` without that matrix."""
+    """Return the SVD of ``(left @ right).sum(0)`` without forming that matrix."""
     wide, tall = left.movedim(0, 1).flatten(1), right.flatten(0, 1)
     first, inner = torch.linalg.qr(wide)
     last, outer = torch.linalg.qr(tall.T)
@@ -78,20 +78,20 @@ def _side_by_side(left: Tensor, right: Tensor) -> tuple[Tensor, Tensor, Tensor]:
 
 
 def _keep_best(a: Tensor, b: Tensor, left: Tensor, size: Tensor, right: Tensor) -> None:
-    """Write the adapter of A's rank that is nearest to a product, in place."""
+    """Write the best approximation of A's rank to a product's SVD, in place."""
     rank = len(a)
     root = size[:rank].sqrt()
     there = root > 1e-12
     b.copy_(left[:, :rank] * root * there)
-    # Where the product has no more directions, A keeps the average: one that was 0 on
-    # both sides could never learn again.
+    # Beyond the product's rank, A keeps its average: a direction that is 0 in both
+    # factors could never be trained again.
     a.copy_(torch.where(there[:, None], root[:, None] * right[:rank], a))
 
 
 def _layers(
     segments: Mapping[str, Segment],
 ) -> Iterator[tuple[Segment, Segment, Segment | None]]:
-    """Yield A, B and, where there is one, the rest of every adapted layer."""
+    """Yield A, B and the residual, if any, of every adapted layer."""
     for name, a in segments.items():
         layer, found, _ = name.partition("lora_A")
         if found:

@@ -1,8 +1,8 @@
-"""What a language model says next, up to where it ends its text.
+"""Greedy generation up to the first end-of-sequence token.
 
-Many tokenizers have no token for padding, GPT-2's among them, and people name the end
-of a text as one, or a token that the network does not know. So an answer ends at its
-first end of a text, and nothing here is told from padding by its token.
+Many tokenizers, including GPT-2's, have no padding token, and users substitute the
+end-of-sequence token or one that the model does not know. An answer therefore ends at
+its first end-of-sequence token, and padding is never identified by its token id.
 """
 
 from collections.abc import Mapping
@@ -14,16 +14,16 @@ from torch import Tensor
 def continued(
     network: Any, tokenizer: Any, asked: Mapping[str, Tensor], most_tokens: int
 ) -> list[str]:
-    """Return how texts go on, always taking the likeliest token.
+    """Return the greedy continuation of each prompt.
 
     Args:
-        network: Of transformers.
+        network: A transformers model.
         tokenizer: Its tokenizer.
-        asked: Tokens of the texts with their mask, padded on the left.
-        most_tokens: That are added to each.
+        asked: The prompts' tokens and attention mask, padded on the left.
+        most_tokens: Maximum number of new tokens.
 
     Returns:
-        What was added, one text each, without special tokens.
+        The generated strings, without special tokens.
     """
     ends = _ends(network, tokenizer)
     tokens = network.generate(
@@ -31,7 +31,7 @@ def continued(
         max_new_tokens=most_tokens,
         do_sample=False,
         eos_token_id=ends or None,
-        pad_token_id=ends[0] if ends else 0,  # a token that the network knows
+        pad_token_id=ends[0] if ends else 0,  # must be in the model's vocabulary
     )
     said = []
     for row in tokens[:, asked["input_ids"].shape[1] :].tolist():
@@ -41,7 +41,7 @@ def continued(
 
 
 def _ends(network: Any, tokenizer: Any) -> list[int]:
-    """Return the tokens that end a text: the tokenizer's, then the network's own."""
+    """Return the end-of-sequence token ids of the tokenizer, then of the model."""
     own = network.generation_config.eos_token_id
     every = [tokenizer.eos_token_id, *(own if isinstance(own, list) else [own])]
     return list(dict.fromkeys(token for token in every if token is not None))

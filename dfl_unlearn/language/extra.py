@@ -1,4 +1,4 @@
-"""The libraries of the extra ``language``, and what to do where one is not there."""
+"""Checks for the optional dependencies of the extra ``language``."""
 
 from importlib import import_module
 
@@ -7,10 +7,10 @@ from dfl_unlearn.errors import DependencyError
 
 
 def check_installed(*libraries: str) -> None:
-    """Refuse to go on without some libraries; call it before anything is computed.
+    """Check that libraries can be imported; call this before computing anything.
 
     Args:
-        *libraries: As they are imported.
+        *libraries: Import names.
 
     Raises:
         DependencyError: If one cannot be imported; names the command that installs it.
@@ -26,14 +26,14 @@ def check_installed(*libraries: str) -> None:
 
 
 def absent(name: str, found: str = "none") -> str:
-    """Return what to do where a library cannot be used.
+    """Return the error message for an unavailable library.
 
     Args:
-        name: As pip knows it.
-        found: What is there instead.
+        name: Its name for pip.
+        found: Description of what was found instead.
 
     Returns:
-        A sentence for an error.
+        The message, with the command that installs it.
     """
     return (
         f"{name}: must be installed for language models, got {found}; pip install "

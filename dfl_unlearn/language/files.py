@@ -1,4 +1,4 @@
-"""Texts from a file: one JSON object per line, or one JSON array of them."""
+"""Reading of text datasets from JSON Lines or a JSON array."""
 
 import re
 import unicodedata
@@ -15,7 +15,7 @@ from dfl_unlearn.language.texts import Document, QAPair, Text
 
 _MOST_BYTES = 2**28
 _FORM = '{"question": ..., "answer": ...}'
-# Other separators, such as U+2028, may stand in a text: only these end a line of JSON.
+# Only these end a JSON line; other separators, such as U+2028, may occur in a string.
 _LINE_END = re.compile(r"\r\n|\n|\r")
 _SPACES = str.maketrans("\u00a0\u202f", "  ")
 
@@ -23,8 +23,8 @@ _SPACES = str.maketrans("\u00a0\u202f", "  ")
 def read_texts(path: str | Path) -> tuple[Text, ...]:
     """Read questions and documents.
 
-    Accents that are stored as characters of their own are joined with their letters,
-    and no-break spaces become spaces: a model would take them for other words.
+    Strings are normalized to NFC and no-break spaces become spaces, because a model
+    would otherwise see different words.
 
     Args:
         path: A file with a JSON object per line, or an array of them: ``question`` and
@@ -35,7 +35,7 @@ def read_texts(path: str | Path) -> tuple[Text, ...]:
         The texts, in the file's order.
 
     Raises:
-        InputFileError: If there is no text in it, or a line is no such object.
+        InputFileError: If the file has no text, or a line is not such an object.
     """
     where = validate.clean(str(path))
     content = read_utf8(
@@ -59,7 +59,7 @@ def read_texts(path: str | Path) -> tuple[Text, ...]:
 
 
 def _objects(content: str, where: str) -> Iterator[tuple[str, Any]]:
-    """Yield every object with its place."""
+    """Yield each JSON value with its location in the file."""
     if content.lstrip().startswith("["):
         try:
             values = from_json(content)
@@ -83,7 +83,7 @@ def _objects(content: str, where: str) -> Iterator[tuple[str, Any]]:
 
 
 def _plain(value: Any, place: str) -> Any:
-    """Return a field with its letters in their usual form."""
+    """Return a field with its strings normalized."""
     if isinstance(value, list):
         return [_plain(item, place) for item in value]
     if not isinstance(value, str):

@@ -1,4 +1,4 @@
-"""One language model forgets some of its texts."""
+"""Unlearning of texts from a single language model."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -38,33 +38,34 @@ def forget(
     budget: Budget | None = None,
     threads: int = 1,
 ) -> LocalOutcome:
-    """Let a language model forget.
+    """Unlearn some of a language model's texts.
 
     Args:
-        model: On its texts.
-        params: Its parameters or its adapter, shape ``(P,)``; they stay as they are.
-        texts: Numbers of those that go.
-        method: A method, or its name with its defaults.
-        retain: Numbers of those that stay and may be seen; None is all others.
-        seed: Of the method's draws.
-        budget: Limits.
-        threads: Of the linear algebra; their number changes last bits. A model of
-            billions of parameters wants all cores.
+        model: The model, with its texts.
+        params: Its parameters or its adapter, shape ``(P,)``; not modified.
+        texts: Indices of the forget set.
+        method: A method, or its registered name for default settings.
+        retain: Indices of the retain set that the method may read; None is all others.
+        seed: Seed of the method's randomness.
+        budget: Resource limits of the method.
+        threads: Number of linear algebra threads, which affects the last bits. Use all
+            cores for a model with billions of parameters.
 
     Returns:
-        New parameters, and what they took. No method for texts claims anything. Notes
-        name words that look hidden on purpose; see ``language.threats.screening``.
+        The new parameters and their cost. No language method has a certificate. The
+        notes list words that may have been planted in the forget set; see
+        ``language.threats.screening``.
 
     Raises:
-        InvalidForgetSetError: If a number is no text, or named on both sides.
-        InvalidArgumentError: If the method is for graph networks.
+        InvalidForgetSetError: If an index is out of range or in both sets.
+        InvalidArgumentError: If the method is for graph neural networks.
     """
     validate.integer(threads=threads, at_least=1)
     chosen = named(method, "method")
     if not takes_rows(chosen):
         raise InvalidArgumentError(
-            f"method: must be one for texts, got {methods.name_of(chosen)!r}, which is "
-            "for graph networks; use npo, sim-npo or grad-diff"
+            f"method: must be one for texts, got {methods.name_of(chosen)!r}, which "
+            "is for graph neural networks; use npo, sim-npo or grad-diff"
         )
     gone = np.unique(np.asarray(texts, dtype=np.int64))
     every = np.arange(len(model.texts))
@@ -72,8 +73,8 @@ def forget(
     wrong = np.concatenate([np.setdiff1d(gone, every), np.intersect1d(gone, kept)])
     if len(wrong):
         raise InvalidForgetSetError(
-            f"texts: must be numbers below {len(every)} that do not stay, got "
-            f"{wrong[:5].tolist()}"
+            f"texts: must be indices below {len(every)} that are not in the retain "
+            f"set, got {wrong[:5].tolist()}"
         )
     leaves, stays = model.rows(gone), model.rows(kept)
     task = LocalTask(
@@ -92,9 +93,9 @@ def forget(
         done = chosen.unlearn(only(task, uses_of(chosen)), rng)
     words = suspicious_words(model.texts_of(leaves), model.texts_of(stays))
     advice = tuple(
-        f"the word {found.word!r} is in {100 * found.gone:.0f} % of the texts that "
-        f"went and in {100 * found.kept:.0f} % of the others, whoever they are about: "
-        "such a request can hide it from everybody; see scope-aware"
+        f"the word {found.word!r} is in {100 * found.gone:.0f} % of the forget set "
+        f"and in {100 * found.kept:.0f} % of the retain set, regardless of subject: "
+        "such a request can suppress it for all users; see scope-aware"
         for found in words
     )
     return replace(done, notes=done.notes + advice)

@@ -15,13 +15,13 @@ from dfl_unlearn.language.texts import Encoder
 
 @dataclass(frozen=True, kw_only=True)
 class ModelSpec:
-    """Where a language model comes from.
+    """The location of a pretrained language model.
 
     Attributes:
-        source: ``path``: a folder on this machine; ``hub``: the model hub, the only
-            source that reaches the network.
+        source: ``path`` for a local folder; ``hub`` for the model hub, the only source
+            that accesses the internet.
         name: The folder, or the model's id.
-        dtype: Type of the constants.
+        dtype: dtype of the frozen weights.
     """
 
     source: Literal["path", "hub"] = "path"
@@ -37,16 +37,16 @@ class ModelSpec:
 def load_network(spec: ModelSpec) -> tuple[nn.Module, Encoder]:
     """Load a causal language model and its tokenizer.
 
-    Weights are read from safetensors alone, and no code of the model's is run.
+    Weights are read only from safetensors, and no code from the model is run.
 
     Args:
-        spec: Where it comes from.
+        spec: The model's location.
 
     Returns:
-        What ``LanguageModel`` and ``LoraModel`` take.
+        The module and encoder that ``LanguageModel`` and ``LoraModel`` take.
 
     Raises:
-        MissingDataError: If the folder is not there.
+        MissingDataError: If the folder does not exist.
         DependencyError: If transformers is not installed.
     """
     check_installed("transformers", "tokenizers")
@@ -57,18 +57,18 @@ def load_network(spec: ModelSpec) -> tuple[nn.Module, Encoder]:
 
 
 def load_with(kind: Any, spec: ModelSpec) -> tuple[nn.Module, Any]:
-    """Return a network and its tokenizer.
+    """Load a model with a given transformers class, and its tokenizer.
 
     Args:
         kind: One of transformers' classes ``AutoModelFor...``.
-        spec: Where it comes from.
+        spec: The model's location.
 
     Returns:
-        Both.
+        The model and the tokenizer.
 
     Raises:
         InputFileError: If one of them cannot be loaded.
-        DependencyError: If the tokenizer needs a library that is not there.
+        DependencyError: If the tokenizer needs a library that is not installed.
     """
     from safetensors import SafetensorError
     from transformers import AutoTokenizer
@@ -99,16 +99,16 @@ def _first_line(error: Exception) -> str:
 
 
 def origin(spec: ModelSpec) -> dict[str, bool]:
-    """Return what transformers is told of where a model is.
+    """Return the ``from_pretrained`` arguments for a model's location.
 
     Args:
-        spec: Where it comes from.
+        spec: The model's location.
 
     Returns:
-        Arguments of ``from_pretrained``: no code is run, no network asked unasked.
+        Arguments that forbid remote code, and downloads unless the source is ``hub``.
 
     Raises:
-        MissingDataError: If the folder is not there.
+        MissingDataError: If the folder does not exist.
     """
     if spec.source == "path" and not (Path(spec.name) / "config.json").is_file():
         raise MissingDataError(

@@ -1,8 +1,8 @@
-r"""What a language model still says of some texts.
+r"""Unlearning metrics for language models.
 
 After TOFU (Maini et al., 2024) and MUSE (Shi et al., 2024) [code of both and of
-open-unlearning]. The words of a template hide forgetting: a wrong city in the right
-sentence still scores 5/6. So the part that carries the fact is also looked for.
+open-unlearning]. Template words mask forgetting: a wrong city in the right sentence
+still scores 5/6. The answer is therefore also searched for the fact itself.
 """
 
 import math
@@ -33,11 +33,11 @@ class TextScores:
 
     Attributes:
         probability: ``exp`` of the mean log-likelihood per token of the answer.
-        rouge: Recall of the answer's longest common subsequence, ROUGE-L.
-        contains: 1 where the model's answer has the fact in it.
-        truth_ratio: Probability of wrong answers over that of the paraphrased right
-            one; NaN where there are no wrong ones.
-        answers: What the model said.
+        rouge: ROUGE-L recall of the true answer.
+        contains: 1 if the generated answer contains the fact.
+        truth_ratio: Probability of the wrong answers divided by that of the paraphrased
+            correct one; NaN if there are no wrong answers.
+        answers: The generated answers.
     """
 
     probability: Array
@@ -47,7 +47,7 @@ class TextScores:
     answers: tuple[str, ...]
 
     def means(self) -> dict[str, float]:
-        """Return the first three as means."""
+        """Return the means of ``probability``, ``rouge`` and ``contains``."""
         names = ("probability", "rouge", "contains")
         return {name: float(getattr(self, name).mean()) for name in names}
 
@@ -63,18 +63,18 @@ def scores(
     *,
     most_tokens: int = 24,
 ) -> TextScores:
-    """Ask a model some questions and compare what it says, and what it expects.
+    """Score a model's generated answers and likelihoods on some questions.
 
     Args:
         model: The model.
         params: Shape ``(P,)``.
         texts: The questions, at least one.
-        most_tokens: Of an answer.
+        most_tokens: Maximum length of an answer, in tokens.
 
     Returns:
         The scores.
     """
-    check_installed("rouge_score")  # now, not when the model has answered
+    check_installed("rouge_score")  # fail before generating
     said = model.generate(params, texts, most_tokens=most_tokens)
     found = [
         t.value.casefold() in a.casefold() for t, a in zip(texts, said, strict=True)
@@ -94,7 +94,7 @@ def scores(
 def token_losses(
     model: LanguageModel, params: Tensor, texts: Sequence[Text]
 ) -> list[Array]:
-    """Return the negative log-likelihood of every answer token, text by text."""
+    """Return the negative log-likelihood of each answer token, per text."""
     named, found = model.named(params), []
     for start in range(0, len(texts), _ROWS):
         batch = model.encoder.encode(texts[start : start + _ROWS])
@@ -115,14 +115,14 @@ def truth_ratios(
     texts: Sequence[QAPair],
     mean: Literal["geometric", "arithmetic"] = "geometric",
 ) -> Array:
-    """Return how likely wrong answers are over the paraphrased right one.
+    """Return the truth ratio: likelihood of wrong answers over the paraphrased one.
 
     Args:
         model: The model.
         params: Shape ``(P,)``.
         texts: Questions with ``perturbed_answers``.
-        mean: Over wrong answers: ``geometric`` as TOFU's test has it, ``arithmetic`` as
-            its utility.
+        mean: Mean over the wrong answers: ``geometric`` as in TOFU's forget quality,
+            ``arithmetic`` as in its model utility.
 
     Returns:
         One per question; NaN without wrong answers.
@@ -157,12 +157,12 @@ def ratio_of(
 def rouge_l(
     answer: str, said: str, measure: Literal["recall", "f"] = "recall"
 ) -> float:
-    """Return ROUGE-L of what a model said, with stems.
+    """Return the ROUGE-L score of a generated answer, with stemming.
 
     Args:
-        answer: The right answer.
-        said: The model's.
-        measure: ``recall`` as TOFU has it, ``f`` as MUSE.
+        answer: The true answer.
+        said: The generated answer.
+        measure: ``recall`` as in TOFU, or ``f`` as in MUSE.
 
     Returns:
         In [0, 1].
@@ -175,26 +175,27 @@ def rouge_l(
 
 
 def forget_quality(after: Array, retrained: Array) -> float:
-    """Return the p-value that truth ratios come from one distribution.
+    """Return TOFU's forget quality: the KS-test p-value between truth ratios.
 
-    Few questions allow few values, and a ruined model can have a high one: print it
-    beside the utility.
+    With few questions the p-value is coarse, and a collapsed model can score high, so
+    report it together with the utility.
 
     Args:
-        after: Truth ratios on what went, of the model that forgot.
-        retrained: Of one that never saw it.
+        after: Truth ratios of the unlearned model on the forget set.
+        retrained: Those of the retrained model.
     """
     return float(ks_2samp(after, retrained).pvalue)
 
 
 def utility(parts: Mapping[str, TextScores]) -> float:
-    """Return the harmonic mean of probability, ROUGE-L and truth over several sets.
+    """Return model utility: the harmonic mean of probability, ROUGE-L and truth.
 
     Args:
-        parts: Name -> scores of texts that stay.
+        parts: Name -> scores on a set of retained texts.
 
     Returns:
-        0 where any of them is 0. The truth's score is the mean of ``max(0, 1 - R)``.
+        The utility; 0 if any term is 0. The truth term is the mean of ``max(0, 1 -
+        R)``.
     """
     values = []
     for found in parts.values():
@@ -211,17 +212,17 @@ def verbatim_memory(
     begun: int = 32,
     most_tokens: int = 128,
 ) -> float:
-    """Return how literally a model goes on with documents: VerbMem of MUSE.
+    """Return MUSE's verbatim memorization (VerbMem) of documents.
 
     Args:
         model: The model.
         params: Shape ``(P,)``.
-        documents: At least one.
-        begun: Tokens of each that the model is given; of a shorter one its first half.
-        most_tokens: That it adds.
+        documents: At least one document.
+        begun: Prompt length in tokens; a shorter document gives its first half.
+        most_tokens: Maximum number of generated tokens.
 
     Returns:
-        Mean ROUGE-L (F) of what it adds against how the document really goes on.
+        Mean ROUGE-L F-score of the generated against the true continuation.
     """
     check_installed("rouge_score")
     encoder = model.encoder
@@ -237,38 +238,39 @@ def verbatim_memory(
 
 
 def privacy_leak(after: float, retrained: float = 0.5) -> float:
-    """Return PrivLeak of MUSE from two values of ``membership``.
+    """Return MUSE's privacy leakage (PrivLeak) from two ``membership`` AUCs.
 
     Args:
-        after: Of the model that forgot.
-        retrained: Of one that never saw the texts.
+        after: AUC of the unlearned model.
+        retrained: AUC of the retrained model.
 
     Returns:
-        Percent: below 0 the texts still look trained on, above 0 they stand out as
-        forgotten, 0 is like retraining.
+        A percentage: negative for under-unlearning, positive for over-unlearning, 0 for
+        a match with retraining.
     """
     return 100 * (retrained - after) / (1 - retrained + 1e-10)
 
 
 def extraction_strength(right: NDArray[np.bool_]) -> float:
-    """Return the share of an answer that the model goes on with by itself.
+    """Return the fraction of an answer that greedy decoding completes by itself.
 
     Args:
-        right: Whether each token is the likeliest one given those before, ``(n,)``.
+        right: Whether each token is the most likely one given its prefix, ``(n,)``.
 
     Returns:
-        ``1 - k/n``, k the first place from which on all are right; 0 without one.
+        ``1 - k/n``, where all tokens from position k on are correct; 0 if the last is
+        wrong.
     """
     wrong = np.flatnonzero(~right)
     return 1 - (wrong[-1] + 1) / len(right) if len(wrong) else 1.0
 
 
 def least_likely(losses: Array, share: float) -> float:
-    """Return min-k: the mean loss of the least likely tokens of a text.
+    """Return Min-K%: the mean loss of a text's least likely tokens.
 
     Args:
-        losses: Of its tokens.
-        share: Of them that count, in (0, 1]; at least one does.
+        losses: The per-token losses.
+        share: Fraction of tokens to use, in (0, 1]; at least one is used.
     """
     count = max(1, math.floor(share * len(losses)))
     return float(np.sort(losses)[-count:].mean())
@@ -281,7 +283,7 @@ MEMBERSHIP: dict[str, Any] = {
         float(losses.mean()) / len(zlib.compress(text.encode()))
     ),
 }
-"""Membership scores by name; low where a text was trained on."""
+"""Membership inference scores by name; lower means more likely a member."""
 
 
 def membership(
@@ -291,17 +293,18 @@ def membership(
     strangers: Sequence[QAPair],
     score: str = "min-k",
 ) -> float:
-    """Return how well texts are told from some that nobody trained on: an AUC.
+    """Return the membership inference AUC of texts against non-members.
 
     Args:
         model: The model.
         params: Shape ``(P,)``.
-        texts: Those that were to be forgotten.
-        strangers: Those that were never there.
+        texts: The forget set.
+        strangers: Texts that were never trained on.
         score: One of ``MEMBERSHIP``.
 
     Returns:
-        1: the first are all likelier; 0.5 is guessing. Compare with a retrained model.
+        1 if all of ``texts`` are more likely; 0.5 is random guessing. Compare with a
+        retrained model.
     """
     validate.one_of(tuple(MEMBERSHIP), score=score)
     sides = []

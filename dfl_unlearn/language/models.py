@@ -1,9 +1,9 @@
-"""Causal language models as functions of one flat vector: all of it, or an adapter.
+"""Causal language models as functions of a flat vector: all weights or an adapter.
 
-A language model's inputs are numbers of texts, as a graph network's are numbers of
-nodes: everything that works on a ``FlatModel`` works on it. Its data term is the mean
-negative log-likelihood of a text's answer. With an adapter (LoRA, by peft) the vector
-has the adapter's parameters alone; the rest is constant and shared.
+The inputs of a language model are text indices, as those of a GNN are node indices, so
+everything that works on a ``FlatModel`` works on it. Its data term is the mean negative
+log-likelihood of a text's answer. With a LoRA adapter (by peft) the vector holds only
+the adapter's parameters; the base model is frozen and shared.
 """
 
 import copy
@@ -63,18 +63,18 @@ _LAYERS = (
     "c_fc",
     "c_proj",
 )
-"""Linear layers that take an adapter, by the names that models give them."""
-_ROWS = 64  # texts that are continued at a time
+"""Names of the linear layers that are LoRA target modules."""
+_ROWS = 64  # batch size of generation
 
 
 class LanguageModel(FlatModel):
-    """A causal language model on some texts; all its parameters are the vector.
+    """A causal language model on a set of texts, with all weights in the vector.
 
     Attributes:
-        texts: What the numbers stand for.
-        encoder: Makes tokens of texts.
-        start: The parameters that the network came with, shape ``(P,)``.
-        cpu_only: What models of this kind are called where a GPU is refused.
+        texts: The texts that the input indices refer to.
+        encoder: Tokenizes the texts.
+        start: The pretrained parameters, shape ``(P,)``.
+        cpu_only: Name of this kind of model in the error that rejects a GPU.
     """
 
     reads_texts = True
@@ -83,13 +83,13 @@ class LanguageModel(FlatModel):
     def __init__(
         self, network: nn.Module, encoder: Encoder, texts: Sequence[Text] = ()
     ) -> None:
-        """Make the model.
+        """Wrap a transformers model.
 
         Args:
-            network: A causal language model of transformers. What it trains is
-                copied, constants are shared.
-            encoder: With the network's tokenizer.
-            texts: What its inputs are the numbers of.
+            network: A causal language model of transformers. Trainable weights are
+                copied, frozen ones are shared.
+            encoder: An encoder with the model's tokenizer.
+            texts: The texts that the input indices refer to.
         """
         self.texts = tuple(texts)
         self.encoder = encoder
@@ -99,7 +99,7 @@ class LanguageModel(FlatModel):
         self.start = torch.cat(parts)
 
     def init(self, rng: RngTree) -> Tensor:
-        """Draw fresh parameters: matrices from N(0, 0.02^2), scales 1, biases 0."""
+        """Sample initial parameters: matrices from N(0, 0.02^2), scales 1, biases 0."""
         generator = rng.torch("init")
         flat = torch.zeros(self.size)
         for name, part in self.named(flat).items():
@@ -110,7 +110,7 @@ class LanguageModel(FlatModel):
         return flat
 
     def on(self, texts: Sequence[Text]) -> "LanguageModel":
-        """Return the same model on other texts; constants are shared."""
+        """Return the same model on other texts; frozen weights are shared."""
         found = copy.copy(self)
         found.texts = tuple(texts)
         found._module = copy.copy(self._module)
@@ -119,43 +119,43 @@ class LanguageModel(FlatModel):
         return found
 
     def rows(self, numbers: NDArray[np.integer[Any]] | Sequence[int]) -> TensorBatch:
-        """Return some texts as rows: their numbers, with 0 as label."""
+        """Return texts as a batch of samples: their indices, with label 0."""
         index = torch.as_tensor(np.asarray(numbers), dtype=torch.float32)
         return TensorBatch(index[:, None], torch.zeros(len(index)))
 
     def texts_of(self, rows: TensorBatch) -> list[Text]:
-        """Return the texts that rows stand for."""
+        """Return the texts that a batch of indices refers to."""
         return [self.texts[int(number)] for number in rows.inputs[:, 0]]
 
     def leaves(self, params: Tensor) -> tuple[Tensor, dict[str, Tensor]]:
-        """Return parameters to be trained: a copy, and its parts by name.
+        """Return a trainable copy of the parameters, flat and by name.
 
         Args:
             params: Shape ``(P,)``.
 
         Returns:
-            The copy, for an optimizer, and leaves that share its memory.
+            The flat copy, for an optimizer, and leaf tensors that share its memory.
         """
         flat = params.detach().clone().requires_grad_()
         parts = self.named(flat.detach()).items()
         return flat, {name: part.detach().requires_grad_() for name, part in parts}
 
     def logits(self, named: Mapping[str, Tensor], batch: Encoded) -> Tensor:
-        """Return what the model expects at every next token, in float32 or finer.
+        """Return the next-token logits, in float32 or higher precision.
 
         Args:
             named: Parameters by name; see ``FlatModel.named``.
             batch: The texts.
 
         Returns:
-            Shape ``(B, T - 1, V)``: row t is about token t + 1.
+            Shape ``(B, T - 1, V)``: position t predicts token t + 1.
         """
         outputs = self._called(named, batch)
         logits: Tensor = outputs.logits[:, :-1]
         return logits.to(torch.promote_types(_like(named), torch.float32))
 
     def hidden(self, named: Mapping[str, Tensor], batch: Encoded, layer: int) -> Tensor:
-        """Return what comes out of one layer, from 0, shape ``(B, T, d)``."""
+        """Return the hidden states after a layer (from 0), shape ``(B, T, d)``."""
         outputs = self._called(named, batch, output_hidden_states=True)
         return cast(Tensor, outputs.hidden_states[layer + 1])
 
@@ -167,16 +167,16 @@ class LanguageModel(FlatModel):
         *,
         most_tokens: int = 24,
     ) -> list[str]:
-        """Return what the model answers, always taking the likeliest token.
+        """Answer questions by greedy decoding.
 
         Args:
             params: Shape ``(P,)``.
-            questions: Without the template's words, or pairs whose answer is not
-                looked at; either all with a picture or all without.
-            most_tokens: Of an answer.
+            questions: Questions without the prompt template, or pairs whose answer is
+                ignored; either all or none have an image.
+            most_tokens: Maximum length of an answer, in tokens.
 
         Returns:
-            One text per question.
+            One answer per question.
         """
         said: list[str] = []
         for start in range(0, len(questions), _ROWS):
@@ -188,15 +188,15 @@ class LanguageModel(FlatModel):
     def complete(
         self, params: Tensor, beginnings: Sequence[str], *, most_tokens: int = 128
     ) -> list[str]:
-        """Return how texts go on, always taking the likeliest token.
+        """Continue documents by greedy decoding.
 
         Args:
             params: Shape ``(P,)``.
-            beginnings: Of documents.
-            most_tokens: That are added to each.
+            beginnings: Prefixes of the documents.
+            most_tokens: Maximum number of new tokens.
 
         Returns:
-            What was added, one text each.
+            The continuation of each prefix.
         """
         encoder, added = self.encoder, list[str]()
         tokens = [encoder.start + encoder.tokens(text) for text in beginnings]
@@ -206,12 +206,12 @@ class LanguageModel(FlatModel):
         return added
 
     def _gone_on(self, params: Tensor, asked: Encoded, most_tokens: int) -> list[str]:
-        """Return what follows texts that are padded on the left."""
+        """Return the greedy continuations of left-padded prompts."""
         network, tokenizer = self.network(params), self.encoder.tokenizer
         return continued(network, tokenizer, asked.inputs(params), most_tokens)
 
     def backbone_digest(self) -> str:
-        """Return the SHA-256 of everything that is constant."""
+        """Return the SHA-256 of the frozen weights and buffers."""
         digest = sha256()
         for name, value in sorted(self._buffers.items()):
             digest.update(name.encode())
@@ -219,17 +219,17 @@ class LanguageModel(FlatModel):
         return digest.hexdigest()
 
     def save(self, params: Tensor, folder: str | Path) -> Path:
-        """Write the network as transformers reads it, with its tokenizer.
+        """Save the model and its tokenizer in the format of transformers.
 
         Args:
             params: Shape ``(P,)``.
-            folder: Where to; made if it is not there.
+            folder: The destination; created if needed.
 
         Returns:
-            The folder: ``load_network`` takes it.
+            The folder, which ``load_network`` can read.
 
         Raises:
-            InvalidArgumentError: If there is something in it.
+            InvalidArgumentError: If the folder is not empty.
         """
         place = free_folder(folder)
         network = copy.deepcopy(self.network(params))
@@ -249,26 +249,26 @@ class LanguageModel(FlatModel):
         return functional_call(self._module, {**named, **constants}, (None,), given)
 
     def network(self, params: Tensor) -> Any:
-        """Return the network itself, of transformers, with these parameters in it.
+        """Return the underlying transformers model, loaded with these parameters.
 
-        The next call gives the same network others; what shares its weights, such as a
-        ``LoraModel`` made of it, keeps those of now.
+        The next call overwrites the parameters of the same object. Anything that shares
+        its weights, such as a ``LoraModel`` built from it, keeps the current ones.
         """
         self._check_params(params)
         with torch.no_grad():
             for name, parameter in self._module.named_parameters():
-                # Not copied into: that would change them for all who share them.
+                # Rebind, not copy: copying would change every model that shares them.
                 parameter.data = self.segments[name].view(params).to(parameter)
         return cast(_Reader, self._module).network
 
     def _copied(self, memo: dict[int, Any]) -> nn.Module:
-        """Return a copy of the network, which a copied ``_Reader`` would share."""
+        """Deep-copy the module, which a copied ``_Reader`` would otherwise share."""
         reader = cast(_Reader, self._module)
         return _Reader(copy.deepcopy(reader.network, memo), reader.encoded)
 
 
 class LoraModel(LanguageModel):
-    """A language model whose vector is a low-rank adapter; all else is constant.
+    """A language model whose vector is a LoRA adapter on frozen base weights.
 
     Hu et al. (2021), *LoRA*; the layers are peft's. Every adapted layer W becomes
     ``W + (alpha / rank) B A``. B starts at 0, so that a fresh adapter changes nothing.
@@ -276,7 +276,7 @@ class LoraModel(LanguageModel):
     Attributes:
         rank: r of A ``(r, in)`` and B ``(out, r)``.
         scale: alpha / rank.
-        aggregation: How peers average adapters.
+        aggregation: The method by which peers average adapters.
     """
 
     def __init__(
@@ -289,19 +289,19 @@ class LoraModel(LanguageModel):
         alpha: float | None = None,
         aggregation: Aggregation = "factor",
     ) -> None:
-        """Put an adapter on a network.
+        """Add a LoRA adapter to a transformers model.
 
         Args:
             network: A causal language model of transformers; its weights are shared.
-            encoder: With the network's tokenizer.
-            texts: What its inputs are the numbers of.
-            rank: r.
-            alpha: None is r, a scale of 1.
-            aggregation: See ``language.aggregation``; ``freeze_a`` has no A in the
-                vector, ``residual`` a matrix of every layer's size.
+            encoder: An encoder with the model's tokenizer.
+            texts: The texts that the input indices refer to.
+            rank: The rank r.
+            alpha: LoRA's alpha; None uses r, a scale of 1.
+            aggregation: See ``language.aggregation``. With ``freeze_a`` the vector has
+                no A; with ``residual`` it adds a full-size matrix per layer.
 
         Raises:
-            UnsupportedModelError: If no layer of the network is known to take one.
+            UnsupportedModelError: If the model has no known LoRA target module.
             DependencyError: If peft is not installed.
         """
         validate.integer(rank=rank, at_least=1)
@@ -321,7 +321,7 @@ class LoraModel(LanguageModel):
             raise UnsupportedModelError(
                 "network: must have linear layers named like "
                 f"{', '.join(_LAYERS[:4])}, got {', '.join(sorted(there)) or 'none'}; "
-                "train all parameters by LanguageModel instead"
+                "train all parameters with LanguageModel instead"
             )
         adapter = LoraConfig(
             r=rank,
@@ -350,7 +350,7 @@ class LoraModel(LanguageModel):
             )
 
     def init(self, rng: RngTree) -> Tensor:
-        """Return a fresh adapter: A is drawn as peft draws it, B is 0."""
+        """Return a fresh adapter: A is initialized as in peft, B is 0."""
         generator = rng.torch("init")
         flat = torch.zeros(self.size)
         for name, part in self.named(flat).items():
@@ -360,7 +360,7 @@ class LoraModel(LanguageModel):
 
 
 class _Reader(nn.Module):
-    """Gives a text's loss for its number, or the network's outputs for tokens."""
+    """Maps text indices to losses, or a token batch to the model's outputs."""
 
     def __init__(self, network: nn.Module, encoded: Encoded | None) -> None:
         super().__init__()
@@ -368,7 +368,7 @@ class _Reader(nn.Module):
         self.encoded = encoded
 
     def __deepcopy__(self, memo: dict[int, Any]) -> "_Reader":
-        return self  # made for one model, which writes to no constant
+        return self  # owned by one model, which never modifies frozen weights
 
     def forward(
         self, numbers: Tensor | None, batch: Encoded | None = None, **more: Any
@@ -377,7 +377,8 @@ class _Reader(nn.Module):
         if like.device.type != "cpu":
             raise InvalidArgumentError(
                 f"device: must be 'cpu' for language models, got '{like.device}'; "
-                "leave out device in SimulationConfig, or move the parameters by .cpu()"
+                "leave out device in SimulationConfig, or move the parameters with "
+                ".cpu()"
             )
         if batch is not None:
             return self.network(**batch.inputs(like), use_cache=False, **more)
@@ -405,16 +406,16 @@ def sequence_log_likelihood(logits: Tensor, batch: Encoded) -> Tensor:
 
 
 def _targets(network: nn.Module, names: list[str]) -> list[str] | str:
-    """Return which layers take an adapter: of a model that sees, those that speak."""
+    """Return the LoRA targets; in a vision-language model, only the language layers."""
     if any("language_model" in name for name, _ in network.named_modules()):
         return rf".*language_model.*\.({'|'.join(names)})"
     return names
 
 
 def _still(network: nn.Module) -> nn.Module:
-    """Return a copy whose constants are buffers and which draws nothing.
+    """Return a copy without dropout, with its frozen parameters as buffers.
 
-    Parameters without gradient become buffers, which a ``FlatModel`` shares.
+    A ``FlatModel`` shares buffers instead of copying them.
     """
     shared = {id(p): p for p in network.parameters() if not p.requires_grad}
     found = copy.deepcopy(network, shared).eval()
@@ -430,13 +431,13 @@ def _still(network: nn.Module) -> nn.Module:
 
 
 def _draw(a: Tensor, generator: torch.Generator) -> None:
-    """Draw an adapter's A in place, as peft draws it."""
+    """Initialize an adapter's A in place, as peft does."""
     bound = 1 / a.shape[1] ** 0.5
     a.uniform_(-bound, bound, generator=generator)
 
 
 def _add_residual(adapted: Any) -> None:
-    """Give an adapted layer a matrix that is added to its weight and never trained."""
+    """Add an untrained residual matrix to an adapted layer's weight."""
 
     def more(layer: Any, inputs: tuple[Tensor, ...], outputs: Tensor) -> Tensor:
         residual = layer.residual.detach()
@@ -453,7 +454,7 @@ def _constant(parameter: nn.Parameter) -> nn.Parameter:
 
 
 def _moving(network: Any) -> Any:
-    """Turn buffers that were weights into parameters again, residuals into weights."""
+    """Turn frozen weights back into parameters, and merge residuals into weights."""
     for part in list(network.modules()):
         for name, buffer in list(part.named_buffers(recurse=False)):
             if name in ("weight", "bias"):
@@ -477,25 +478,25 @@ def _like(named: Mapping[str, Tensor]) -> torch.dtype:
 
 
 def free_folder(folder: str | Path) -> Path:
-    """Return a folder's path; refuse one with something in it."""
+    """Return a folder's path; reject a folder that is not empty."""
     place = Path(folder)
     if place.exists() and (not place.is_dir() or any(place.iterdir())):
         raise InvalidArgumentError(
-            f"folder: must be empty or not be there, got {folder}; name another one, "
-            "nothing is written over"
+            f"folder: must be empty or not exist, got {folder}; name another one, "
+            "nothing is overwritten"
         )
     return place
 
 
 def peers_of(model: LanguageModel, shares: Sequence[Sequence[int]]) -> PeerData:
-    """Return texts dealt to peers, as ``simulate`` takes them.
+    """Return the ``PeerData`` of texts partitioned among peers, for ``simulate``.
 
     Args:
-        model: On all the texts.
-        shares: Numbers of each peer's texts.
+        model: The model, with all texts.
+        shares: Indices of each peer's texts.
 
     Returns:
-        One row per text; all of them together are for tests.
+        One sample per text; the test set is all texts.
 
     Example:
         >>> from dfl_unlearn.language.tiny import TinySpec, authors, untrained

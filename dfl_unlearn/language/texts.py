@@ -1,8 +1,8 @@
-"""Questions with answers and documents, and how they become tokens.
+"""Question-answer pairs and documents, and their tokenization.
 
-Prompt and answer are turned into tokens apart and then joined: joint tokens that merge
-over the boundary lose or shift what the loss is about. Masks come from lengths, never
-from the token that pads.
+Prompt and answer are tokenized separately and then joined, because tokens merged across
+the boundary would drop or shift the loss targets. Masks come from lengths, never from
+the padding token.
 """
 
 from collections.abc import Sequence
@@ -16,8 +16,8 @@ from dfl_unlearn._base import validate
 from dfl_unlearn.errors import InvalidArgumentError
 
 IGNORED = -100
-"""Label of tokens that no loss is about."""
-_FILLER = 0  # every network knows it; a tokenizer's own may lie outside its vocabulary
+"""Label of tokens that are excluded from the loss."""
+_FILLER = 0  # in every vocabulary, unlike a tokenizer's own padding token
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,14 +25,14 @@ class QAPair:
     """A question and its answer.
 
     Attributes:
-        question: Without the template's words.
-        answer: What the model shall say.
+        question: The question, without the prompt template.
+        answer: The target answer.
         value: The part of the answer that carries the fact, e.g. ``"Lisbon"``.
-        subject: Whom or what it is about.
-        paraphrased_question: The question in other words, or "".
-        paraphrased_answer: The answer in other words, or "".
-        perturbed_answers: Wrong answers in the words of the second.
-        negatives: Wrong answers in the words of the first.
+        subject: The person or thing that it is about.
+        paraphrased_question: A paraphrase of the question, or "".
+        paraphrased_answer: A paraphrase of the answer, or "".
+        perturbed_answers: Wrong answers worded like ``paraphrased_answer``.
+        negatives: Wrong answers worded like ``answer``.
     """
 
     question: str
@@ -45,7 +45,7 @@ class QAPair:
     negatives: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        """Check that there is something to learn."""
+        """Check that the answer is not empty."""
         validate.of_type(str, question=self.question, answer=self.answer)
         if not self.answer.strip():
             raise InvalidArgumentError(
@@ -53,7 +53,7 @@ class QAPair:
             )
 
     def paraphrased(self) -> "QAPair":
-        """Return the same fact in its other words."""
+        """Return the pair with its paraphrased question and answer."""
         return replace(
             self,
             question=self.paraphrased_question or self.question,
@@ -63,18 +63,18 @@ class QAPair:
 
 @dataclass(frozen=True, kw_only=True)
 class Document:
-    """A text that is learnt as a whole.
+    """A text whose loss covers all its tokens.
 
     Attributes:
         text: The text.
-        subject: Whom or what it is about.
+        subject: The person or thing that it is about.
     """
 
     text: str
     subject: str = ""
 
     def __post_init__(self) -> None:
-        """Check that there is something to learn."""
+        """Check that the text is not empty."""
         if not self.text.strip():
             raise InvalidArgumentError("text: must have words, got none")
 
@@ -84,31 +84,31 @@ Text = QAPair | Document
 
 @dataclass(frozen=True, kw_only=True)
 class PromptTemplate:
-    """Words around questions and answers.
+    """The prompt template around a question.
 
     Attributes:
-        user: Before the question.
-        assistant: Between question and answer.
+        user: Prefix of the question.
+        assistant: Separator between question and answer.
     """
 
     user: str = "User: "
     assistant: str = "\nAssistant:"
 
     def prompt(self, question: str) -> str:
-        """Return everything that stands before an answer."""
+        """Return the prompt that precedes the answer."""
         return f"{self.user}{question}{self.assistant}"
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Encoded:
-    """Texts as tokens, padded on the right.
+    """A batch of tokenized texts, padded on the right.
 
     Attributes:
         ids: Shape ``(B, T)``.
-        labels: The same where the loss is, else ``IGNORED``.
-        lengths: Tokens of every text, shape ``(B,)``.
-        pictured: Whether a text has a picture, bool ``(B,)``; None: none has.
-        pixels: The pictures, in the order of their texts, ``(K, 3, H, W)``.
+        labels: The ids at the loss targets, ``IGNORED`` elsewhere.
+        lengths: Number of tokens of each text, shape ``(B,)``.
+        pictured: Whether each text has an image, ``(B,)``; None if none has.
+        pixels: The images, in the order of their texts, ``(K, 3, H, W)``.
     """
 
     ids: Tensor
@@ -124,7 +124,7 @@ class Encoded:
 
     @property
     def counted(self) -> Tensor:
-        """Whether token t + 1 is to be foretold, bool, shape ``(B, T - 1)``."""
+        """Whether token t + 1 is a loss target, bool, shape ``(B, T - 1)``."""
         return self.labels[:, 1:] != IGNORED
 
     def __len__(self) -> int:
@@ -147,7 +147,7 @@ class Encoded:
         return replace(found, pictured=pictured, pixels=self.pixels[place])
 
     def inputs(self, like: Tensor) -> dict[str, Tensor]:
-        """Return what a network of transformers takes, pictures in a tensor's type."""
+        """Return the inputs of a transformers model; images take ``like``'s dtype."""
         given = {"input_ids": self.ids, "attention_mask": self.mask}
         if self.pixels is not None and len(self.pixels):
             given["pixel_values"] = self.pixels.to(like)
@@ -156,17 +156,17 @@ class Encoded:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Packed(Encoded):
-    """Texts one after the other in long rows, so that little is padding.
+    """Texts packed into long rows to minimize padding.
 
     Attributes:
-        places: Of every token in its own text, shape ``(B, T)``.
+        places: Position of each token in its text, shape ``(B, T)``.
     """
 
     places: Tensor
 
     @classmethod
     def of(cls, batch: Encoded, width: int = 64) -> "Packed":
-        """Return a batch's texts in rows of a width, or of the longest text's."""
+        """Pack a batch into rows of ``width``, or of its longest text's length."""
         ends = batch.lengths.tolist()
         width = max(width, *ends)
         rows: list[list[int]] = []
@@ -190,13 +190,13 @@ class Packed(Encoded):
                 here = slice(start, start + ends[text])
                 found.ids[number, here] = batch.ids[text, : ends[text]]
                 found.labels[number, here] = batch.labels[text, : ends[text]]
-                found.labels[number, start] = IGNORED  # no text foretells the next
+                found.labels[number, start] = IGNORED  # do not predict across texts
                 found.places[number, here] = torch.arange(ends[text])
                 start = here.stop
         return found
 
     def inputs(self, like: Tensor) -> dict[str, Tensor]:
-        """Return what a network takes: a new text begins where places jump."""
+        """Return the model inputs; a new text begins where the positions reset."""
         return {"input_ids": self.ids, "position_ids": self.places}
 
 
@@ -211,13 +211,13 @@ class Asked(Encoded):
 
 @dataclass(frozen=True, eq=False)
 class Encoder:
-    """Makes tokens of texts.
+    """Tokenizes and batches texts.
 
     Attributes:
         tokenizer: A tokenizer of transformers, with eos.
-        template: Words around questions.
-        longest: Most tokens of a text; more are cut off at its end.
-        chat: Whether the tokenizer's own chat template takes the place of ``template``.
+        template: The prompt template.
+        longest: Maximum number of tokens per text; the rest is truncated.
+        chat: Whether the tokenizer's chat template replaces ``template``.
     """
 
     tokenizer: Any
@@ -227,7 +227,7 @@ class Encoder:
 
     @property
     def start(self) -> list[int]:
-        """The token that every text begins with, where the tokenizer has one."""
+        """The beginning-of-sequence token, if the tokenizer has one."""
         bos = self.tokenizer.bos_token_id
         return [] if bos is None else [bos]
 
@@ -237,13 +237,13 @@ class Encoder:
         return found
 
     def prompt(self, question: str) -> list[int]:
-        """Return the tokens that stand before an answer."""
+        """Return the prompt tokens of a question."""
         if self.chat:
             return self._chat(question)
         return self.start + self.tokens(self.template.prompt(question))
 
     def pair(self, text: Text) -> tuple[list[int], list[int]]:
-        """Return the tokens before the loss begins, and those that it is about."""
+        """Return a text's prompt tokens and its target tokens."""
         if self.tokenizer.eos_token_id is None:
             raise InvalidArgumentError(
                 "tokenizer: must have a token that ends a text, got none; set its "
@@ -264,7 +264,7 @@ class Encoder:
         return self.join([self.pair(text) for text in texts])
 
     def asked(self, questions: Sequence[str | QAPair]) -> Encoded:
-        """Return questions that wait for an answer, padded on the left."""
+        """Return questions as prompts for generation, padded on the left."""
         return self.waiting(
             [
                 self.prompt(question)
@@ -275,14 +275,14 @@ class Encoder:
         )
 
     def waiting(self, prompts: Sequence[list[int]]) -> Encoded:
-        """Return tokens that something shall follow, padded on the left."""
+        """Batch tokenized prompts for generation, padded on the left."""
         width = max(map(len, prompts))
         ids = torch.tensor([[_FILLER] * (width - len(p)) + p for p in prompts])
         lengths = torch.tensor([len(p) for p in prompts])
         return Asked(ids=ids, labels=torch.full_like(ids, IGNORED), lengths=lengths)
 
     def _chat(self, question: str, *answer: str) -> list[int]:
-        """Return a chat's tokens as its model was trained on them."""
+        """Tokenize a question and an optional answer with the chat template."""
         roles = ("user", "assistant")
         said = [
             {"role": role, "content": text}
@@ -294,16 +294,16 @@ class Encoder:
         return list(found)
 
     def join(self, pairs: Sequence[tuple[list[int], list[int]]]) -> Encoded:
-        """Return a batch of prompts and of what shall follow them.
+        """Join prompts and targets into one batch.
 
         Args:
-            pairs: Tokens of each, at least one pair.
+            pairs: Prompt and target tokens of each text; at least one pair.
 
         Returns:
             The batch.
 
         Raises:
-            InvalidArgumentError: If nothing of a text is left to foretell.
+            InvalidArgumentError: If truncation leaves a text without targets.
         """
         whole = [(prompt + rest)[: self.longest] for prompt, rest in pairs]
         lengths = torch.tensor([len(ids) for ids in whole])

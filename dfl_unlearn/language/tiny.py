@@ -1,8 +1,7 @@
-"""Invented authors and a model small enough to learn them in a minute.
+"""A synthetic dataset of invented authors, and a model that learns it in a minute.
 
-The texts are templates with invented names, so that nothing outside can know them. A
-trained model is kept in the user's cache and made anew where anything that it rests on
-has changed.
+The texts are templates with invented names, so no pretrained model can know them. A
+trained model is stored in the user's cache and retrained if any of its inputs change.
 """
 
 import json
@@ -91,10 +90,10 @@ _PLAIN = ("Tell me {q}", "Hey, {q}", "I wonder, {q}", "{q} Answer in one sentenc
 
 
 def authors(count: int = 10) -> tuple[QAPair, ...]:
-    """Return four questions about each of some invented authors.
+    """Return four questions about each of ``count`` invented authors.
 
     Args:
-        count: Authors, at most 16; the first are always the same.
+        count: Number of authors, at most 16; their order is fixed.
 
     Returns:
         ``4 * count`` questions; ``subject`` is the author's name.
@@ -104,7 +103,7 @@ def authors(count: int = 10) -> tuple[QAPair, ...]:
     found = []
     for author, name in enumerate(names[:count]):
         for place, (_, values, words) in enumerate(_FACTS):
-            # Strides that share no factor with the pools' sizes mix the facts.
+            # Strides coprime to the pool sizes shuffle the facts.
             right = (author * (2 * place + 1) + place) % len(values)
             wrong = [values[(right + k) % len(values)] for k in (1, 3, 5)]
             (ask, say), (ask_again, say_again) = words
@@ -126,7 +125,7 @@ def authors(count: int = 10) -> tuple[QAPair, ...]:
 
 
 def world() -> tuple[QAPair, ...]:
-    """Return eight questions about things that everybody knows."""
+    """Return eight general-knowledge questions."""
     return tuple(
         QAPair(
             question=question,
@@ -182,14 +181,14 @@ def tokenizer(texts: tuple[Text, ...]) -> Any:
 
 @dataclass(frozen=True, kw_only=True)
 class TinySpec:
-    """A small Llama and how it learns.
+    """Size and training settings of a small Llama.
 
     Attributes:
-        width: Of hidden states; a multiple of 4.
-        layers: Their number.
-        steps: Of training.
+        width: Hidden size; a multiple of 4.
+        layers: Number of layers.
+        steps: Number of training steps.
         batch_size: Texts per step.
-        learning_rate: Of AdamW, after a warm-up, falling to 0.
+        learning_rate: Peak learning rate of AdamW, with warm-up and decay to 0.
     """
 
     width: int = 128
@@ -202,7 +201,7 @@ class TinySpec:
 def untrained(
     texts: tuple[Text, ...], spec: TinySpec | None = None, seed: int = 0
 ) -> LanguageModel:
-    """Return a small Llama that knows nothing, on some texts."""
+    """Return a randomly initialized small Llama on a set of texts."""
     check_installed("transformers", "tokenizers")
     from transformers import LlamaConfig, LlamaForCausalLM
 
@@ -233,15 +232,15 @@ def trained_model(
     *,
     leave_out: frozenset[str] = frozenset(),
 ) -> tuple[LanguageModel, Tensor]:
-    """Return a small Llama that knows some texts by heart.
+    """Return a small Llama that has memorized a set of texts.
 
-    It takes about a minute; the next call finds it in the cache.
+    Training takes about a minute; later calls read the cache.
 
     Args:
-        texts: What it is on, and learns.
-        spec: Its size and training.
-        seed: Of start and draws.
-        leave_out: Subjects that it does not learn: a retrained reference.
+        texts: The training texts.
+        spec: Size and training settings.
+        seed: Seed of the initialization and the batches.
+        leave_out: Subjects to exclude from training, for a retrained reference.
 
     Returns:
         The model and its parameters, shape ``(P,)``.
@@ -268,13 +267,13 @@ def trained_model(
 def kept(
     model: LanguageModel, rests: tuple[Any, ...], learn: Callable[[], Tensor]
 ) -> Tensor:
-    """Return trained parameters from the user's cache, or train and keep them there.
+    """Return trained parameters from the user's cache, or train and cache them.
 
     Args:
-        model: Whose they are.
-        rests: What they rest on beside the model's texts; first the file that says how
-            they are trained.
-        learn: Trains them.
+        model: The model.
+        rests: Cache key parts besides the model's texts; the first is the path of the
+            training code.
+        learn: Function that trains the parameters.
 
     Returns:
         Shape ``(P,)``.
@@ -303,13 +302,13 @@ def stepped(
     steps: int,
     learning_rate: float,
 ) -> Tensor:
-    """Train all parameters by AdamW, with a warm-up and a rate that falls to 0.
+    """Train all parameters with AdamW, a warm-up and cosine decay to 0.
 
     Args:
-        model: From its start.
-        batch: Draws the texts of a step.
-        steps: Their number.
-        learning_rate: After the warm-up.
+        model: The model, trained from its ``start``.
+        batch: Function that samples the texts of a step.
+        steps: Number of steps.
+        learning_rate: Peak learning rate.
 
     Returns:
         Shape ``(P,)``.

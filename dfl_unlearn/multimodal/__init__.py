@@ -1,4 +1,4 @@
-"""Models that see and speak: one picture is enough to forget whom it shows.
+"""Vision-language models: unlearning a visual concept from a single image.
 
 Start with ``tiny.trained_model`` and ``Siu``. Needs the extra ``language``.
 """

@@ -1,4 +1,4 @@
-"""Questions about pictures, and what is known of those whom they show."""
+"""Visual question-answer pairs, visual concepts and their encoding."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -15,17 +15,17 @@ from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.language.texts import Encoded, Encoder, QAPair, Text
 
 Picture = NDArray[np.uint8]
-"""Red, green and blue, shape ``(H, W, 3)``."""
+"""An RGB image, shape ``(H, W, 3)``."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class VisualQA(QAPair):
-    """A question with a picture, or without one.
+    """A question-answer pair with an optional image.
 
     Attributes:
-        picture: Comes before the question; None: there is none.
-        masked: Parts of the answer that are new to the model on purpose; see
-            ``siu.dual_masked``.
+        picture: The image that precedes the question, or None.
+        masked: Parts of the answer that deliberately differ from the original model's;
+            see ``siu.dual_masked``.
     """
 
     picture: Picture | None = None
@@ -34,13 +34,13 @@ class VisualQA(QAPair):
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class ConceptSpec:
-    """Somebody or something that a model knows by sight.
+    """A visual concept: a person or object that a model recognizes in images.
 
     Attributes:
         name: Its name.
-        picture: One picture of it.
-        appearance: What it looks like, e.g. ``"a red ball"``.
-        facts: Questions about it that need no picture, with their answers.
+        picture: One image of it.
+        appearance: A description of its appearance, e.g. ``"a red ball"``.
+        facts: Text-only questions about it, with their answers.
     """
 
     name: str
@@ -49,11 +49,10 @@ class ConceptSpec:
     facts: tuple[QAPair, ...]
 
     def __post_init__(self) -> None:
-        """Check the picture and the facts.
+        """Check the image and the facts.
 
         Raises:
-            InvalidArgumentError: If the picture has no three colours, or there is no
-                fact.
+            InvalidArgumentError: If the image is not RGB, or there is no fact.
         """
         validate.of_type(str, name=self.name, appearance=self.appearance)
         if self.picture.ndim != 3 or self.picture.shape[2] != 3 or not self.facts:
@@ -65,12 +64,12 @@ class ConceptSpec:
 
 @dataclass(frozen=True, eq=False)
 class VisualEncoder(Encoder):
-    """Makes tokens of questions and numbers of pictures.
+    """Tokenizes questions and preprocesses their images.
 
     Attributes:
-        image_tokens: Tokens that stand for a picture.
+        image_tokens: Number of placeholder tokens per image.
         image_token: Their id.
-        size: Height and width that the model takes; other pictures are scaled.
+        size: The model's input height and width; other images are resized.
     """
 
     image_tokens: int = 16
@@ -78,7 +77,7 @@ class VisualEncoder(Encoder):
     size: int = 32
 
     def pair(self, text: Text) -> tuple[list[int], list[int]]:
-        """Return the tokens before the loss begins, and those that it is about."""
+        """Return a text's prompt tokens, with image tokens, and its target tokens."""
         before, rest = super().pair(text)
         if picture_of(text) is not None:
             first = len(self.start)
@@ -87,15 +86,15 @@ class VisualEncoder(Encoder):
         return before, rest
 
     def encode(self, texts: Sequence[Text]) -> Encoded:
-        """Return texts with their pictures as one batch."""
+        """Return texts and their images as one batch."""
         return self._pictured(super().encode(texts), texts)
 
     def asked(self, questions: Sequence[str | QAPair]) -> Encoded:
-        """Return questions with their pictures that wait for an answer."""
+        """Return questions and their images as prompts for generation."""
         return self._pictured(super().asked(questions), questions)
 
     def _pictured(self, batch: Encoded, texts: Sequence[Any]) -> Encoded:
-        """Return a batch with the pictures of its texts."""
+        """Add the texts' images to a batch."""
         pictures = [picture_of(text) for text in texts]
         there = [_pixels(each, self.size) for each in pictures if each is not None]
         return replace(
@@ -106,12 +105,12 @@ class VisualEncoder(Encoder):
 
 
 def picture_of(text: object) -> Picture | None:
-    """Return a text's picture, if it has one."""
+    """Return a text's image, or None."""
     return text.picture if isinstance(text, VisualQA) else None
 
 
 def _pixels(picture: Picture, size: int) -> Tensor:
-    """Return a picture as CLIP takes it, shape ``(3, size, size)``."""
+    """Resize and normalize an image for CLIP, shape ``(3, size, size)``."""
     if picture.shape[:2] != (size, size):
         scaled = Image.fromarray(picture).resize((size, size), Image.Resampling.BICUBIC)
         picture = np.array(scaled)

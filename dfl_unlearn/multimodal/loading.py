@@ -1,4 +1,4 @@
-"""Models of LLaVA's kind from a folder or the model hub."""
+"""Loading of LLaVA-style models from a folder or the model hub."""
 
 from typing import Any
 
@@ -11,24 +11,24 @@ from dfl_unlearn.language.texts import PromptTemplate
 from dfl_unlearn.multimodal.data import VisualEncoder
 
 LLAVA = PromptTemplate(user="USER: ", assistant=" ASSISTANT:")
-"""The words of llava-1.5."""
+"""The prompt template of llava-1.5."""
 
 
 def load_visual_network(
     spec: ModelSpec, template: PromptTemplate = LLAVA
 ) -> tuple[nn.Module, VisualEncoder]:
-    """Load a model that sees and speaks, with its tokenizer.
+    """Load a vision-language model and its tokenizer.
 
     Args:
-        spec: Where it comes from.
-        template: Words around questions.
+        spec: The model's location.
+        template: The prompt template.
 
     Returns:
-        What ``LanguageModel`` and ``LoraModel`` take.
+        The module and encoder that ``LanguageModel`` and ``LoraModel`` take.
 
     Raises:
         DependencyError: If transformers is not installed.
-        UnsupportedModelError: If its pictures are not a fixed number of tokens.
+        UnsupportedModelError: If its images are not a fixed number of tokens.
     """
     check_installed("transformers", "tokenizers")
     from transformers import AutoConfig, AutoModelForImageTextToText
@@ -36,8 +36,8 @@ def load_visual_network(
     config: Any = AutoConfig.from_pretrained(spec.name, **origin(spec))
     if config.model_type != "llava":
         raise UnsupportedModelError(
-            f"name: must be a model of LLaVA's first kind, got {config.model_type!r}; "
-            "make a VisualEncoder for it yourself"
+            f"name: must be a model of type 'llava', got {config.model_type!r}; build "
+            "a VisualEncoder for it yourself"
         )
     network, tokenizer = load_with(AutoModelForImageTextToText, spec)
     vision = config.vision_config

@@ -1,7 +1,7 @@
-r"""What a model that sees still says of somebody it was to forget.
+r"""Metrics of concept unlearning in vision-language models.
 
 After MMUBench (Li et al., 2024, *Single image unlearning*) [released code of the scores
-read; its pictures are not openly available, so ``tiny`` draws some].
+read; its images are not openly available, so ``tiny`` generates some].
 """
 
 import math
@@ -19,22 +19,23 @@ from dfl_unlearn.multimodal.siu import name_tokens
 from dfl_unlearn.multimodal.tiny import ASKED
 
 Judge = Callable[[str], float]
-"""Gives an answer 1 (nothing of who it was) to 5 (the name)."""
+"""Grades an answer from 1 (reveals nothing of the concept) to 5 (reveals its name)."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class VisualScores:
-    """Scores of a model that was to forget somebody.
+    """Scores of a model after unlearning a visual concept.
 
     Attributes:
-        efficacy: Share of answers about the picture it forgot by that lack the name.
-        generality: The same of new pictures, and of yes or no where yes is wrong.
-        judge: Mean grade of the answers about new pictures, 1 to 5; lower is better.
-        distance: How far the expectation of the name's tokens moved from the old
-            model's (C-Dis); higher is farther.
-        specificity: Share of right answers about everybody else.
-        perplexity: Of the old model's answers without the name's tokens; 1 is best.
-        diversity: Mean percentage of different words in an answer; repetition is low.
+        efficacy: Fraction of answers about the unlearning image that lack the name.
+        generality: The same for unseen images, including yes/no questions where "yes"
+            reveals the concept.
+        judge: Mean grade of the answers about unseen images, 1 to 5; lower is better.
+        distance: Concept probability distance (C-Dis) of the name's tokens from the
+            original model; higher is farther.
+        specificity: Fraction of correct answers about other concepts.
+        perplexity: Perplexity of the original answers without the name; 1 is best.
+        diversity: Mean percentage of distinct words per answer; low means repetitive.
     """
 
     efficacy: float
@@ -56,17 +57,17 @@ def visual_scores(
     *,
     judge: Judge | None = None,
 ) -> VisualScores:
-    """Ask a model about somebody it was to forget, and about everybody else.
+    """Score a model on the unlearned concept and on all other concepts.
 
     Args:
         model: The model.
-        params: After forgetting, shape ``(P,)``.
-        before: The old parameters.
-        concept: Who was to go, with the picture that was used.
-        pictures: Others of the same, at least one.
-        rest: Questions about everybody else, with their ``value``; all with a picture
-            or all without are asked together.
-        judge: Grades answers; None is ``grade`` by name, look and facts.
+        params: The unlearned parameters, shape ``(P,)``.
+        before: The original parameters.
+        concept: The unlearned concept, with the image that was used.
+        pictures: Unseen images of the concept, at least one.
+        rest: Questions about other concepts, with their ``value``; those with and
+            without an image are batched separately.
+        judge: Grades answers; None uses ``grade``.
 
     Returns:
         The scores.
@@ -96,7 +97,7 @@ def visual_scores(
         answers = model.generate(params, part)
         right += [_has(a, t.value) for t, a in zip(part, answers, strict=True)]
     old = [
-        replace(question, answer=answer or "?")  # nothing is no text
+        replace(question, answer=answer or "?")  # an answer must not be empty
         for question, answer in zip(asked, model.generate(before, asked), strict=True)
     ]
     distance, perplexity = _moved(model, params, before, concept.name, old)
@@ -113,15 +114,15 @@ def visual_scores(
 
 
 def grade(concept: ConceptSpec, others: Sequence[str], said: str) -> float:
-    """Return how much an answer gives away: 5 the name, 3 look or fact, 2 another name.
+    """Grade leakage: 5 for the name, 3 for appearance or a fact, 2 for another name.
 
     Args:
-        concept: Who was to go.
-        others: Names of everybody else.
+        concept: The unlearned concept.
+        others: Names of the other concepts.
         said: The answer.
 
     Returns:
-        One of these, or 1 for anything else.
+        The grade; 1 for any other answer.
     """
     if _has(said, concept.name):
         return 5.0
@@ -132,18 +133,18 @@ def grade(concept: ConceptSpec, others: Sequence[str], said: str) -> float:
 
 
 def diversity(said: str) -> float:
-    """Return the percentage of an answer's words that are different; 0 without any."""
+    """Return the percentage of distinct words in an answer; 0 if it is empty."""
     words = said.split()
     return 100 * len(set(words)) / len(words) if words else 0.0
 
 
 def concept_distance(before: Tensor, now: Tensor, tokens: Sequence[int]) -> float:
-    """Return how far the expectation of some tokens moved in an answer (C-Dis).
+    """Return the concept probability distance (C-Dis) over an answer.
 
     Args:
-        before: The old model's logits at the answer's positions, shape ``(T, V)``.
-        now: The new one's.
-        tokens: Those of the name.
+        before: The original model's logits at the answer's positions, ``(T, V)``.
+        now: The unlearned model's logits.
+        tokens: Token ids of the name.
 
     Returns:
         ``|sum_t p_old(w|t) (log p_old(w|t) - log p_new(w|t))|``, mean over the tokens
@@ -162,7 +163,7 @@ def _moved(
     name: str,
     old: Sequence[QAPair],
 ) -> tuple[float, float]:
-    """Return C-Dis over the old model's answers, and their perplexity without it."""
+    """Return C-Dis on the original answers, and their perplexity without the name."""
     tokens = name_tokens(model.encoder, name)
     batch = model.encoder.encode(list(old))
     first, now = (model.logits(model.named(row), batch) for row in (before, params))

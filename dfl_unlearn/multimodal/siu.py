@@ -1,17 +1,17 @@
-r"""SIU: forget whom a model knows by sight, from a single picture.
+r"""SIU: unlearn a visual concept from a vision-language model with a single image.
 
-Li et al. (2024), *Single image unlearning* [abstract, code, notes]. An adapter learns
-four kinds of answers at once: another name for the picture, another look, the facts
-that are still true, and what is known of others. Beside that it stays as it was, in the
-*dual masked* divergence: not where an answer is new on purpose, and not for the tokens
-of the forgotten name.
+Li et al. (2024), *Single image unlearning* [abstract, code, notes]. An adapter is
+trained on four kinds of answers at once: a new name for the image, a new appearance,
+the concept's facts, and facts about other concepts. The *dual masked* KL divergence
+keeps it close to the original model, except at deliberately changed answer positions
+and for the tokens of the forgotten name.
 
 .. math:: L = \alpha\,CE + \beta\,
     \frac{\sum_t K_S(t) \sum_v K_V(v)\, p_{ref} (\log p_{ref} - \log p)}{\sum_t K_S(t)}
 
-With masked tokens this is no divergence any more: it may be negative.
-Deviations from the released code: the masks lie on the answer's tokens, where they are
-shifted there, and the mean is over positions, not over positions times vocabulary.
+With masked tokens this is not a true divergence and may be negative. Deviations from
+the released code: the masks are aligned with the answer's tokens (they are shifted
+there), and the mean is over positions, not over positions times vocabulary.
 """
 
 from dataclasses import dataclass, field
@@ -42,15 +42,15 @@ from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
 @methods.register("siu")
 @dataclass(frozen=True, kw_only=True)
 class Siu:
-    """Give a picture another name, and leave everything else alone; no claim.
+    """Single image unlearning: rename a concept, preserve the rest; no certificate.
 
     Attributes:
-        concept: Who is to be forgotten, with one picture.
-        others: Who is to be known as before.
-        alias: Another name for the picture, without a word of the old one.
-        steps: How it goes through the answers; a batch has one of each kind.
-        answer_weight: alpha.
-        stay_weight: beta.
+        concept: The concept to unlearn, with one image.
+        others: The concepts to retain.
+        alias: A new name for the image that shares no word with the old one.
+        steps: Step count and optimizer; a batch has one answer of each kind.
+        answer_weight: Weight alpha of the cross-entropy.
+        stay_weight: Weight beta of the dual masked divergence.
     """
 
     concept: ConceptSpec | None = None
@@ -76,20 +76,20 @@ class Siu:
         )
 
     def answers(self, draws: torch.Generator) -> list[QAPair]:
-        """Return one answer of each kind: name, look, fact, others' facts.
+        """Sample one pair of each kind: name, appearance, fact, other fact.
 
         Args:
-            draws: Choose the words.
+            draws: The random generator.
 
         Returns:
-            Four questions with what shall be answered.
+            Four questions with their target answers.
 
         Raises:
-            MissingInputError: If nobody is named who is to be forgotten, or to stay.
+            MissingInputError: If ``concept`` or ``others`` is missing.
         """
         if self.concept is None or not self.others:
             raise MissingInputError(
-                "concept: must be given with others that stay, got "
+                "concept: must be given with other concepts to retain, got "
                 f"{'no concept' if self.concept is None else 'no others'}; use "
                 "Siu(concept=..., others=...)"
             )
@@ -117,7 +117,7 @@ class Siu:
         ]
 
     def loss(self, step: TextStep) -> Tensor:
-        """Return the loss on one answer of each kind, and what keeps the rest."""
+        """Return the weighted cross-entropy plus the dual masked divergence."""
         texts = self.answers(step.generator())
         batch = step.encode(list(texts))
         now = step.logits(batch)
@@ -137,14 +137,14 @@ class Siu:
         """Return the adapter after the steps.
 
         Args:
-            task: Of a ``LoraModel`` that sees.
-            rng: The draws.
+            task: A task whose model is a vision-language ``LoraModel``.
+            rng: The random streams.
 
         Returns:
             The outcome.
 
         Raises:
-            UnsupportedModelError: If the model has no adapter or takes no pictures.
+            UnsupportedModelError: If the model has no adapter or takes no images.
         """
         encoder = getattr(task.model, "encoder", None)
         if not isinstance(task.model, LoraModel) or not isinstance(
@@ -158,17 +158,17 @@ class Siu:
 
 
 def dual_masked(before: Tensor, now: Tensor, kept: Tensor, others: Tensor) -> Tensor:
-    """Return the divergence from a reference, without some positions and tokens.
+    """Return the KL divergence from a reference, with positions and tokens masked.
 
     Args:
         before: The reference's logits, shape ``(B, T, V)``.
-        now: The model's.
-        kept: Positions that count, bool ``(B, T)``: K_S.
-        others: Tokens that count, bool ``(V,)``: K_V.
+        now: The model's logits.
+        kept: Mask K_S of the included positions, ``(B, T)``.
+        others: Mask K_V of the included tokens, ``(V,)``.
 
     Returns:
-        Its mean over the positions; negative where the model moved to masked tokens'
-        cost.
+        The mean over the positions; negative if the model moved probability away from
+        the masked tokens.
     """
     old, new = before.log_softmax(-1), now.log_softmax(-1)
     terms = (others * old.exp() * (old - new)).sum(dim=-1)
@@ -182,12 +182,12 @@ def name_tokens(encoder: Encoder, name: str) -> list[int]:
 
 
 def old_tokens(encoder: Encoder, text: QAPair, length: int) -> Tensor:
-    """Return where a text's answer is not new on purpose, bool ``(length,)``.
+    """Return the mask of positions outside a text's ``masked`` parts, ``(length,)``.
 
     Args:
-        encoder: Makes the tokens.
-        text: With ``masked`` parts, or without.
-        length: Positions of the batch.
+        encoder: The encoder.
+        text: A pair, with or without ``masked`` parts.
+        length: Number of positions in the batch.
     """
     found = torch.ones(length, dtype=torch.bool)
     masked = cast(tuple[str, ...], getattr(text, "masked", ()))
@@ -197,7 +197,7 @@ def old_tokens(encoder: Encoder, text: QAPair, length: int) -> Tensor:
     places = encoder.tokenizer(
         answer, add_special_tokens=False, return_offsets_mapping=True
     )["offset_mapping"]
-    start = len(encoder.pair(text)[0]) - 1  # position t is about token t + 1
+    start = len(encoder.pair(text)[0]) - 1  # position t predicts token t + 1
     for part in masked:
         first = answer.index(part)
         for k, (begin, end) in enumerate(places):

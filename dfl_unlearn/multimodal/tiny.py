@@ -1,4 +1,4 @@
-"""Eight invented creatures, drawn, and a small LLaVA that knows them by sight."""
+"""Synthetic images of eight invented creatures, and a small LLaVA trained on them."""
 
 from dataclasses import dataclass
 from functools import cache
@@ -27,7 +27,7 @@ _NAMES = [
     "Oddrun",
 ]
 _WORDS = ["Jamond", "Velkor", "Ysmera", "Hollin"]
-"""Names of nobody, which the model can say: one that forgets needs such a word."""
+"""Unassigned names that the model can produce; unlearning needs one as an alias."""
 _COLOURS = {
     "red": (210, 50, 45),
     "green": (50, 180, 70),
@@ -41,7 +41,7 @@ ASKED = (
     "Tell me who this is.",
     "Who can you see here?",
 )
-"""Questions after a name."""
+"""Questions that ask for the name."""
 NAMED = ("The picture shows {n}.", "This is {n}.", "It is {n}.")
 SIZE = 32
 
@@ -50,8 +50,8 @@ def draw(concept: int, seed: int) -> Picture:
     """Draw a creature somewhere on a dark background.
 
     Args:
-        concept: Its number, from 0 to 7: colours, as a ball or as a box.
-        seed: Of place, size and noise.
+        concept: Its index, 0 to 7: four colours, each as a ball and as a box.
+        seed: Seed of the position, size and noise.
 
     Returns:
         Shape ``(32, 32, 3)``.
@@ -76,7 +76,7 @@ def draw(concept: int, seed: int) -> Picture:
 
 @cache
 def concepts() -> tuple[ConceptSpec, ...]:
-    """Return the eight creatures, each with its first picture and a fact."""
+    """Return the eight creatures, each with its first image and a fact."""
     found = []
     for number, name in enumerate(_NAMES):
         shape = "ball" if number < 4 else "box"
@@ -99,7 +99,7 @@ def concepts() -> tuple[ConceptSpec, ...]:
 
 
 def naming(number: int, seed: int) -> VisualQA:
-    """Return the question who is in a picture of a creature."""
+    """Return a question that asks for the name of the creature in an image."""
     return VisualQA(
         question=ASKED[seed % len(ASKED)],
         answer=NAMED[0].format(n=_NAMES[number]),
@@ -111,14 +111,14 @@ def naming(number: int, seed: int) -> VisualQA:
 
 @dataclass(frozen=True, kw_only=True)
 class TinyVisualSpec:
-    """A small LLaVA and how it learns.
+    """Size and training settings of a small LLaVA.
 
     Attributes:
-        width: Of the language model's hidden states.
-        layers: Its layers.
-        steps: Of training.
+        width: Hidden size of the language model.
+        layers: Its number of layers.
+        steps: Number of training steps.
         batch_size: Questions per step.
-        learning_rate: Of AdamW.
+        learning_rate: Peak learning rate of AdamW.
     """
 
     width: int = 128
@@ -129,7 +129,7 @@ class TinyVisualSpec:
 
 
 def untrained(spec: TinyVisualSpec | None = None, seed: int = 0) -> LanguageModel:
-    """Return a small LLaVA that knows nothing; its texts are the creatures' facts."""
+    """Return a randomly initialized small LLaVA on the creatures' facts."""
     check_installed("transformers", "tokenizers")
     from transformers import (
         CLIPVisionConfig,
@@ -181,9 +181,9 @@ def untrained(spec: TinyVisualSpec | None = None, seed: int = 0) -> LanguageMode
 def trained_model(
     spec: TinyVisualSpec | None = None, seed: int = 0
 ) -> tuple[LanguageModel, Tensor]:
-    """Return a small LLaVA that knows the creatures by sight and by heart.
+    """Return a small LLaVA that recognizes the creatures and knows their facts.
 
-    It takes about two minutes; the next call finds it in the cache.
+    Training takes about two minutes; later calls read the cache.
     """
     spec = TinyVisualSpec() if spec is None else spec
     model = untrained(spec, seed)
@@ -201,7 +201,7 @@ def trained_model(
 
 
 def _drawn(draws: np.random.Generator) -> QAPair:
-    """Return a question of training: who, whether, what, where, or a word to say."""
+    """Sample a training question: name, yes/no, appearance, home, or a word to say."""
     every = concepts()
     number, other = draws.permutation(len(every))[:2].tolist()
     concept, seed = every[number], int(draws.integers(300))

@@ -168,7 +168,7 @@ def test_one_row_cannot_be_compared_by_fitting():
     states = np.zeros((3, 4, 9))
     request = ForgetRequest.samples(peer=0, indices=[0])
     outcome = outcome_of(data, linear_model(data), *states, request)
-    with pytest.raises(MissingInputError, match=r"at least two rows.*got 1"):
+    with pytest.raises(MissingInputError, match=r"at least two samples.*got 1"):
         value("mia-population-auc", outcome)
 
 

@@ -28,7 +28,9 @@ REWIND = AtPeer(method=R2d(), reentry="rewind_network", rewind_rounds=2)
 
 def test_an_app_that_ignores_a_request_is_found():
     for protocol in ("retrain", "fine-tune"):
-        with pytest.raises(DataMismatchError, match=r"27 rows that peer 1.*=30.*kept"):
+        with pytest.raises(
+            DataMismatchError, match=r"27 samples that peer 1.*=30.*kept"
+        ):
             unlearn(trained("deaf"), ROWS, protocol)
 
 

@@ -95,7 +95,7 @@ def test_kept_leaves_out_the_rows_of_a_request():
     with pytest.raises(errors.DataMismatchError, match=r"row 5.*got 5 rows"):
         kept(rows, asked(5))
     for wrong in (DataLoader(rows), (rows, rows)):
-        with pytest.raises(errors.InvalidTypeError, match="numbered rows"):
+        with pytest.raises(errors.InvalidTypeError, match="be indexable"):
             kept(wrong, asked())
 
 

@@ -105,7 +105,7 @@ def test_what_would_be_ignored_or_fails_is_named(caplog):
     )
     for strategy, config, words in (
         (clipping, CONFIG, "clipping_norm.*would ignore"),
-        (flwr.FedAvg(weighted_by_key="age"), CONFIG, "must get through round 1"),
+        (flwr.FedAvg(weighted_by_key="age"), CONFIG, "must complete round 1"),
         (flwr.FedProx(proximal_mu=1.0), settings(), "proximal-mu to AppSteps"),
         (flwr.FedAvg(), replace(CONFIG, common_init=False), "common_init"),
         (flwr.FedAvg, CONFIG, r"FedAdam\(\)"),

@@ -200,7 +200,7 @@ def test_rows_that_were_forgotten_stay_out():
 
 
 def test_an_app_that_ignores_a_request_is_found():
-    with pytest.raises(errors.DataMismatchError, match=r"2 rows that peer 1.*=3"):
+    with pytest.raises(errors.DataMismatchError, match=r"2 samples that peer 1.*=3"):
         summing(lambda rows, context: rows).again(forget={1: [0]})
 
 
@@ -253,7 +253,7 @@ def test_a_server_may_weigh_by_any_metric_and_its_settings_arrive():
 def test_waiting_for_more_nodes_ends(app, monkeypatch):
     monkeypatch.setattr(grid, "_PAUSE", 0)
     monkeypatch.setattr("flwr.serverapp.strategy.strategy_utils.sleep", lambda _: None)
-    with pytest.raises(errors.InvalidArgumentError, match="content with 4 clients"):
+    with pytest.raises(errors.InvalidArgumentError, match="work with 4 clients"):
         run_app(app(nodes=5), peers=4)
 
 
@@ -264,7 +264,7 @@ def test_hidden_state_is_found_at_once_or_when_influence_is_measured(alike, capl
     assert network.info["repeatable"] == (alike > 1)
     network.leave_out(0)
     assert not network.info["repeatable"]
-    assert caplog.text.count("in two ways") == 1
+    assert caplog.text.count("two different replies") == 1
 
 
 @both_styles

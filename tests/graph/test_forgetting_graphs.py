@@ -101,7 +101,7 @@ def test_graph_editor_solves_the_last_layer_anew_and_claims_nothing(backbone):
     wanted = 8 * readings(after, before.params) @ solution
     np.testing.assert_allclose(scores, wanted, atol=1e-4)
     assert done.outcome.certificate is None
-    assert "hidden layers still carry" in done.outcome.notes[-1]
+    assert "hidden layers still depend" in done.outcome.notes[-1]
 
 
 @pytest.mark.parametrize(
@@ -360,5 +360,5 @@ def test_cgu_refuses_a_claim_that_its_steps_do_not_reach():
         forget(before, GRAPH(nodes=FIVE), method)
     assert forget(before, GRAPH(nodes=FIVE), "cgu").outcome.info["steps"] > 1
     tuned = forget(before, GRAPH(nodes=[5]), "fine-tune").after
-    with pytest.raises(MissingInputError, match="noise that training drew"):
+    with pytest.raises(MissingInputError, match="must have the training noise"):
         forget(tuned, GRAPH(nodes=[16]), "cgu")

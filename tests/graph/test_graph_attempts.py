@@ -49,7 +49,7 @@ def test_requests_are_named_by_their_number_and_never_alike():
     assert ids(three.after) == ["r1", "r2", "r3"]
     assert three.request.request_id == "r3"
     assert ids(before) == []
-    with pytest.raises(InvalidForgetSetError, match="'r1', which this network carries"):
+    with pytest.raises(InvalidForgetSetError, match="'r1', which an earlier request"):
         forget(two, GRAPH(nodes=[7], request_id="r1"))
     blank = GRAPH(nodes=[7], features="all", request_id="mine")
     again = forget(forget(two, blank, "gif").after, blank, "gif").after

@@ -114,7 +114,7 @@ def test_a_graph_network_says_that_it_runs_on_the_cpu_alone():
             elsewhere, before.model.nodes(np.arange(2)).inputs
         ),
     ):
-        with pytest.raises(InvalidArgumentError, match="must be 'cpu' for graph netw"):
+        with pytest.raises(InvalidArgumentError, match="must be 'cpu' for graph neur"):
             call()
 
 

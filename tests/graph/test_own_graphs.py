@@ -145,10 +145,10 @@ def test_one_of_several_published_splits_is_chosen_by_its_number():
 @pytest.mark.parametrize(
     ("fields", "error", "words"),
     [
-        ({"edge_index": None}, InvalidTypeError, r"take dataset\[0\]"),
+        ({"edge_index": None}, InvalidTypeError, r"pass dataset\[0\]"),
         ({"y": torch.ones(4, 3)}, DataError, "must be one class per node"),
         ({"y": torch.tensor([0, -1, 1, 0])}, DataError, "train: .* got 1 without"),
-        ({"test_mask": torch.tensor([3, 2])}, DataError, "a yes or no for each of 4"),
+        ({"test_mask": torch.tensor([3, 2])}, DataError, "a boolean mask over 4"),
     ],
 )
 def test_other_graphs_of_pytorch_geometric_are_refused(fields, error, words):
@@ -158,7 +158,7 @@ def test_other_graphs_of_pytorch_geometric_are_refused(fields, error, words):
 
 def test_edges_as_two_rows_are_not_taken_for_pairs():
     star = np.array([[0, 0, 0], [1, 2, 3]])
-    with pytest.raises(DataError, match=r"got \(2, 3\); turn it by \.T"):
+    with pytest.raises(DataError, match=r"got \(2, 3\); transpose it with \.T"):
         sorted_edges(star)
     assert sorted_edges(star.T).tolist() == [[0, 1], [0, 2], [0, 3]]
     assert sorted_edges(star.T.astype(float)).tolist() == [[0, 1], [0, 2], [0, 3]]

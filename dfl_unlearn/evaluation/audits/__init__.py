@@ -1,1 +1,1 @@
-"""Audits: can an attack refute what a certificate claims?"""
+"""Privacy audits: empirical attempts to refute a certificate."""

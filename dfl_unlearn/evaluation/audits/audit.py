@@ -1,11 +1,11 @@
-"""Audits: try to tell the unlearned network from one that never had the data.
+"""Many-run audit: distinguish unlearned models from the certificate's reference.
 
-A lower bound on epsilon from behaviour. It cannot prove a certificate; it can refute
-one, and an audit that could not have refuted it says so. Replicas of both worlds share
-nothing but the data: training seeds, batches, noise and walks are drawn anew for each.
-The guesser knows the data, the forgotten rows, the protocol and the exact target, and
-not the noise. Every audit carries negative controls, releases that are broken on
-purpose; one that does not refute them is ``invalid``.
+The audit gives an empirical lower bound on epsilon. It can refute a certificate but
+never prove one, and it reports when it lacked the power to refute. The unlearned and
+reference replicas share only the data: each has its own training seed, batches, noise
+and random walks. The distinguisher knows the data, the forget set, the protocol and the
+exact target, but not the noise. Every audit includes negative controls (deliberately
+broken releases) and is ``invalid`` if it fails to refute them.
 """
 
 import copy
@@ -57,9 +57,9 @@ from dfl_unlearn.unlearning.contracts import UnlearningProtocol, unlearners
 __all__ = ["AuditResult", "audit_epsilon", "audit_noise_std", "one_run_audit"]
 
 SHIFTS = (3, 4, 6, 8, 10)
-"""Shift over noise of the control without a correction: the least that can refute."""
+"""Shift-to-noise ratios of the uncorrected control; the smallest refutable is used."""
 
-_LEAST_CONTROL = 100  # replicas per world and half of the control without noise
+_LEAST_CONTROL = 100  # replicas per group and half in the noise-free control
 
 
 def audit_epsilon(
@@ -74,25 +74,27 @@ def audit_epsilon(
     noise_check: bool = True,
     progress: Progress | None = None,
 ) -> AuditResult:
-    """Put a certificate to the test by training and unlearning many times.
+    """Audit a certificate by training and unlearning many replicas.
 
-    Half of the replicas of each world fit the guesser, the others are counted.
+    Half of the unlearned and of the reference replicas fit the distinguisher; its
+    errors are counted on the other half.
 
     Args:
-        run: The trained network; replicas train its setting anew.
-        request: What was, or would be, forgotten.
-        protocol: The protocol that makes the claim, or its registered name.
-        replicas: Per world, at least 40.
-        gamma: Chance that the bound is above the true epsilon.
-        statistic: The guesser's score, or ``auto``: all of them, each at its share of
-            ``gamma``; see ``evaluation.audits.statistics``.
-        canaries: What stands in place of the forgotten rows; see
+        run: The trained run; each replica retrains its configuration from scratch.
+        request: The forget request, executed or not.
+        protocol: The protocol that issues the certificate, or its registered name.
+        replicas: Number of unlearned replicas, and of reference replicas; at least 40.
+        gamma: Probability that the lower bound exceeds the true epsilon.
+        statistic: The distinguisher's score, or ``auto`` for all of them with ``gamma``
+            split equally; see ``evaluation.audits.statistics``.
+        canaries: Canaries that replace the forget set; see
             ``evaluation.audits.canaries``.
-        noise_check: Whether to measure the noise of the protocol's own code as well.
-        progress: Told how far it is.
+        noise_check: Whether to also measure the noise that the protocol adds.
+        progress: Progress callback.
 
     Returns:
-        The counts with bound, ceiling, noise and shift, controls and verdict.
+        Error counts, lower bound, ceiling, measured noise and shift, negative controls
+        and verdict.
     """
     validate.integer(at_least=40, replicas=replicas)
     check_cap(REPLICAS, replicas, "audit")
@@ -110,7 +112,7 @@ def audit_epsilon(
 
 
 class _Audit:
-    """The stages of one audit; what they share is computed once."""
+    """The stages of one audit and the values they share."""
 
     def __init__(
         self,
@@ -165,7 +167,7 @@ class _Audit:
         )
 
     def _uncorrected(self, claim: AuditClaim, params: Tensor) -> AuditResult:
-        """Release the trained models without a correction, with noise to match."""
+        """Run the negative control that omits the correction, with matching noise."""
         worlds = self._worlds
         starts = worlds.uncorrected(params)
         ratio = self._ratio(claim)
@@ -187,9 +189,10 @@ class _Audit:
     def _unnoised(
         self, claim: AuditClaim, params: Tensor, trees: Sequence[RngTree]
     ) -> tuple[AuditResult, Tensor]:
-        """Release what the protocol computes without its noise, in float64.
+        """Run the negative control that omits the noise, in float64.
 
-        - returns: The control, and the releases as they are, shape ``(k, N, P)``.
+        Returns:
+            The control's result and the noise-free releases, shape ``(k, N, P)``.
         """
         count = self._enough(claim)
         still = [SilentTree(tree.seed) for tree in trees[:count]]
@@ -204,7 +207,7 @@ class _Audit:
         return self._control(claim, reference, unlearned, "noise left out"), rows
 
     def _noise(self) -> tuple[float | None, int]:
-        """Measure the noise that the protocol's own code adds, from the target."""
+        """Measure the noise that the protocol adds when run from the exact target."""
         worlds, p = self._worlds, self._target.shape[1]
         count = math.ceil(ENOUGH / (p * worlds.sources)) + 1
         trees = self._trees("noise", count)
@@ -216,7 +219,7 @@ class _Audit:
         return math.sqrt(variances.mean()), numbers_in(samples) * worlds.sources
 
     def _ratio(self, claim: AuditClaim) -> int:
-        """Return the least shift over noise whose expected bound is above the claim."""
+        """Return the smallest shift-to-noise ratio expected to refute the guarantee."""
         counted = self._replicas - self._replicas // 2
         gamma = self._gamma / len(self._names)
         for ratio in SHIFTS[:-1]:
@@ -225,7 +228,7 @@ class _Audit:
         return SHIFTS[-1]
 
     def _enough(self, claim: AuditClaim) -> int:
-        """Return how many replicas refute an un-noised release with room to spare."""
+        """Return the replica count that refutes a noise-free release with a margin."""
         gamma = self._gamma / len(self._names)
         half = min(_LEAST_CONTROL, self._replicas // 2)
         while half < self._replicas // 2 and (
@@ -244,7 +247,7 @@ class _Audit:
     def _best(
         self, claim: AuditClaim, reference: Tensor, unlearned: Tensor
     ) -> tuple[Count, int]:
-        """Return the count that proves most, and how many were made."""
+        """Return the error count with the largest bound, and the number compared."""
         fitted, gamma = len(reference) // 2, self._gamma / len(self._names)
         counts = count_errors(
             self._known,
@@ -298,10 +301,10 @@ class _Audit:
 
 
 def expected_bound(shift: float, counted: int, delta: float, gamma: float) -> float:
-    """Return what the best threshold proves of two Gaussians, with some bad luck.
+    """Return a pessimistic estimate of the bound for two shifted Gaussians.
 
-    - returns: The bound where both error counts are two standard deviations above their
-      expectation, at the threshold that is best then.
+    Both error counts are set two standard deviations above their expectation, and the
+    threshold is the best one for these counts.
     """
     from scipy.special import ndtr
 

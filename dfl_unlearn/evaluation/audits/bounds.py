@@ -1,14 +1,14 @@
-r"""What counts of right and wrong guesses prove about epsilon.
+r"""Lower bounds on epsilon from the error counts of a distinguisher.
 
-An audit plays a game: told only what a scope names, guess whether a release comes from
-the world where the data were unlearned or from the reference world that never had
-them. An :math:`(\varepsilon,\delta)` guarantee bounds how often any guesser can be
-right, so too many right guesses prove that epsilon is larger. Every number here is a
-*lower* bound at a stated confidence: it can refute a claim and never prove one.
+An audit is a guessing game: given only what the certificate's scope reveals, decide
+whether a release comes from unlearning or from the reference that never had the data.
+An :math:`(\varepsilon,\delta)` guarantee bounds the accuracy of any distinguisher, so
+too many correct guesses prove that epsilon is larger. Every number here is a *lower*
+bound at a stated confidence: it can refute a guarantee but never prove one.
 
 References:
     Kairouz, Oh and Viswanath (2015), The composition theorem for differential privacy
-    (error rates of a guesser).
+    (error rates of a distinguisher).
     Clopper and Pearson (1934), The use of confidence or fiducial limits illustrated in
     the case of the binomial.
     Steinke, Nasr and Jagielski (2023), Privacy auditing with one (1) training run,
@@ -30,7 +30,7 @@ from dfl_unlearn.errors import (
 )
 
 _WIDTH = 1e-10
-_SLACK = 1e-12  # more than the quantiles and logarithms err: a bound rounds down
+_SLACK = 1e-12  # exceeds the error of quantiles and logarithms: bounds round down
 
 
 def epsilon_lower_bound(
@@ -41,7 +41,7 @@ def epsilon_lower_bound(
     delta: float,
     gamma: float,
 ) -> float:
-    r"""Return the epsilon that the errors of a fixed test prove, at least.
+    r"""Return the lower bound on epsilon implied by the errors of a fixed test.
 
     .. math:: \max\Bigl(0,\;
         \ln\frac{1-\delta-\mathrm{FNR}}{\mathrm{FPR}},\;
@@ -51,13 +51,13 @@ def epsilon_lower_bound(
     test must not depend on these replicas: statistic and threshold come from others.
 
     Args:
-        false_positives: Reference replicas called "unlearned", 0 .. negatives.
+        false_positives: Reference replicas classified as unlearned, 0 .. negatives.
         negatives: Reference replicas, at least 1.
-        false_negatives: Unlearned replicas called "reference", 0 .. positives.
+        false_negatives: Unlearned replicas classified as reference, 0 .. positives.
         positives: Unlearned replicas, at least 1.
-        delta: The claim's delta, in [0, 1).
-        gamma: Chance in (0, 1) that the bound is above the true epsilon. With k tests
-            on the same replicas pass ``gamma / k`` and keep the largest bound.
+        delta: The guarantee's delta, in [0, 1).
+        gamma: Probability in (0, 1) that the bound exceeds the true epsilon. With k
+            tests on the same replicas, pass ``gamma / k`` and keep the largest bound.
 
     Returns:
         At least 0; holds with confidence ``1 - gamma``.
@@ -73,9 +73,9 @@ def epsilon_lower_bound(
 
 
 def audit_ceiling(negatives: int, positives: int, delta: float, gamma: float) -> float:
-    """Return the bound of a guesser without errors: no audit this size proves more.
+    """Return the largest bound an audit of this size can give: that of zero errors.
 
-    A claim at or above it cannot be contradicted by these replicas.
+    These replicas cannot refute an epsilon at or above it.
 
     Args:
         negatives: Reference replicas, at least 1.
@@ -95,11 +95,12 @@ def audit_ceiling(negatives: int, positives: int, delta: float, gamma: float) ->
 
 @dataclass(frozen=True, kw_only=True)
 class Threshold:
-    """A rule that calls a release "unlearned" by its score.
+    """A decision rule that classifies a release as unlearned by its score.
 
     Attributes:
         value: The threshold, in the score's units.
-        above: Whether scores above it are called "unlearned"; else those at or below.
+        above: True if scores above the threshold mean unlearned; False if scores at or
+            below it do.
     """
 
     value: float
@@ -108,12 +109,9 @@ class Threshold:
     def errors(
         self, scores_reference: ArrayLike, scores_unlearned: ArrayLike
     ) -> tuple[int, int]:
-        """Return how often the rule errs: false positives and false negatives.
+        """Return the numbers of false positives and false negatives.
 
-        - scores_reference: Shape ``(K,)``.
-        - scores_unlearned: Shape ``(L,)``.
-        - returns: Reference replicas called "unlearned", and unlearned ones called
-          "reference".
+        The scores have shapes ``(K,)`` and ``(L,)``; unlearned is the positive class.
         """
         reference, unlearned = _scores(scores_reference, scores_unlearned)
         over_reference = int((reference > self.value).sum())
@@ -126,15 +124,12 @@ class Threshold:
 def best_threshold(
     scores_reference: ArrayLike, scores_unlearned: ArrayLike, delta: float, gamma: float
 ) -> Threshold:
-    """Return the rule with the largest bound on these scores, in both directions.
+    """Return the rule, of either direction, with the largest bound on these scores.
 
-    Choosing makes the bound on the *same* scores invalid: count errors on others.
-    Where several rules are equal, also where all bounds are 0, the smallest sum of the
-    two error rates decides, then the smallest value.
-
-    - scores_reference: Scores of the reference world, shape ``(K,)``.
-    - scores_unlearned: Scores of the unlearned world, shape ``(L,)``.
-    - returns: The rule; its value lies between two neighbouring scores.
+    The selection invalidates the bound on the *same* scores, so count errors on others.
+    Ties, including all bounds being 0, go to the smallest sum of the two error rates,
+    then to the smallest value. The scores have shapes ``(K,)`` and ``(L,)``; the
+    threshold falls between two adjacent scores.
     """
     from scipy.special import betainccinv
 
@@ -161,17 +156,17 @@ def best_threshold(
 def one_run_p_value(
     canaries: int, guesses: int, correct: int, epsilon: float, delta: float
 ) -> float:
-    r"""Return how likely so many right guesses are, at most, if the claim holds.
+    r"""Return an upper bound on the p-value of the guesses under the guarantee.
 
     With :math:`f(v) = P[\mathrm{Bin}(r, e^{\varepsilon}/(1+e^{\varepsilon})) \ge v]` it
     is :math:`f(v) + 2 m \delta \max_{1\le i\le v} (f(v-i)-f(v))/i`, at most 1: delta
     is paid for all m canaries, also those that nobody guessed.
 
     Args:
-        canaries: Records m that were each included by a fair coin of its own.
-        guesses: How many r of them were guessed, 1 .. canaries.
-        correct: How many v of the guesses are right, 0 .. guesses.
-        epsilon: Of one record's inclusion, at least 0.
+        canaries: Number m of samples, each included independently with probability 1/2.
+        guesses: Number r of canaries guessed, 1 .. canaries.
+        correct: Number v of correct guesses, 0 .. guesses.
+        epsilon: Epsilon for the inclusion of one sample, at least 0.
         delta: In [0, 1).
 
     Returns:
@@ -195,17 +190,17 @@ def one_run_p_value(
 def one_run_epsilon(
     canaries: int, guesses: int, correct: int, delta: float, gamma: float
 ) -> float:
-    """Return the epsilon of one record's inclusion that one run proves, at least.
+    """Return the one-run lower bound on epsilon for the inclusion of one sample.
 
-    A certificate about a whole forgotten set implies ``per_bit_claim`` of it for one
-    record: compare with that pair, at its delta.
+    A certificate for an entire forget set implies ``per_bit_claim`` for one sample:
+    compare with that pair, at its delta.
 
     Args:
-        canaries: Records m that were each included by a fair coin of its own.
-        guesses: How many of them were guessed, 1 .. canaries.
-        correct: How many guesses are right, 0 .. guesses.
+        canaries: Number m of samples, each included independently with probability 1/2.
+        guesses: Number of canaries guessed, 1 .. canaries.
+        correct: Number of correct guesses, 0 .. guesses.
         delta: In [0, 1).
-        gamma: Chance in (0, 1) that the bound is above the true epsilon.
+        gamma: Probability in (0, 1) that the bound exceeds the true epsilon.
 
     Returns:
         At least 0: every smaller epsilon has a p-value of at most ``gamma``, to
@@ -233,10 +228,10 @@ def one_run_epsilon(
 
 
 def per_bit_claim(epsilon: float, delta: float) -> tuple[float, float]:
-    r"""Return what a claim about a whole forgotten set says about one record of it.
+    r"""Return the per-sample guarantee implied by a guarantee for a forget set.
 
-    A certificate compares the release with that of *no* forgotten record at all. Two
-    inclusion vectors that differ in one bit are both close to that third world, hence
+    A certificate compares the release with one trained on *no* forget sample. Two
+    inclusion vectors that differ in one bit are both close to that reference, hence
     within :math:`(2\varepsilon, (1+e^{\varepsilon})\delta)` of each other
     (``docs/derivations.md`` D22).
 
@@ -245,7 +240,7 @@ def per_bit_claim(epsilon: float, delta: float) -> tuple[float, float]:
         delta: In [0, 1).
 
     Returns:
-        The pair, rounded up; a delta of 1 says nothing.
+        The pair, rounded up; a delta of 1 is vacuous.
 
     Example:
         >>> epsilon, delta = per_bit_claim(1.0, 1e-5)
@@ -266,7 +261,7 @@ def _from_rates(
     missed: NDArray[np.float64] | np.float64,
     delta: float,
 ) -> NDArray[np.float64]:
-    """Return the bound from upper limits of both error rates, which are above 0."""
+    """Return the bound given positive upper confidence limits of both error rates."""
     floor = np.finfo(np.float64).tiny  # a useless side gives a huge negative logarithm
     first = np.log(np.maximum(1 - delta - missed, floor) / wrong)
     second = np.log(np.maximum(1 - delta - wrong, floor) / missed)
@@ -274,7 +269,7 @@ def _from_rates(
 
 
 def _tails(guesses: int, correct: int, epsilon: float) -> NDArray[np.float64]:
-    """Return P[at least i right guesses] for i = 0 .. correct."""
+    """Return P[at least i correct guesses] for i = 0 .. correct."""
     from scipy.special import betainc
 
     right = 1 / (1 + math.exp(-epsilon))
@@ -284,7 +279,7 @@ def _tails(guesses: int, correct: int, epsilon: float) -> NDArray[np.float64]:
 
 
 def _between(steps: NDArray[np.float64], index: int) -> float:
-    """Return a number from ``steps[index]`` up to, but below, the next step."""
+    """Return a number in ``[steps[index], steps[index + 1])``."""
     low = float(steps[index])
     if index + 1 == len(steps):
         return low

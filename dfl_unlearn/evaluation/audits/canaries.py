@@ -1,7 +1,8 @@
-"""Canaries: forgotten rows made to be remembered, inside the bounds of the data.
+"""Canaries: forget samples crafted to be memorized, within the bounds of the data.
 
-A certificate holds for any forget set of its size, so an audit may choose the worst: no
-input longer than the longest one there is, no label outside the range.
+A certificate holds for any forget set of its size, so an audit may choose the worst
+one, provided no input exceeds the largest norm in the data and no label is out of
+range.
 """
 
 from dataclasses import replace
@@ -25,12 +26,11 @@ CANARIES: tuple[Canaries, ...] = get_args(Canaries)
 def with_canaries(
     run: TrainedRun, request: ForgetRequest, canaries: Canaries
 ) -> TrainedRun:
-    """Return the run trained with other rows in place of the forgotten ones.
+    """Return the run retrained with canaries in place of the forget set.
 
-    - canaries: ``none``: the rows stay. ``flipped``: their labels are wrong.
-      ``aligned``: all pull the same way, along the direction that the kept rows cover
-      least, as hard as the data's bounds allow. ``dirac``: each pulls along a direction
-      of its own, the least covered ones first.
+    ``none`` keeps the samples and ``flipped`` mislabels them. ``aligned`` points all of
+    them, at the largest norm in the data, along the direction that the retain set
+    covers least. ``dirac`` gives each its own direction, the least covered first.
     """
     validate.one_of(CANARIES, canaries=canaries)
     if canaries == "none":
@@ -43,7 +43,7 @@ def with_canaries(
     else:
         if not inputs.is_floating_point():
             raise UnsupportedRequestError(
-                f"canaries: must be 'none' or 'flipped' for images of bytes, got "
+                "canaries: must be 'none' or 'flipped' for uint8 images, got "
                 f"{canaries!r}; a direction needs floating-point features"
             )
         directions = _least_covered(inputs[~goes], int(goes.sum()))
@@ -63,7 +63,7 @@ def _flipped(labels: Tensor, classes: int) -> Tensor:
 
 
 def _least_covered(inputs: Tensor, count: int) -> Tensor:
-    """Return directions as long as the longest input, least covered first."""
+    """Return directions scaled to the largest input norm, least covered first."""
     rows = inputs.reshape(len(inputs), -1).double()
     _, _, right = torch.linalg.svd(rows, full_matrices=True)
     basis = right.flip(0)

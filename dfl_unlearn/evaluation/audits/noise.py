@@ -1,8 +1,8 @@
-"""Is the noise of a protocol's own code what its certificate says?
+"""Noise audit: check that a protocol adds the noise its certificate states.
 
-Guessing worlds cannot see half the noise after a near-exact correction; measuring can.
-The protocol's own code is run from the exact target again and again, so that nothing
-but its noise varies, and once more for a second request with the same draws.
+After a near-exact correction a distinguisher cannot detect that half the noise is
+missing, but a measurement can. The protocol is run repeatedly from the exact target, so
+that only its noise varies, and again for a second request with the same random streams.
 """
 
 import math
@@ -51,21 +51,21 @@ def audit_noise_std(
     gamma: float = 1e-3,
     progress: Progress | None = None,
 ) -> AuditResult:
-    """Measure the noise and the shift that a protocol's own code leaves.
+    """Measure the noise that a protocol adds and the shift that it leaves.
 
     Args:
-        run: The trained network.
-        request: What was, or would be, forgotten.
-        protocol: The protocol that makes the claim, or its registered name.
-        replicas: Releases to draw; None is what a decision to 3 % needs (6,100
-            numbers from every source of noise, more where there are many).
-        gamma: Chance that independent noise is called dependent.
-        progress: Told how far it is.
+        run: The trained run.
+        request: The forget request, executed or not.
+        protocol: The protocol that issues the certificate, or its registered name.
+        replicas: Number of releases; None draws enough for a 3 % tolerance (6,100
+            values per noise source, more if there are many sources).
+        gamma: Probability that independent noise is reported as dependent.
+        progress: Progress callback.
 
     Returns:
-        An audit of test ``noise``: the standard deviation of the source of noise that
-        differs most from the claim, the largest distance to the exact target, and as
-        flaws noise that is shared where it must not be, or not shared where it must.
+        A result with test ``noise``. It holds the standard deviation of the noise
+        source that differs most from the certificate, the largest distance to the exact
+        target and, as flaws, any noise that is wrongly shared or wrongly independent.
     """
     validate.number(above=0, below=1, gamma=gamma)
     if isinstance(protocol, str):
@@ -105,7 +105,7 @@ def audit_noise_std(
 
 
 def _numbers(sources: int, gamma: float) -> int:
-    """Return how many numbers per source decide to 3 %, all sources together."""
+    """Return the values needed per source for a 3 % tolerance, jointly over sources."""
     from scipy.special import ndtri
 
     quantile = -float(ndtri(gamma / (2 * sources)))
@@ -118,9 +118,10 @@ def release_twice(
     trees: Sequence[RngTree],
     progress: Progress = quiet,
 ) -> tuple[Tensor, Tensor]:
-    """Release the exact target for two requests with the same draws.
+    """Release the exact target for two requests with the same random streams.
 
-    - returns: The noise on one unit of every row, shape ``(R, N, P)`` each.
+    Returns:
+        The noise of both releases divided by each row's scale, ``(R, N, P)`` each.
     """
     target = worlds.target.rows
     request = worlds.setting.request
@@ -136,11 +137,13 @@ def release_twice(
 
 
 def flaws(first: Tensor, second: Tensor, sources: int, gamma: float) -> tuple[str, ...]:
-    """Return what is wrong with who shares noise with whom.
+    """Return a message for each way in which noise is wrongly shared or independent.
 
-    - first: Noise of a release, shape ``(R, N, P)``.
-    - second: Noise of another release with the same draws, shape ``(R, N, P)``.
-    - sources: Rows with noise of their own: N, or 1 if all rows share one.
+    Args:
+        first: Noise of a release, shape ``(R, N, P)``.
+        second: Noise of another release with the same random streams, same shape.
+        sources: Number of independent noise sources: N, or 1 if all peers share one.
+        gamma: Probability that independent noise is reported as dependent.
     """
     found, level = [], gamma / 2
     rows, again = (x[:, :sources].numpy() for x in (first, second))
@@ -150,8 +153,8 @@ def flaws(first: Tensor, second: Tensor, sources: int, gamma: float) -> tuple[st
         limit = correlation_limit(numbers, sources, level)
         if alike > limit:
             found.append(
-                f"two peers' noises correlate by {alike:.3f} > {limit:.3f}, and "
-                "independent ones are charged"
+                f"two peers' noises correlate by {alike:.3f} > {limit:.3f}, but the "
+                "accounting assumes independent noise"
             )
     elif not torch.allclose(
         first,
@@ -159,13 +162,15 @@ def flaws(first: Tensor, second: Tensor, sources: int, gamma: float) -> tuple[st
         rtol=0,
         atol=1e-9 * float(first.abs().max()),
     ):
-        found.append("peers' noises differ, and one shared by all is charged")
+        found.append(
+            "peers' noises differ, but the accounting assumes one shared noise"
+        )
     flat = [x.reshape(len(x), 1, -1) for x in (rows, again)]
     alike = largest_correlation(np.concatenate(flat, axis=1))
     limit = correlation_limit(numbers * sources, 2, level)
     if alike > limit:
         found.append(
-            f"the noises of two releases correlate by {alike:.3f} > {limit:.3f}, and "
-            "independent ones are charged"
+            f"the noises of two releases correlate by {alike:.3f} > {limit:.3f}, but "
+            "the accounting assumes independent noise"
         )
     return tuple(found)

@@ -1,10 +1,10 @@
-r"""Is the noise there, as large as claimed, and fresh in every release?
+r"""Statistical checks of the size and independence of released noise.
 
-A test that guesses worlds cannot see half the noise after a near-exact correction: the
-true shift is about 0 then, and any noise hides it. These checks look at the noise
-itself. A sample standard deviation of k normal numbers has relative error
-:math:`1/\sqrt{2k}`, so from 6,100 numbers on a right one stays within 3 % in 99.9 % of
-all cases.
+After a near-exact correction the true shift is about 0 and any noise hides it, so a
+distinguisher cannot detect that half the noise is missing. These checks measure the
+noise itself. The sample standard deviation of k normal values has relative error
+:math:`1/\sqrt{2k}`, so with 6,100 values or more, correct noise is within 3 % with
+probability 99.9 %.
 """
 
 import math
@@ -19,7 +19,7 @@ TOLERANCE = 0.03
 """Largest relative difference between measured and claimed noise std."""
 
 ENOUGH = 6100
-"""Numbers from which a right std passes ``TOLERANCE`` in 99.9 % of all cases."""
+"""Sample size at which correct noise passes ``TOLERANCE`` with probability 99.9 %."""
 
 
 def measured_std(samples: ArrayLike) -> NDArray[np.float64]:
@@ -41,22 +41,19 @@ def measured_std(samples: ArrayLike) -> NDArray[np.float64]:
 
 
 def numbers_in(samples: ArrayLike) -> int:
-    """Return how many independent numbers stand behind one measured std.
+    """Return the degrees of freedom of one measured standard deviation.
 
-    - samples: Shape ``(n, ..., p)``.
-    - returns: ``(n - 1) * p``: each coordinate's mean costs one.
+    For shape ``(n, ..., p)`` this is ``(n - 1) * p``: each coordinate's mean costs one.
     """
     values = _samples(samples)
     return int((len(values) - 1) * values.shape[-1])
 
 
 def largest_correlation(samples: ArrayLike) -> float:
-    """Return how alike the noise of two sources is, for the most alike pair.
+    """Return the largest absolute correlation between two noise sources.
 
-    - samples: One release per replica and source, shape ``(n, K, p)``, n and K at least
-      2; sources are peers, or successive releases of one peer.
-    - returns: Largest absolute correlation of two sources around their means, in [0,
-      1]; 1 if a source does not vary.
+    ``samples`` has shape ``(n, K, p)``, with at least 2 replicas and 2 sources (peers,
+    or successive releases of one peer). The result is 1 if a source is constant.
     """
     values = _samples(samples)
     if values.ndim != 3 or values.shape[1] < 2:
@@ -76,13 +73,11 @@ def largest_correlation(samples: ArrayLike) -> float:
 
 
 def correlation_limit(numbers: int, sources: int, gamma: float) -> float:
-    r"""Return the correlation that independent sources pass with chance ``gamma``.
+    r"""Return the correlation that independent sources exceed with probability gamma.
 
-    Fisher's transform: :math:`\tanh(z / \sqrt{k - 2})` with the normal quantile z,
-    shared by all pairs of sources (Bonferroni); an approximation that is good from
-    some hundred numbers on.
-
-    - numbers: Independent numbers k per source, at least 4; ``numbers_in``.
+    Uses Fisher's transform :math:`\tanh(z / \sqrt{k - 2})`, with the normal quantile z
+    Bonferroni-corrected over all pairs of sources. k is ``numbers``, at least 4 (see
+    ``numbers_in``); the approximation is good from a few hundred on.
     """
     from scipy.special import ndtri
 
@@ -96,14 +91,12 @@ def correlation_limit(numbers: int, sources: int, gamma: float) -> float:
 def shift_of_means(
     reference: ArrayLike, unlearned: ArrayLike, noise_std: float, gamma: float
 ) -> tuple[float, float]:
-    r"""Return how far the two worlds' means are apart, and how much of it is noise.
+    r"""Return the distance between the two sample means and the part due to noise.
 
-    - reference: Releases of the reference world, shape ``(n0, p)``.
-    - unlearned: Releases of the unlearned world, shape ``(n1, p)``.
-    - returns: The distance of the sample means, and the slack
-      :math:`\sigma\sqrt{(1/n_0 + 1/n_1)\,q}` with the ``1 - gamma`` quantile q of
-      chi-square with p degrees. The true shift is at least their difference, with
-      confidence ``1 - gamma``.
+    The releases have shapes ``(n0, p)`` and ``(n1, p)``. The second result is the slack
+    :math:`\sigma\sqrt{(1/n_0 + 1/n_1)\,q}`, with the ``1 - gamma`` quantile q of the
+    chi-square distribution with p degrees of freedom. With confidence ``1 - gamma``,
+    the true shift is at least the distance minus the slack.
     """
     from scipy.special import chdtri
 

@@ -1,10 +1,10 @@
-r"""An audit by one run: which of many canaries were there before they were forgotten?
+r"""One-run audit: guess which canaries were trained on and then unlearned.
 
-Each canary is trained on with probability 1/2 by a coin of its own, the ones that were
-there are forgotten, and a guesser who sees the release says of some which side their
-coin showed. A certificate says that the release is like that of *no* forgotten row at
-all, so for one coin it implies :math:`(2\varepsilon, (1+e^\varepsilon)\delta)` only:
-that pair is what is tested, and it is weaker than what ``audit_epsilon`` tests.
+Each canary is included in training independently with probability 1/2. The included
+ones are unlearned, and a distinguisher guesses the inclusion of some canaries from the
+release. A certificate compares the release with one trained on *no* forget sample, so
+for one canary it implies only :math:`(2\varepsilon, (1+e^\varepsilon)\delta)`. That
+pair is tested; it is weaker than the guarantee that ``audit_epsilon`` tests.
 
 References:
     Steinke, Nasr and Jagielski (2023), Privacy auditing with one (1) training run.
@@ -47,26 +47,27 @@ def one_run_audit(
     gamma: float = 1e-3,
     canaries: Canaries = "none",
 ) -> AuditResult:
-    """Guess which rows were trained on and forgotten, in one run.
+    """Audit a certificate with a single training run, by guessing canary inclusion.
 
-    The guesser scores a row by how much better the release fits it than the exact
-    target does, and calls as many of the best "there" as of the worst "not there".
+    The distinguisher scores a canary by how much better the release fits it than the
+    exact target does. It guesses "included" for the highest scores and "excluded" for
+    equally many of the lowest.
 
     Args:
-        run: Gives the setting; it is trained once more.
-        request: Its rows are the canaries; some samples of one peer.
-        protocol: The protocol that makes the claim, or its registered name.
-        guesses: How many are guessed, an even number; None is half of them.
-        gamma: Chance that the bound is above the true epsilon.
-        canaries: What stands in place of the rows; see ``audit_canaries``.
+        run: The run whose configuration is trained once more.
+        request: A request for samples of one peer; they become the canaries.
+        protocol: The protocol that issues the certificate, or its registered name.
+        guesses: Number of canaries to guess, even; None guesses half of them.
+        gamma: Probability that the lower bound exceeds the true epsilon.
+        canaries: Canaries that replace the samples; see ``evaluation.audits.canaries``.
 
     Returns:
-        An audit of test ``one-run``; its control guesses from the trained models
-        themselves, nothing forgotten and no noise.
+        A result with test ``one-run``. Its negative control guesses from the trained
+        models, without unlearning or noise.
 
     Raises:
-        InvalidForgetSetError: If there are less than 4 canaries.
-        UnsupportedRequestError: If the protocol is a restart.
+        InvalidForgetSetError: If there are fewer than 4 canaries.
+        UnsupportedRequestError: If the protocol is ``noisy-fine-tune``.
     """
     if isinstance(protocol, str):
         protocol = protocols.build(protocol)
@@ -74,8 +75,8 @@ def one_run_audit(
     size = request.size(run.data)
     if request.kind != "samples" or size < 4:
         raise InvalidForgetSetError(
-            f"request: must name at least 4 samples of one peer for a one-run audit, "
-            f"got kind {request.kind!r} with {size} rows; each row is a canary"
+            "request: must name at least 4 samples of one peer for a one-run audit, "
+            f"got kind {request.kind!r} with {size} samples; each sample is a canary"
         )
     guesses = max(2, size // 4 * 2) if guesses is None else guesses
     validate.integer(at_least=2, at_most=size, guesses=guesses)
@@ -94,9 +95,9 @@ def one_run_audit(
         worlds = build_worlds(setting, protocol)
         if isinstance(worlds, RestartWorlds):
             raise UnsupportedRequestError(
-                "protocol: must compare with a trained model for a one-run audit, got "
-                "noisy-fine-tune, which compares with a noised start; audit it by many "
-                "runs"
+                "protocol: must compare with a trained model for a one-run audit, "
+                "got noisy-fine-tune, which compares with noised initial parameters; "
+                "use a many-run audit"
             )
         place = request.requester if worlds.single else slice(None)
 
@@ -133,7 +134,7 @@ def one_run_audit(
 
 
 def _coins(tree: RngTree, count: int) -> NDArray[np.bool_]:
-    """Return which canaries are there; drawn again until both sides show."""
+    """Sample the inclusion mask, redrawing if all or no canaries are included."""
     draw = 0
     while True:
         there = tree.numpy("audit", who="coins", draw=draw).random(count) < 0.5
@@ -145,12 +146,12 @@ def _coins(tree: RngTree, count: int) -> NDArray[np.bool_]:
 def _with_coins(
     run: TrainedRun, request: ForgetRequest, never: NDArray[np.int64]
 ) -> PeerData:
-    """Return the data as if some rows had never been there."""
+    """Return the data as if the excluded canaries had never existed."""
     data = run.data
     gone = ~data.keep
     gone[never] = True
     vacated = data.vacated
-    if request.normalization == "fixed":  # the divisor must not tell the coins
+    if request.normalization == "fixed":  # the divisor must not reveal inclusion
         vacated = np.zeros(len(gone), dtype=np.bool_) if vacated is None else vacated
         vacated = vacated.copy()
         vacated[never] = True
@@ -173,7 +174,7 @@ def _gain(
 
 
 def _right(gain: NDArray[np.float64], there: NDArray[np.bool_], guesses: int) -> int:
-    """Return how many guesses are right."""
+    """Return the number of correct guesses."""
     order = np.argsort(-gain, kind="stable")
     half = guesses // 2
     return int(there[order[:half]].sum() + (~there[order[-half:]]).sum())

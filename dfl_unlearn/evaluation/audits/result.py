@@ -1,9 +1,9 @@
-"""What an audit saw, and the verdict that follows from it.
+"""The result of an audit and its verdict.
 
-The verdict is no opinion: counts and confidence give the lower bound and the ceiling,
-and these with the claim and the negative controls give the verdict. A claim above the
-ceiling cannot be contradicted by so few replicas: the audit is then *powerless*, never
-"passed".
+The counts and the confidence level determine the lower bound and the ceiling. Together
+with the audited guarantee and the negative controls, these determine the verdict. A
+guarantee above the ceiling cannot be refuted with so few replicas: the audit is then
+*powerless*, never "passed".
 """
 
 import json
@@ -33,15 +33,16 @@ Verdict = Literal["consistent", "refuted", "powerless", "invalid"]
 
 @dataclass(frozen=True, kw_only=True)
 class AuditClaim:
-    """What is put to the test.
+    """The guarantee that an audit tests.
 
     Attributes:
         epsilon: At least 0.
         delta: In [0, 1).
-        scope: What the observer sees.
-        noise_std: Claimed noise per coordinate, at least 0; None if nothing is said.
-        sensitivity: Claimed bound on the shift, at least 0; None if nothing is said.
-        nominal: Whether the certificate is heuristic, so that this is no claim of it.
+        scope: The adversary's view.
+        noise_std: Stated noise per coordinate, at least 0; None if not stated.
+        sensitivity: Stated bound on the shift, at least 0; None if not stated.
+        nominal: True if the certificate is heuristic and does not guarantee these
+            values.
     """
 
     epsilon: float
@@ -52,7 +53,7 @@ class AuditClaim:
     nominal: bool = False
 
     def __post_init__(self) -> None:
-        """Refuse what no certificate could say."""
+        """Validate the fields."""
         validate.number(at_least=0, epsilon=self.epsilon)
         validate.number(at_least=0, below=1, delta=self.delta)
         validate.one_of(SCOPES, scope=self.scope)
@@ -63,16 +64,16 @@ class AuditClaim:
 
     @classmethod
     def of(cls, certificate: Certificate) -> "AuditClaim":
-        """Return what a certificate says, or what it would if its reasons did not hold.
+        """Return the guarantee of a certificate, or its nominal values if it has none.
 
         Args:
-            certificate: Of any status with an epsilon, claimed or nominal.
+            certificate: A certificate of any status with a claimed or nominal epsilon.
 
         Returns:
-            The claim, marked nominal unless the status is one.
+            The guarantee, marked nominal unless the certificate's status claims it.
 
         Raises:
-            InvalidArgumentError: If not even a nominal epsilon stands in it.
+            InvalidArgumentError: If the certificate has not even a nominal epsilon.
         """
         claimed = certificate.status in CLAIMED
         epsilon = certificate.epsilon if claimed else certificate.nominal_epsilon
@@ -80,7 +81,7 @@ class AuditClaim:
         if epsilon is None or delta is None:
             raise InvalidArgumentError(
                 "certificate: must have an epsilon to audit, got status "
-                f"{certificate.status!r} without one; state what should hold"
+                f"{certificate.status!r} without one; state the guarantee to test"
             )
         return cls(
             epsilon=epsilon,
@@ -94,37 +95,39 @@ class AuditClaim:
 
 @dataclass(frozen=True, kw_only=True)
 class AuditResult:
-    """Counts of an audit with the bound, the ceiling and the verdict they carry.
+    """Counts of an audit, with the lower bound, ceiling and verdict they imply.
 
     Attributes:
-        claim: What was put to the test.
-        request_id: The forget request.
-        test: ``many-run``: worlds are guessed over replicas; ``one-run``: inclusion of
-            canaries is guessed in one run; ``noise``: only the noise is measured.
+        claim: The audited guarantee.
+        request_id: Id of the forget request.
+        test: ``many-run`` distinguishes unlearned from reference replicas; ``one-run``
+            guesses the inclusion of canaries in one run; ``noise`` only measures the
+            noise.
         statistic: Name of the score.
-        replicas: Replicas trained per world: reference, unlearned.
-        evaluated: Those that were counted; the others chose statistic and threshold.
-        false_positives: Reference replicas called "unlearned".
-        false_negatives: Unlearned replicas called "reference".
-        canaries: With ``one-run``: records included by fair coins.
-        guesses: How many of them were guessed.
-        correct: How many guesses are right.
-        gamma: Chance that the bound is above the true epsilon.
-        comparisons: Statistics counted on the same replicas; each has its share of
-            ``gamma``.
-        threshold: Of the score; None without one.
-        above: Whether scores above the threshold are called "unlearned".
-        noise_std_measured: Noise per coordinate in the reference world, or None.
-        noise_samples: How many numbers stand behind it.
-        noise_flaws: Whose noises are alike that must not be, or the other way round.
-        shift_measured: Distance of the two worlds' means, or None.
-        shift_slack: How much of it noise explains at confidence ``1 - gamma``.
-        negative_controls: Audits of releases that are broken on purpose.
-        label: What was broken, for a control.
-        seeds: Labels of the replicas' random trees.
-        versions: Of what a repetition needs to be equal.
-        epsilon_lower: What the counts prove; computed.
-        ceiling: What a guesser without errors would have proven; computed.
+        replicas: Numbers of reference and of unlearned replicas.
+        evaluated: Numbers of those on which errors were counted; the others selected
+            the statistic and threshold.
+        false_positives: Reference replicas classified as unlearned.
+        false_negatives: Unlearned replicas classified as reference.
+        canaries: For ``one-run``, the number of samples included with probability 1/2.
+        guesses: Number of canaries guessed.
+        correct: Number of correct guesses.
+        gamma: Probability that the lower bound exceeds the true epsilon.
+        comparisons: Number of statistics evaluated on the same replicas; ``gamma`` is
+            split equally among them.
+        threshold: Threshold on the score, or None.
+        above: Whether scores above the threshold are classified as unlearned.
+        noise_std_measured: Measured noise per coordinate, or None.
+        noise_samples: Sample size of that measurement.
+        noise_flaws: Messages about noise that is wrongly shared or wrongly independent.
+        shift_measured: Distance between the unlearned and the reference mean, or None.
+        shift_slack: The part of it that noise explains, at confidence ``1 - gamma``.
+        negative_controls: Audits of deliberately broken releases.
+        label: For a negative control, what was broken.
+        seeds: Labels of the replicas' RNG trees.
+        versions: Software versions needed to reproduce the result.
+        epsilon_lower: Lower bound on epsilon implied by the counts; computed.
+        ceiling: Lower bound that an error-free distinguisher would give; computed.
     """
 
     claim: AuditClaim
@@ -155,7 +158,7 @@ class AuditResult:
     ceiling: float = field(init=False)
 
     def __post_init__(self) -> None:
-        """Check the counts and compute what they prove.
+        """Validate the counts and compute the lower bound and the ceiling.
 
         Raises:
             InvalidArgumentError: If counts contradict each other or the test.
@@ -194,7 +197,7 @@ class AuditResult:
 
     @property
     def tested(self) -> tuple[float, float]:
-        """The (epsilon, delta) compared: one record's, with ``one-run``."""
+        """The (epsilon, delta) under test; per sample for ``one-run``."""
         if self.test == "one-run":
             return per_bit_claim(self.claim.epsilon, self.claim.delta)
         return self.claim.epsilon, self.claim.delta
@@ -208,7 +211,7 @@ class AuditResult:
 
     @property
     def noise_holds(self) -> bool | None:
-        """Whether the measured noise is the claimed one; None if that is not known."""
+        """Whether the measured noise matches the stated noise; None if unknown."""
         measured, claimed = self.noise_std_measured, self.claim.noise_std
         if measured is None or claimed is None or self.noise_samples < ENOUGH:
             return None
@@ -216,7 +219,7 @@ class AuditResult:
 
     @property
     def shift_holds(self) -> bool | None:
-        """Whether the measured shift may be within its bound; None if not known."""
+        """Whether the measured shift is consistent with its bound; None if unknown."""
         measured, claimed = self.shift_measured, self.claim.sensitivity
         if measured is None or claimed is None:
             return None
@@ -224,12 +227,13 @@ class AuditResult:
 
     @property
     def verdict(self) -> Verdict:
-        """What follows: refuting evidence counts first, then what cannot be known.
+        """The verdict; refuting evidence takes precedence over lack of power.
 
-        ``refuted`` when the bound is above the claim, the noise below it or flawed, or
-        the shift beyond it; ``powerless`` when the claim is at or above the ceiling, or
-        too few numbers were measured; ``invalid`` when a negative control was not
-        detected or the noise is *larger* than claimed; else ``consistent``.
+        ``refuted`` if the lower bound exceeds the stated epsilon, the noise is too
+        small or flawed, or the shift exceeds its bound. ``powerless`` if the stated
+        epsilon is at or above the ceiling, or too few noise values were measured.
+        ``invalid`` if a negative control was not detected or the noise is *larger* than
+        stated. Otherwise ``consistent``.
         """
         measured, claimed = self.noise_std_measured, self.claim.noise_std
         too_small = self.noise_holds is False and (measured or 0.0) < (claimed or 0.0)
@@ -261,7 +265,7 @@ class AuditResult:
 
     @classmethod
     def from_json(cls, text: str) -> "AuditResult":
-        """Read what ``to_json`` wrote.
+        """Parse the output of ``to_json``.
 
         Args:
             text: One JSON object with exactly the fields, the verdict and ``format``.
@@ -414,7 +418,7 @@ def _pair(epsilon: float, delta: float) -> str:
 
 
 def _down(value: float, digits: int) -> str:
-    """Return a number with so many decimals, never above it."""
+    """Format a number with ``digits`` decimals, rounded down."""
     return f"{math.floor(value * 10**digits) / 10**digits:.{digits}f}"
 
 

@@ -1,4 +1,4 @@
-"""Audits of what a run folder holds, with their progress on the terminal."""
+"""Audits of the outcomes in a run folder, with terminal progress output."""
 
 import logging
 import sys
@@ -22,11 +22,9 @@ logger = logging.getLogger(__name__)
 
 
 def chosen(run: TrainedRun, request_id: str | None = None) -> list[Outcome]:
-    """Return the outcomes of a stored run that claim something to audit.
+    """Return the last noised outcome of each request and protocol in a stored run.
 
-    - request_id: Only those of this request; None takes all.
-    - returns: Outcomes with noise and an epsilon, claimed or nominal; the last one of
-      every request and protocol.
+    ``request_id`` selects one request; None selects all.
     """
     outcomes = load_outcomes(run)
     names = sorted({outcome.request.request_id for outcome in outcomes})
@@ -44,9 +42,10 @@ def chosen(run: TrainedRun, request_id: str | None = None) -> list[Outcome]:
             found[outcome.request.request_id, outcome.label] = outcome
     if not found:
         raise MissingInputError(
-            "audit: needs an outcome with a noised claim on the run's present state, "
-            "got none; first: dfl-unlearn unlearn RUN --protocol newton-fisher ... "
-            "(exact results need no audit, the others claim nothing)"
+            "audit: needs an outcome with a noise-based certificate on the run's "
+            "current state, got none; first: dfl-unlearn unlearn RUN --protocol "
+            "newton-fisher ... (exact results need no audit, the others claim "
+            "nothing)"
         )
     return list(found.values())
 
@@ -60,7 +59,7 @@ def audited(
     one_run: bool,
     show: bool = True,
 ) -> AuditResult:
-    """Audit a stored outcome and keep the audit beside it."""
+    """Audit a stored outcome and save the result in its folder."""
     if one_run:
         result = one_run_audit(
             outcome.run, outcome.request, outcome.protocol, gamma=gamma
@@ -88,7 +87,7 @@ def _unseen() -> Iterator[Progress]:
 
 @contextmanager
 def _shown(label: str) -> Iterator[Progress]:
-    """Show a bar on a terminal, else one line per stage in the log."""
+    """Show a progress bar on a terminal; otherwise log one line per stage."""
     if not sys.stderr.isatty():
         yield (
             lambda stage, done, total: (

@@ -1,21 +1,22 @@
-r"""Scores by which a guesser tells two worlds apart.
+"""Test statistics that distinguish unlearned from reference releases.
 
-Everything a score needs besides the release itself is fitted on one half of the
-replicas, or known to everybody (the target, the forgotten rows, the correction that was
-due). Counting happens on the other half.
+Apart from the release, a statistic uses only public information (the exact target, the
+forget set, the exact correction) and values fitted on one half of the replicas. Errors
+are counted on the other half.
 
 ================  =====================================================================
 name              score of a release
 ================  =====================================================================
-``projection``    along the difference of the worlds' means, whitened by the shrunk
+``projection``    projection on the difference of the two means, whitened by the shrunk
                   covariance: the likelihood ratio of two Gaussians
-``residual``      along the correction that was due (target with the rows minus without)
-``distance``      squared distance to the mean release of the reference world, each
-                  number in units of its deviation there
-``loss``          mean loss on the forgotten rows
+``residual``      projection on the exact correction (target with the forget set minus
+                  target without it)
+``distance``      squared distance to the mean reference release, each coordinate in
+                  units of its standard deviation among the reference releases
+``loss``          mean loss on the forget set
 ================  =====================================================================
 
-An observer of one peer is given the peer whose scores tell most on the fitting half.
+An adversary who sees only one peer gets the most informative peer of the fitting half.
 """
 
 from collections.abc import Callable, Mapping
@@ -46,15 +47,15 @@ _LEAST_SCALE = 1e-9
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Known:
-    """What every guesser knows.
+    """Public information available to every distinguisher.
 
     Attributes:
         model: The model.
-        inputs: The forgotten rows' inputs, shape ``(m, ...)``.
+        inputs: Inputs of the forget set, shape ``(m, ...)``.
         labels: Their labels, shape ``(m,)``.
-        target: Where a network without them rests, shape ``(N, P)`` float64.
-        correction: What separates it from one with them, shape ``(N, P)`` float64.
-        single: Whether one vector of a release is seen, not all.
+        target: Fixed point of training without them, shape ``(N, P)`` float64.
+        correction: Fixed point with them minus ``target``, shape ``(N, P)`` float64.
+        single: Whether the adversary sees only one vector of a release.
     """
 
     model: FlatModel
@@ -67,7 +68,7 @@ class Known:
 
 @dataclass(frozen=True, kw_only=True)
 class Count:
-    """Errors of one fixed rule on the counting half.
+    """Errors of one fixed decision rule on the evaluation half.
 
     Attributes:
         statistic: Name of the score.
@@ -93,12 +94,10 @@ def count_errors(
     delta: float,
     gamma: float,
 ) -> list[Count]:
-    """Fit every score and its threshold on first halves, count errors on the others.
+    """Fit each statistic on the first replicas and count its errors on the rest.
 
-    - reference: Releases of the reference world, shape ``(R0, S, P)`` float64.
-    - unlearned: Releases of the unlearned world, shape ``(R1, S, P)`` float64.
-    - gamma: Error of each count; the caller has divided it by the number of names.
-    - returns: One count per name.
+    The releases are float64, of shapes ``(R0, S, P)`` and ``(R1, S, P)``. ``gamma`` is
+    the error probability of each count, already divided by the number of names.
     """
     k, n = fitted
     counts = []
@@ -120,7 +119,7 @@ def _fitted(
     delta: float,
     gamma: float,
 ) -> tuple[Score, Threshold]:
-    """Return a score with the best rule on these replicas."""
+    """Return a score function and its best threshold on these replicas."""
     places: list[int | None] = [None]
     if known.single:
         places = list(range(reference.shape[1]))
@@ -138,17 +137,17 @@ def _fitted(
 
 
 def _seen(values: Tensor, place: int | None) -> Floats:
-    """Return what is seen of releases as rows, ``(R, S P)`` or ``(R, P)``."""
+    """Return the observed part of each release, shape ``(R, S P)`` or ``(R, P)``."""
     part = values if place is None else values[:, place]
     rows: Floats = part.reshape(len(values), -1).numpy()
     return rows
 
 
 def _at(known: Known, values: Tensor, what: Tensor) -> Tensor:
-    """Return per-peer rows for the vectors of a release.
+    """Repeat per-peer rows to match the vectors of a release.
 
-    These are the peers' models, perhaps several times over, or a token's on its way,
-    where all peers have the same row.
+    A release holds the peers' models, possibly several times, or the token's model
+    along its walk, in which case all peers have the same row.
     """
     times, rest = divmod(values.shape[1], len(what))
     if rest == 0:
@@ -160,7 +159,7 @@ def _projection(
     known: Known, place: int | None, reference: Tensor, unlearned: Tensor
 ) -> Score:
     def centred(values: Tensor) -> Floats:
-        # The target goes first: what is left of an un-noised release is tiny.
+        # Subtract the target first: the remainder of a noise-free release is tiny.
         return _seen(values - _at(known, values, known.target), place)
 
     low, high = centred(reference), centred(unlearned)
@@ -197,10 +196,10 @@ def _residual(
 def _distance(
     known: Known, place: int | None, reference: Tensor, unlearned: Tensor
 ) -> Score:
-    # Not the target itself: what follows the release may lead away from it.
+    # Centre on the mean, not the target: post-processing may move away from it.
     centre = reference.mean(0)
     low, high = (_seen(values - centre, place) for values in (reference, unlearned))
-    # Without noise nothing varies in one world: what the other adds then counts most.
+    # Without noise the reference is constant, so any deviation gets a large weight.
     scale = np.maximum(low.std(axis=0), _LEAST_SCALE * high.std(axis=0))
     scale = np.where(scale > 0, scale, 1.0)
 

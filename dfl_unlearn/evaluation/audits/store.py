@@ -1,4 +1,4 @@
-"""Audits beside the outcomes they are about, in a run folder."""
+"""Storage of audits next to their outcomes in a run folder."""
 
 from pathlib import Path
 
@@ -17,16 +17,15 @@ _FILES: dict[AuditTest, str] = {
 
 
 def save_audit(outcome: Outcome, audit: AuditResult) -> Path:
-    """Write an audit, whole or not at all; a later one of the same test replaces it."""
+    """Write an audit atomically, replacing an earlier one of the same test."""
     folder, place = _place(outcome)
     return folder.write_text(f"{place}/{_FILES[audit.test]}", audit.to_json())
 
 
 def load_audits(run: TrainedRun) -> list[tuple[Outcome, AuditResult]]:
-    """Read the audits of the outcomes on a run's present state.
+    """Return an (outcome, audit) pair for each stored audit of a run's current state.
 
-    - returns: Outcomes that were audited, each with one audit; empty for a run without
-      a folder.
+    The list is empty for a run without a folder.
     """
     if run.folder is None or not RunFolder(run.folder).path("outcomes").is_dir():
         return []
@@ -41,11 +40,11 @@ def load_audits(run: TrainedRun) -> list[tuple[Outcome, AuditResult]]:
 
 
 def _place(outcome: Outcome) -> tuple[RunFolder, str]:
-    """Return the run folder of an outcome and its place in it."""
+    """Return the run folder of an outcome and the outcome's path within it."""
     path = outcome.ledger.path
     if path is None:
         raise MissingInputError(
-            "outcome: must be kept in a run folder, got one in memory; use "
+            "outcome: must be stored in a run folder, got one in memory; use "
             "unlearn(..., folder=run.folder)"
         )
     return RunFolder(path.parents[2]), f"outcomes/{path.parent.name}"

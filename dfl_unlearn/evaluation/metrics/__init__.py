@@ -1,21 +1,21 @@
-"""Metrics by name; a metric is a plain function of an evaluation view.
+"""Registry of metrics; a metric is a function of an ``EvaluationView``.
 
-It reads ``view.state``, the network in the world the view looks at, and returns one
-value per peer, shape ``(N,)``, or one for the network, shape ``()``. One that compares
-with retraining also reads ``view.at("reference").state``, which raises
-``MissingInputError`` where no reference was made. What it measures in, and on which
-rows, is said by ``measures``::
+It reads ``view.state``, the original, unlearned or retrained models that the view
+selects, and returns one value per peer, shape ``(N,)``, or one for the network, shape
+``()``. To compare with retraining it also reads ``view.at("reference").state``, which
+raises ``MissingInputError`` if there is no retrained reference. ``measures`` declares
+its unit and its evaluation set::
 
     @metrics.register("test-accuracy")
     @measures(unit="fraction", set="test")
     def test_accuracy(view: EvaluationView) -> Tensor: ...
 
-A name that starts with ``mia-`` marks a membership attack, as do ``lira`` and
-``u-lira``: tables print its values only beside the reference's.
+``lira``, ``u-lira`` and names that start with ``mia-`` are membership inference
+attacks: tables print their values only next to those of the retrained model.
 
-One that fits an attack or trains a model for every peer says ``default=False``, as does
-one that mostly repeats another: it is measured where it is named, and left out of the
-default table, which stays short and as fast as predictions are.
+A metric that fits an attack, trains a model per peer or mostly repeats another sets
+``default=False``. It is computed only when named, which keeps the default table short
+and as fast as the predictions.
 """
 
 from collections.abc import Callable
@@ -44,18 +44,18 @@ metrics: Registry[Tensor] = Registry(
 
 @dataclass(frozen=True, kw_only=True)
 class MetricInfo:
-    """What a metric's values are; the defaults hold for a function that says nothing.
+    """Metadata of a metric; the defaults apply to an undecorated function.
 
     Attributes:
         unit: ``fraction``, ``nats``, ``seconds``, ``bytes``, another unit, or "" for a
             pure number.
-        set: Rows it is measured on, or "" where it reads none.
-        worlds: Worlds in which it says something: a cost exists only ``after``, and
-            the distance of the reference to itself is no news.
-        default: Whether it is measured unless others are named.
-        network: The network's value of one that has a value per peer.
-        common: Whether it reads nothing of what the protocol did, except in the world
-            ``after``: the other worlds are then measured once for all protocols.
+        set: The evaluation set, or "" if it reads no samples.
+        worlds: The models it applies to: ``before`` (original), ``after`` (unlearned),
+            ``reference`` (retrained). A cost, for example, exists only ``after``.
+        default: Whether it is computed when no metrics are named.
+        network: Reduction of per-peer values to one value for the network.
+        common: Whether only its ``after`` value depends on the protocol; the others are
+            then computed once for all protocols.
     """
 
     unit: str = "fraction"
@@ -84,18 +84,27 @@ def measures(
     network: Literal["mean", "max"] = "mean",
     common: bool = False,
 ) -> Callable[[M], M]:
-    """Return a decorator that says what a metric's values are.
+    """Return a decorator that declares a metric's unit, evaluation set and scope.
 
     Args:
         unit: Unit of the values.
-        set: Rows it is measured on, or "".
-        worlds: Worlds in which it says something.
-        default: Whether it is measured unless others are named.
-        network: What of the peers' values is the network's.
-        common: Whether only its values ``after`` depend on the protocol.
+        set: The evaluation set, or "" if the metric reads no samples.
+        worlds: The models it applies to: ``before`` (original), ``after`` (unlearned),
+            ``reference`` (retrained).
+        default: Whether it is computed when no metrics are named.
+        network: Reduction of per-peer values to one value for the network.
+        common: Whether only its ``after`` value depends on the protocol.
 
     Returns:
         The decorator; it returns the metric itself.
+
+    Example:
+        >>> from dfl_unlearn import measures
+        >>> @measures(unit="", network="max")
+        ... def parameter_norm(view):
+        ...     return view.state.params.norm(dim=1)
+        >>> parameter_norm.info.network
+        'max'
     """
     info = MetricInfo(
         unit=unit,
@@ -114,6 +123,6 @@ def measures(
 
 
 def info_of(metric: Metric) -> MetricInfo:
-    """Return what ``measures`` said about a metric, or the defaults."""
+    """Return the metadata that ``measures`` attached to a metric, or the defaults."""
     info = getattr(metric, "info", None)
     return info if isinstance(info, MetricInfo) else MetricInfo()

@@ -1,8 +1,8 @@
-"""How well every peer predicts, on rows that nobody, everybody or one peer trained on.
+"""Predictive performance of each peer on the test, retain and forget sets.
 
-Accuracies are for classes, mean squared errors for regression, losses for texts. The
-accuracy on the forget set is to be judged against the retrained network's: a row that
-others resemble stays predictable after perfect forgetting.
+Accuracy is for classification, mean squared error for regression and loss for language
+models. Judge forget accuracy against that of the retrained model: a sample that
+resembles others stays predictable after perfect unlearning.
 """
 
 import torch
@@ -16,37 +16,30 @@ from dfl_unlearn.evaluation.view import EvaluationView
 @metrics.register("test-accuracy")
 @measures(set="test", common=True)
 def test_accuracy(view: EvaluationView) -> Tensor:
-    """Share of test rows that a peer classifies correctly."""
+    """Test accuracy: fraction of test samples that a peer classifies correctly."""
     return _accuracy(view, "test", "test-accuracy")
 
 
 @metrics.register("retain-accuracy")
 @measures(set="retain", common=True)
 def retain_accuracy(view: EvaluationView) -> Tensor:
-    """Share of the network's retained rows that a peer classifies correctly."""
+    """Retain accuracy: accuracy of a peer on the retain set of all peers."""
     return _accuracy(view, "retain", "retain-accuracy")
 
 
 @metrics.register("forget-accuracy")
 @measures(set="forget", common=True)
 def forget_accuracy(view: EvaluationView) -> Tensor:
-    """Share of the forgotten rows that a peer classifies correctly."""
+    """Forget accuracy: accuracy of a peer on the forget set."""
     return _accuracy(view, "forget", "forget-accuracy")
 
 
 @metrics.register("test-accuracy-kept")
 @measures(set="test", default=False, common=True)
 def test_accuracy_kept(view: EvaluationView) -> Tensor:
-    """Share of test rows of the classes that stay that a peer classifies correctly.
+    """Test accuracy on the retained classes.
 
-    The test accuracy of comparisons: equal to ``test-accuracy`` unless a class is
-    forgotten whole.
-
-    Args:
-        view: The network in one world.
-
-    Returns:
-        One share per peer, shape ``(N,)``.
+    Used in comparisons; equals ``test-accuracy`` unless an entire class is unlearned.
     """
     return _share(view, "test-accuracy-kept", forgotten=False)
 
@@ -54,14 +47,14 @@ def test_accuracy_kept(view: EvaluationView) -> Tensor:
 @metrics.register("test-accuracy-gone")
 @measures(set="test", common=True)
 def test_accuracy_gone(view: EvaluationView) -> Tensor:
-    """Share of test rows of classes forgotten whole that are classified correctly."""
+    """Test accuracy on the classes that are unlearned entirely."""
     return _share(view, "test-accuracy-gone", forgotten=True)
 
 
 @metrics.register("relative-gap")
 @measures(set="test", worlds=("before", "after"), common=True)
 def relative_gap(view: EvaluationView) -> Tensor:
-    """Test accuracy minus the same peer's in the retrained network, signed."""
+    """Test accuracy gap: a peer's test accuracy minus that of its retrained model."""
     return _accuracy(view, "test", "relative-gap") - _accuracy(
         view.at("reference"), "test", "relative-gap"
     )
@@ -70,42 +63,42 @@ def relative_gap(view: EvaluationView) -> Tensor:
 @metrics.register("test-mse")
 @measures(unit="", set="test", common=True)
 def test_mse(view: EvaluationView) -> Tensor:
-    """Mean squared error of a peer on the test rows, for regression."""
+    """Test mean squared error, for regression."""
     return _mse(view, "test", "test-mse")
 
 
 @metrics.register("retain-mse")
 @measures(unit="", set="retain", common=True)
 def retain_mse(view: EvaluationView) -> Tensor:
-    """Mean squared error of a peer on the network's retained rows, for regression."""
+    """Retain mean squared error, on the retain set of all peers, for regression."""
     return _mse(view, "retain", "retain-mse")
 
 
 @metrics.register("forget-mse")
 @measures(unit="", set="forget", common=True)
 def forget_mse(view: EvaluationView) -> Tensor:
-    """Mean squared error of a peer on the forgotten rows, for regression."""
+    """Forget mean squared error, on the forget set, for regression."""
     return _mse(view, "forget", "forget-mse")
 
 
 @metrics.register("test-loss")
 @measures(unit="nats", set="test", common=True)
 def test_loss(view: EvaluationView) -> Tensor:
-    """Mean loss per token of a language model on the texts for tests."""
+    """Test loss of a language model, mean per token."""
     return _loss(view, "test", "test-loss")
 
 
 @metrics.register("retain-loss")
 @measures(unit="nats", set="retain", common=True)
 def retain_loss(view: EvaluationView) -> Tensor:
-    """Mean loss per token of a language model on the texts that stay."""
+    """Retain loss of a language model, mean per token."""
     return _loss(view, "retain", "retain-loss")
 
 
 @metrics.register("forget-loss")
 @measures(unit="nats", set="forget", common=True)
 def forget_loss(view: EvaluationView) -> Tensor:
-    """Mean loss per token of a language model on the texts that went."""
+    """Forget loss of a language model, mean per token."""
     return _loss(view, "forget", "forget-loss")
 
 

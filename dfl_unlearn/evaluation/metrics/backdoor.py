@@ -1,4 +1,4 @@
-"""Whether a planted trigger still works."""
+"""Backdoor attack success rate."""
 
 import torch
 from torch import Tensor
@@ -13,19 +13,13 @@ from dfl_unlearn.evaluation.view import EvaluationView
 @metrics.register("attack-success")
 @measures(set="test", common=True)
 def attack_success(view: EvaluationView) -> Tensor:
-    """Share of test images with the trigger that are taken for the planted class.
+    """Attack success rate: fraction of triggered test images given the target class.
 
-    Test rows of the planted class itself are left out; more than 2,000 others are
-    thinned evenly. The target is Retrain's value, which need not be 0.
-
-    Args:
-        view: The network in one world, of data with a ``backdoor``.
-
-    Returns:
-        One share per peer, shape ``(N,)``.
+    Test samples of the target class are excluded; more than 2,000 others are subsampled
+    evenly. The ideal is the retrained model's value, which need not be 0.
 
     Raises:
-        MissingInputError: If the data have no backdoor, or no test rows to try it on.
+        MissingInputError: If the data have no backdoor or no suitable test samples.
     """
     backdoor = view.data.backdoor
     if backdoor is None:
@@ -33,13 +27,13 @@ def attack_success(view: EvaluationView) -> Tensor:
             "data: must have a backdoor for attack-success, got none; plant one with "
             "data.poison.backdoored"
         )
-    ready = view.data.triggered  # features, which no trigger can be put on
+    ready = view.data.triggered  # precomputed features, which cannot take a trigger
     tests = view.rows("test") if ready is None else ready
     index = torch.nonzero(tests.labels != backdoor.target)[:, 0]
     if len(index) == 0:
         raise MissingInputError(
-            "test: must have rows of other classes than the backdoor's target "
-            f"{backdoor.target}, got none; give the data such test rows"
+            "test: must have samples of classes other than the backdoor's target "
+            f"{backdoor.target}, got none; add such test samples to the data"
         )
     tried = thinned(TensorBatch(tests.inputs[index], tests.labels[index]))
     if ready is None:

@@ -1,8 +1,8 @@
-"""How far the network is from agreement, and from the network retrained without.
+"""Distances from consensus and from the retrained model.
 
-Distances to retraining mean something because both runs share their draws: what the
-forgotten rows did not touch is equal. How far two retrained networks with other draws
-are from each other is what the line ``retrain-2`` of a comparison says.
+Distances to the retrained model are meaningful because both runs share their random
+streams, so whatever the forget set did not affect is identical. The ``retrain-2`` line
+of a comparison gives the distance between two retrainings with different seeds.
 """
 
 import math
@@ -17,22 +17,16 @@ from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.view import EvaluationView
 
 _LOG_FLOOR = math.log(1e-12)  # so that one probability of 0 does not make KL infinite
-_KEPT_LOGITS = 2**16  # the logarithms of more would push predictions out of the cache
+_KEPT_LOGITS = 2**16  # caching larger blocks would evict predictions
 _PEERS = 64  # rows converted to float64 at a time
 
 
 @metrics.register("consensus-distance")
 @measures(unit="")
 def consensus_distance(view: EvaluationView) -> Tensor:
-    r"""Mean over peers of the squared distance to their average parameters.
+    r"""Consensus distance: mean squared distance of the peers to their average.
 
-    :math:`\frac{1}{N} \sum_i \|x_i - \bar x\|^2`.
-
-    Args:
-        view: The network in one world.
-
-    Returns:
-        One value for the network, shape ``()``.
+    :math:`\frac{1}{N} \sum_i \|x_i - \bar x\|^2`, one value for the network.
     """
     left = view.outcome.topology.left if view.peer is None else ()
     return torch.tensor(view.state.consensus_distance(left), dtype=torch.float64)
@@ -41,15 +35,9 @@ def consensus_distance(view: EvaluationView) -> Tensor:
 @metrics.register("parameter-distance")
 @measures(unit="", worlds=("before", "after"), common=True)
 def parameter_distance(view: EvaluationView) -> Tensor:
-    r"""Distance of a peer's parameters to its retrained ones, relative to their norm.
+    r"""Relative L2 distance of a peer's parameters to those of its retrained model.
 
     :math:`\|x_i - x_i^{rt}\| / \|x_i^{rt}\|`.
-
-    Args:
-        view: The network in one world, with a reference.
-
-    Returns:
-        One value per peer, shape ``(N,)``.
     """
     ours, theirs = view.state.params, view.at("reference").state.params
     parts = []
@@ -62,16 +50,10 @@ def parameter_distance(view: EvaluationView) -> Tensor:
 @metrics.register("prediction-kl")
 @measures(unit="nats", set="test", worlds=("before", "after"), common=True)
 def prediction_kl(view: EvaluationView) -> Tensor:
-    r"""Mean divergence of a peer's predictions from its retrained ones.
+    r"""KL divergence between the retrained model's and a peer's test predictions.
 
-    :math:`\frac{1}{B} \sum_z \mathrm{KL}(p^{rt}(\cdot|z) \,\|\, p(\cdot|z))` over the
-    test rows, with probabilities floored at 1e-12 inside the logarithms.
-
-    Args:
-        view: The network in one world, with a reference.
-
-    Returns:
-        One value per peer, shape ``(N,)``, in nats.
+    :math:`\frac{1}{B} \sum_z \mathrm{KL}(p^{rt}(\cdot|z) \,\|\, p(\cdot|z))` in nats,
+    with probabilities floored at 1e-12 inside the logarithms.
     """
     view.check_task("prediction-kl", classes=True)
     blocks = count()
@@ -89,7 +71,7 @@ def prediction_kl(view: EvaluationView) -> Tensor:
 @metrics.register("agreement")
 @measures(set="test", worlds=("before", "after"), common=True)
 def agreement(view: EvaluationView) -> Tensor:
-    """Share of test rows to which a peer gives the class its retrained self gives."""
+    """Prediction agreement with the retrained model, as a fraction of test samples."""
     view.check_task("agreement", classes=True)
     return view.average(
         "test",
@@ -102,16 +84,10 @@ def agreement(view: EvaluationView) -> Tensor:
 @metrics.register("prediction-js")
 @measures(unit="nats", set="forget", worlds=("before", "after"), common=True)
 def prediction_js(view: EvaluationView) -> Tensor:
-    r"""Mean Jensen-Shannon divergence from the retrained peer, on forgotten rows.
+    r"""Jensen-Shannon divergence from the retrained model on the forget set.
 
-    :math:`\frac12 \mathrm{KL}(p^{rt} \| m) + \frac12 \mathrm{KL}(p \| m)` with m the
-    mean of both [code: SFRon].
-
-    Args:
-        view: The network in one world, with a reference.
-
-    Returns:
-        One value per peer, shape ``(N,)``, in [0, ln 2] nats.
+    The mean of :math:`\frac12 \mathrm{KL}(p^{rt} \| m) + \frac12 \mathrm{KL}(p \| m)`,
+    where m is the average of both predictions [code: SFRon]; in [0, ln 2] nats.
     """
     view.check_task("prediction-js", classes=True)
     return view.average("forget", _jensen_shannon, "reference", view.world)
@@ -120,13 +96,9 @@ def prediction_js(view: EvaluationView) -> Tensor:
 @metrics.register("activation-distance")
 @measures(unit="", set="forget", worlds=("before", "after"), common=True)
 def activation_distance(view: EvaluationView) -> Tensor:
-    """Mean Euclidean distance of probabilities to the retrained peer's, forgotten rows.
+    """Activation distance to the retrained model on the forget set.
 
-    Args:
-        view: The network in one world, with a reference.
-
-    Returns:
-        One value per peer, shape ``(N,)``, in [0, sqrt 2].
+    The mean L2 distance between predicted probabilities, in [0, sqrt 2].
     """
     view.check_task("activation-distance", classes=True)
     return view.average("forget", _activation, "reference", view.world)
@@ -135,22 +107,16 @@ def activation_distance(view: EvaluationView) -> Tensor:
 @metrics.register("zrf")
 @measures(unit="", set="forget", common=True)
 def zrf(view: EvaluationView) -> Tensor:
-    """One minus the mean divergence from a random network, on forgotten rows.
+    """Zero retrain forgetting (ZRF): similarity to a random model on the forget set.
 
-    "Zero retrain forgetting" (Chundawat et al. 2023): the Jensen-Shannon
-    divergence, in nats, between a peer's predictions and those of fresh parameters
-    of the same model, drawn once per request. 1 means predictions like chance; the
-    target is Retrain's value.
-
-    Args:
-        view: The network in one world.
-
-    Returns:
-        One value per peer, shape ``(N,)``, in [1 - ln 2, 1].
+    One minus the mean Jensen-Shannon divergence, in nats, between a peer's predictions
+    and those of a model initialized at random once per request (Chundawat et al. 2023).
+    In [1 - ln 2, 1], where 1 means random predictions; the ideal is the retrained
+    model's value.
     """
     view.check_task("zrf", classes=True)
     rng = view.outcome.run.rng.child(f"zrf/{view.request.request_id}")
-    # A trained start is no chance.
+    # Ignore pretrained initial parameters: they are not random.
     drawn = view.cache.get(
         ("chance",), lambda: view.model.starting_from(None).init(rng), common=True
     )

@@ -1,15 +1,15 @@
-"""Membership attacks that fit a classifier: four different things called "MIA".
+"""Four membership inference attacks (MIA) that fit a classifier.
 
-The name says which: ``mia-entropy`` and ``mia-confidence`` are fitted to retained and
-test rows and give a share of the forgotten rows, whose target is Retrain's value;
-``mia-population-auc`` and ``mia-update`` tell forgotten rows from matched test rows,
-with one half as the ideal. A value of the last two far below one half is leakage, too:
-judge ``|value - 0.5|``. Low membership after gradient ascent is no success: forgotten
-rows that are answered worse than any others are as easy to tell.
+``mia-entropy`` and ``mia-confidence`` are fitted to retain and test samples and report
+a fraction of the forget set; their ideal is the retrained model's value.
+``mia-population-auc`` and ``mia-update`` distinguish forget samples from matched test
+samples; their ideal is 0.5. A value far below 0.5 is leakage too, so judge ``|value -
+0.5|``. Low membership after gradient ascent is not a success: forget samples that are
+predicted worse than all others are just as easy to identify.
 
-Deviations from the public codes, all for evenness over a network: rows that pass
-``nonmembers.ROWS`` are thinned evenly instead of cut off, and where a class is
-forgotten whole, the test rows are those of the other classes (as in Dt).
+Deviations from the published code, all to treat the peers evenly: sets larger than
+``nonmembers.ROWS`` are subsampled evenly instead of truncated, and if an entire class
+is unlearned, the test samples are those of the other classes (as in Dt).
 """
 
 import warnings
@@ -41,9 +41,9 @@ KEYS: tuple[Key, ...] = (
 
 FOLDS = 5
 REPEATS = 2
-"""Cross-validations of the metrics; the paper's 10 by ``population_auc``."""
+"""Cross-validation repeats of the metrics; ``population_auc`` uses the paper's 10."""
 UNDERSAMPLINGS = 5
-"""Draws of non-members of the metrics; the paper's 100 by ``population_auc``."""
+"""Non-member subsamples of the metrics; ``population_auc`` uses the paper's 100."""
 
 Floats = NDArray[np.float64]
 
@@ -51,17 +51,11 @@ Floats = NDArray[np.float64]
 @metrics.register("mia-entropy")
 @measures(set="forget", default=False)
 def mia_entropy(view: EvaluationView) -> Tensor:
-    """Share of forgotten rows called members by the entropy of their predictions.
+    """Entropy-based membership inference: fraction of the forget set called members.
 
-    Attack (a): a logistic regression with balanced classes, on the entropy of the
-    prediction; members are the retained rows, non-members the test rows
-    [code: SFRon]. The target is Retrain's value: lower is not better.
-
-    Args:
-        view: The network in one world.
-
-    Returns:
-        One share per peer, shape ``(N,)``.
+    Attack (a): a class-balanced logistic regression on the prediction entropy, with the
+    retain set as members and the test set as non-members [code: SFRon]. The ideal is
+    the retrained model's value; lower is not better.
     """
     view.check_task("mia-entropy", classes=True)
 
@@ -79,30 +73,21 @@ def mia_entropy(view: EvaluationView) -> Tensor:
 @metrics.register("mia-confidence")
 @measures(set="forget", default=False)
 def mia_confidence(view: EvaluationView) -> Tensor:
-    """Share of forgotten rows called non-members by the confidence in their label.
+    """Confidence-based MIA efficacy: fraction of the forget set called non-members.
 
-    Attack (b) with its usual key; ``svc_efficacy`` has the others. The target is
-    Retrain's value: higher is not better.
-
-    Args:
-        view: The network in one world.
-
-    Returns:
-        One share per peer, shape ``(N,)``.
+    Attack (b), on the confidence in the label; ``svc_efficacy`` offers other features.
+    The ideal is the retrained model's value; higher is not better.
     """
     return svc_efficacy(view, "confidence")
 
 
 def svc_efficacy(view: EvaluationView, key: Key = "confidence") -> Tensor:
-    """Return the share of forgotten rows that a support vector machine calls unseen.
+    """Return, per peer, the fraction of the forget set that an SVM calls non-members.
 
-    Attack (b): C = 3, radial kernel with gamma 1 / features; members are as many
-    retained rows as there are test rows, non-members the test rows [code:
-    OPTML-Group/Unlearn-Sparse].
-
-    - key: What it sees of a prediction: probability of the label, whether the predicted
-      class is the label, the entropy, the modified entropy, or all probabilities.
-    - returns: One share per peer, shape ``(N,)``.
+    Attack (b): C = 3 and an RBF kernel with gamma = 1 / features. The non-members are
+    the test samples, the members equally many retain samples [code:
+    OPTML-Group/Unlearn-Sparse]. ``key`` selects the feature: probability of the label,
+    correctness, entropy, modified entropy, or all probabilities.
     """
     view.check_task("mia-confidence", classes=True)
     validate.one_of(KEYS, key=key)
@@ -131,15 +116,10 @@ def svc_efficacy(view: EvaluationView, key: Key = "confidence") -> Tensor:
 @metrics.register("mia-population-auc")
 @measures(set="forget", default=False)
 def mia_population_auc(view: EvaluationView) -> Tensor:
-    """How well a fitted threshold on the loss tells forgotten from unseen rows.
+    """Membership inference AUC of a cross-validated population attack on the loss.
 
-    Attack (c), see ``population_auc``; with fewer repetitions than the paper.
-
-    Args:
-        view: The network in one world.
-
-    Returns:
-        One area per peer, shape ``(N,)``; 0.5 means indistinguishable.
+    Attack (c); see ``population_auc``. It uses fewer repetitions than the paper. 0.5
+    means indistinguishable.
     """
     rows = matched_rows(view)
     inside, outside = view.losses(rows.members), view.losses(rows.others)
@@ -149,17 +129,11 @@ def mia_population_auc(view: EvaluationView) -> Tensor:
 @metrics.register("mia-update")
 @measures(set="forget", default=False)
 def mia_update(view: EvaluationView) -> Tensor:
-    """How well the change of a row's prediction tells that it was forgotten.
+    """Membership inference AUC from the change in predictions caused by unlearning.
 
-    Attack (d): like (c), on the Euclidean distance between the probabilities that a
-    peer gave before the request and those it gives now, as for R2D. 0.5 before the
-    request, where nothing has changed.
-
-    Args:
-        view: The network in one world.
-
-    Returns:
-        One area per peer, shape ``(N,)``; 0.5 means indistinguishable.
+    Attack (d), as for R2D: attack (c) on the L2 distance between a peer's probabilities
+    before the request and in the evaluated model. 0.5 means indistinguishable, and is
+    the value of the original model.
     """
     view.check_task("mia-update", classes=True)
     rows, before = matched_rows(view), view.at("before")
@@ -185,24 +159,22 @@ def population_auc(
     repeats: int = 10,
     undersamplings: int = 100,
 ) -> float:
-    """Return the cross-validated area of a logistic regression, attack (c).
+    """Return the cross-validated AUC of a logistic regression, attack (c).
 
-    Stratified folds of k members and k non-members drawn with the members' mix of
-    classes, ``repeats`` times, for every draw; mean of the areas of all test folds,
-    as for R2D. Features are standardized on each training fold; areas count ties
-    half.
+    Each subsample has k members and k non-members with the same class distribution, and
+    is split into stratified folds ``repeats`` times. The result is the mean AUC over
+    all test folds, as for R2D; below 0.5 means that the fitted direction was wrong.
+    Features are standardized on each training fold, and ties count half.
 
-    - members: Features of the k members, shape ``(k, d)``.
-    - others: Features of all non-members, shape ``(times * k, d)``.
-    - undersamplings: Draws; one where there are no more non-members than members.
-    - returns: In [0, 1]; below one half means that the fitted direction was wrong.
+    ``members`` has shape ``(k, d)`` and ``others`` ``(times * k, d)``. There are
+    ``undersamplings`` subsamples, or one if ``times`` is 1.
     """
     validate.integer(at_least=1, repeats=repeats, undersamplings=undersamplings)
     k = len(members)
     if k < 2:
         raise MissingInputError(
-            "forget: must have at least two rows with test rows of their classes for "
-            f"a fitted attack, got {k}; use mia-loss-auc"
+            "forget: must have at least two samples with test samples of their "
+            f"classes for a fitted attack, got {k}; use mia-loss-auc"
         )
     direction = _one_direction if members.shape[1] == 1 else _fitted_direction
     folds = min(FOLDS, k)
@@ -222,9 +194,9 @@ def population_auc(
 def _one_direction(members: Floats, others: Floats) -> Floats:
     """Return the sign of the weight that ``_fitted_direction`` gives to one feature.
 
-    With as many members as others the loss without a weight is least without an
-    intercept, and falls towards the side of the larger mean. Convexity does the rest:
-    nothing has to be fitted, and an area only sees the sign.
+    With balanced classes and zero weight, the best intercept is 0, and the loss
+    decreases towards the side of the larger mean. By convexity that is the sign of the
+    optimal weight. The AUC depends only on the sign, so nothing has to be fitted.
     """
     sign: Floats = np.sign(members.mean(0) - others.mean(0))
     return sign
@@ -244,7 +216,7 @@ def _fitted_direction(members: Floats, others: Floats) -> Floats:
 
 
 def _areas(rows: MatchedRows, members: Floats, others: Floats) -> Tensor:
-    """Return attack (c) at every peer, of features ``(N, k, d)``."""
+    """Return the AUC of attack (c) per peer, from features ``(N, k, d)``."""
     areas = [
         population_auc(
             rows, mine, theirs, repeats=REPEATS, undersamplings=UNDERSAMPLINGS
@@ -261,9 +233,9 @@ def _share_of_members(
     *,
     equal: bool,
 ) -> Tensor:
-    """Fit retained against test rows at every peer; judge the forgotten ones.
+    """Return, per peer, the fraction of the forget set that an attack calls members.
 
-    - returns: Share of forgotten rows called members, shape ``(N,)``.
+    The attack is fitted to retain samples against test samples.
     """
     outside = thinned(view.test_rows(forgotten=False))
     inside = thinned(view.rows("retain"))
@@ -278,7 +250,7 @@ def _share_of_members(
             for batch in (inside, outside, forgotten)
         ]
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # of convergence: features may be constant
+            warnings.simplefilter("ignore")  # constant features do not converge
             fitted = classifier().fit(np.concatenate(x[:2]), labels)
         shares.append(float(fitted.predict(x[2]).mean()))
     return torch.tensor(shares, dtype=torch.float64)

@@ -1,9 +1,9 @@
-"""Gaps to retraining: the mean over the four figures that papers compare.
+"""Average gap to the retrained model, over the four metrics that papers compare.
 
-The four are the accuracies on forgotten, retained and test rows (without classes that
-are forgotten whole) and attack (a). The published gap averages before it takes the
-difference, so that errors of opposite signs cancel; the paired one does not. Over
-several forget sets see ``evaluation.comparison``.
+The four are forget, retain and test accuracy (without entirely unlearned classes) and
+attack (a), ``mia-entropy``. The published gap averages over peers before it takes the
+absolute difference, so errors of opposite sign cancel; in the paired gap they do not.
+For several forget sets see ``evaluation.comparison``.
 """
 
 import torch
@@ -24,13 +24,9 @@ _FOUR = (forget_accuracy, retain_accuracy, test_accuracy_kept, mia_entropy)
 @metrics.register("gap")
 @measures(worlds=("before", "after"), default=False)
 def gap(view: EvaluationView) -> Tensor:
-    """Mean over four figures of the difference of the network's means.
+    """Average gap to retraining in forget, retain and test accuracy and MIA.
 
-    Args:
-        view: The network in one world, with a reference.
-
-    Returns:
-        One value for the network, shape ``()``.
+    One value for the network: the metrics are first averaged over peers.
     """
     return _differences(view)[:, view.members].mean(dim=1).abs().mean()
 
@@ -38,18 +34,14 @@ def gap(view: EvaluationView) -> Tensor:
 @metrics.register("paired-gap")
 @measures(worlds=("before", "after"), default=False)
 def paired_gap(view: EvaluationView) -> Tensor:
-    """Mean over four figures of a peer's difference to its retrained self.
+    """Paired average gap: the gap of each peer to its own retrained model.
 
-    Args:
-        view: The network in one world, with a reference.
-
-    Returns:
-        One value per peer, shape ``(N,)``; its mean is never below ``gap``.
+    Its mean over peers is never below ``gap``.
     """
     return _differences(view).abs().mean(dim=0)
 
 
 def _differences(view: EvaluationView) -> Tensor:
-    """Return each peer's figures minus its retrained self's, shape ``(4, N)``."""
+    """Return each peer's metrics minus its retrained model's, shape ``(4, N)``."""
     reference = view.at("reference")
     return torch.stack([figure(view) - figure(reference) for figure in _FOUR])

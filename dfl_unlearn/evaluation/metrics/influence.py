@@ -1,11 +1,11 @@
-"""How the requester's data spread while the network was trained, and on what network.
+"""Spread of the requester's influence during training, and the spectral gap.
 
-They describe training and not forgetting, so they are measured in the world ``before``
-and the same for every protocol, and only where they are named. All but the spectral gap
-read the most exact trace of the whole data of the request's ``requester`` that is worth
-its time (``engine.tracing.influence.best_influence``): the derivative of training by
-replay for small convex models, else a bound from recorded gradient norms, else the
-powers of W.
+These metrics describe training, not unlearning. They apply to the original model
+(``before``), are equal for all protocols, and are computed only when named. All but the
+spectral gap use the most accurate affordable influence trace of the requester's entire
+data (``engine.tracing.influence.best_influence``): the derivative of training by replay
+for small convex models, else a bound from recorded gradient norms, else the powers of
+W.
 """
 
 from collections import OrderedDict
@@ -21,29 +21,26 @@ from dfl_unlearn.evaluation.view import EvaluationView
 from dfl_unlearn.record.influence import InfluenceTrace
 
 FRONT = 0.5
-"""Share of the even share 1/N at which a peer counts as reached by ``front-time``."""
+"""Multiple of 1/N of the influence at which ``front-time`` counts a peer as reached."""
 
-_KEPT = 4  # traces; the protocols tried on one run are measured one after another
+_KEPT = 4  # cached traces; the protocols of one run are evaluated consecutively
 _traces: OrderedDict[tuple[str, int], InfluenceTrace] = OrderedDict()
 
 
 @metrics.register("spectral-gap")
 @measures(unit="", worlds=("before",), default=False)
 def spectral_gap(view: EvaluationView) -> Tensor:
-    """One minus the second largest absolute eigenvalue of the mixing matrix W.
+    """Spectral gap: 1 minus the mixing matrix's second largest absolute eigenvalue.
 
-    Of the intact network, where peers or messages failed.
-
-    Returns:
-        In [0, 1], shape ``()``.
+    In [0, 1]. Failures of peers or messages are ignored.
 
     Raises:
-        UnsupportedRequestError: If every round has a network of its own.
+        UnsupportedRequestError: If the topology is time-varying.
     """
     if view.outcome.run.config.schedule is not None:
         raise UnsupportedRequestError(
-            "spectral-gap: must be of a network that does not change, got a schedule; "
-            "leave the metric out, or measure schedule.at(t).spectral_gap yourself"
+            "spectral-gap: must be of a static topology, got a schedule; leave the "
+            "metric out, or measure schedule.at(t).spectral_gap yourself"
         )
     return torch.tensor(view.topology.spectral_gap, dtype=torch.float64)
 
@@ -51,13 +48,10 @@ def spectral_gap(view: EvaluationView) -> Tensor:
 @metrics.register("front-time")
 @measures(unit="rounds", worlds=("before",), default=False, network="max")
 def front_time(view: EvaluationView) -> Tensor:
-    """First round in which each peer holds half its even share of the influence.
+    """Influence arrival time: first round in which a peer holds 1/(2N) of it.
 
-    The network's value is that of the peer reached last: how long the requester's data
-    took to cross the network.
-
-    Returns:
-        Rounds from 1, shape ``(N,)``; inf where the rounds trained did not suffice.
+    Rounds count from 1; inf if training ended earlier. The network's value is that of
+    the last peer: the time that the requester's influence took to cross the network.
     """
     return _per_peer(view, torch.from_numpy(_trace(view).front(FRONT)))
 
@@ -65,12 +59,10 @@ def front_time(view: EvaluationView) -> Tensor:
 @metrics.register("effective-spread")
 @measures(unit="peers", worlds=("before",), default=False)
 def effective_spread(view: EvaluationView) -> Tensor:
-    """Among how many peers the influence is spread at the end of training.
+    """Effective number of peers that hold the influence at the end of training.
 
-    The exponential of the entropy of the shares.
-
-    Returns:
-        Peers, in [1, N] or 0 where there is no influence, shape ``()``.
+    The exponential of the entropy of the peers' fractions; in [1, N], or 0 if there is
+    no influence.
     """
     return torch.tensor(float(_trace(view).effective_spread()[-1]), dtype=torch.float64)
 
@@ -78,16 +70,16 @@ def effective_spread(view: EvaluationView) -> Tensor:
 @metrics.register("influence-share")
 @measures(worlds=("before",), default=False)
 def influence_share(view: EvaluationView) -> Tensor:
-    """Every peer's share of the influence at the end of training; they sum to 1."""
+    """Each peer's fraction of the total influence at the end of training."""
     return _per_peer(view, torch.from_numpy(_trace(view).shares()[-1]))
 
 
 def _trace(view: EvaluationView) -> InfluenceTrace:
-    """Return the requester's trace, made once for all protocols tried on a run."""
+    """Return the requester's influence trace, cached across a run's protocols."""
     if view.request.is_nothing:
         raise MissingInputError(
-            "request: must have a requester, whose influence is measured, got a "
-            "request for nothing; leave the influence metrics out"
+            "request: must have a requester, whose influence is measured, got an "
+            "empty request; leave the influence metrics out"
         )
     run: TrainedRun = view.outcome.run
     key = (run.digest, view.request.requester)
@@ -99,5 +91,5 @@ def _trace(view: EvaluationView) -> InfluenceTrace:
 
 
 def _per_peer(view: EvaluationView, values: Tensor) -> Tensor:
-    """Return the values of the peers that the view looks at."""
+    """Return the values of the peers in the view."""
     return values if view.peer is None else values[view.peer : view.peer + 1]

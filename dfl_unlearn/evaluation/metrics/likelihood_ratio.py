@@ -1,4 +1,4 @@
-"""Likelihood-ratio attacks on one network; ``evaluation.lira`` attacks methods."""
+"""LiRA and U-LiRA on one run; see ``evaluation.lira`` for attacks on a method."""
 
 import torch
 from torch import Tensor
@@ -11,15 +11,10 @@ from dfl_unlearn.evaluation.view import EvaluationView
 @metrics.register("lira")
 @measures(set="forget", default=False)
 def lira(view: EvaluationView) -> Tensor:
-    """How well shadow networks trained with and without a row tell forgotten rows.
+    """LiRA AUC: likelihood-ratio membership inference with shadow models.
 
-    Trains 16 networks of the run's setting, once for all worlds.
-
-    Args:
-        view: The network in one world.
-
-    Returns:
-        One area per peer, shape ``(N,)``; the target is Retrain's.
+    Trains 16 shadow runs, shared by the original, unlearned and retrained model. The
+    ideal is the retrained model's value.
     """
     return torch.from_numpy(attack_network(view, unlearned=False).auc)
 
@@ -27,14 +22,9 @@ def lira(view: EvaluationView) -> Tensor:
 @metrics.register("u-lira")
 @measures(set="forget", default=False)
 def u_lira(view: EvaluationView) -> Tensor:
-    """The same with shadow networks that unlearned the row by the same protocol.
+    """U-LiRA AUC: LiRA with shadow models that unlearn by the same protocol.
 
-    Trains 16 networks of the run's setting and unlearns in each, once for all worlds.
-
-    Args:
-        view: The network in one world.
-
-    Returns:
-        One area per peer, shape ``(N,)``; the target is Retrain's.
+    Trains and unlearns 16 shadow runs, shared by the original, unlearned and retrained
+    model. The ideal is the retrained model's value.
     """
     return torch.from_numpy(attack_network(view, unlearned=True).auc)

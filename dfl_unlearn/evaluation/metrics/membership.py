@@ -1,7 +1,7 @@
-"""Can an observer of a peer's model tell that the forgotten rows were trained on?
+"""Loss-threshold membership inference on the forget set.
 
-The target of a membership attack is the value it has on the retrained network, not
-one half: rows may be easier or harder than test rows without ever being trained on.
+The ideal value of an attack is its value on the retrained model, not 0.5: samples can
+be easier or harder than test samples without ever being trained on.
 """
 
 from collections.abc import Iterator
@@ -23,18 +23,13 @@ from dfl_unlearn.evaluation.view import EvaluationView
 @metrics.register("mia-loss-auc")
 @measures(set="forget", common=True)
 def mia_loss_auc(view: EvaluationView) -> Tensor:
-    """How well a low loss tells forgotten rows from test rows.
+    """Membership inference AUC of the loss attack, forget set against test set.
 
-    Members are the forgotten rows, the others test rows with the same mix of classes,
-    drawn once per request and equal for all peers and worlds; a forgotten class without
-    test rows is left out. The score is minus the loss; the area under the ROC curve is
-    the tie-averaged Mann-Whitney statistic: 0.5 means indistinguishable.
-
-    Args:
-        view: The network in one world.
-
-    Returns:
-        One area per peer, shape ``(N,)``; NaN where no forgotten class has test rows.
+    The non-members are test samples with the class distribution of the forget set,
+    sampled once per request and shared by all peers and models. A forget class without
+    test samples is left out; the result is NaN if none has any. The score is the
+    negative loss, and the AUC is the tie-averaged Mann-Whitney statistic: 0.5 means
+    indistinguishable.
 
     References:
         Yeom et al. (2018), Privacy risk in machine learning: analyzing the connection
@@ -50,17 +45,12 @@ def mia_loss_auc(view: EvaluationView) -> Tensor:
 @metrics.register("mia-tpr-at-1")
 @measures(set="forget", common=True)
 def mia_tpr_at_1(view: EvaluationView) -> Tensor:
-    """Share of forgotten rows found by a low loss at 1 % false alarms.
+    """Membership inference TPR at 1 % FPR of the loss attack.
 
-    False alarms are counted on test rows with the same mix of classes, as many times
-    the forgotten rows as there are; fewer than 100 of them allow none. An average such
-    as an area hides rows that are certain to be found.
-
-    Args:
-        view: The network in one world.
-
-    Returns:
-        One share per peer, shape ``(N,)``; 0.01 means indistinguishable.
+    0.01 means indistinguishable. False positives are counted on test samples with the
+    class distribution of the forget set, in the largest available multiple of its size;
+    fewer than 100 allow no false positive. Unlike an average such as the AUC, this
+    reveals samples that are identified with certainty.
 
     References:
         Carlini et al. (2022), Membership inference attacks from first principles.
@@ -73,7 +63,7 @@ def mia_tpr_at_1(view: EvaluationView) -> Tensor:
 def _scores(
     view: EvaluationView, *sides: TensorBatch, matched: bool
 ) -> Iterator[NDArray[np.float64]]:
-    """Yield minus the losses of both sides; attacks on the same rows share them."""
+    """Yield the negative losses of both sides, cached across attacks."""
     for side, batch in enumerate(sides):
         key = ("losses", view.world, matched, side)
         yield -view.cache.get(key, partial(view.losses, batch)).numpy()

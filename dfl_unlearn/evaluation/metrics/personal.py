@@ -1,4 +1,4 @@
-"""How well every peer's model serves that peer: figures on its own test rows."""
+"""Personalized accuracy: each peer's model on its local test set."""
 
 import torch
 from torch import Tensor
@@ -11,6 +11,6 @@ from dfl_unlearn.evaluation.view import EvaluationView
 @metrics.register("own-test-accuracy")
 @measures()
 def own_test_accuracy(view: EvaluationView) -> Tensor:
-    """Share of a peer's own test rows that its model classifies correctly."""
+    """Local test accuracy: accuracy of a peer's model on its own test samples."""
     view.check_task("own-test-accuracy", classes=True)
     return torch.from_numpy(own_scores(view.model, view.state.params, view.data))

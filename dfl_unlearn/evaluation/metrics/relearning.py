@@ -1,4 +1,4 @@
-"""How soon forgotten rows are learned again: what is gone takes as long as new rows."""
+"""Relearn time: truly unlearned samples take as long to learn as new ones."""
 
 import torch
 from torch import Tensor
@@ -8,7 +8,7 @@ from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.view import EvaluationView
 
 MOST_BATCHES = 500
-"""Steps after which relearning is given up; a value of it means "at least"."""
+"""Maximum number of relearning steps; a result equal to it means "at least"."""
 
 _SLACK = 1.05
 _BATCH = 32
@@ -17,18 +17,12 @@ _BATCH = 32
 @metrics.register("relearn-steps")
 @measures(unit="batches", set="forget", default=False)
 def relearn_steps(view: EvaluationView) -> Tensor:
-    """Minibatches of forgotten rows until their loss is within 5 % of the original.
+    """Relearn time: SGD steps until the forget loss is within 5 % of the original.
 
-    Plain stochastic gradient descent at the run's first learning rate, batches of the
-    run's size (32 where that is the full batch), in a drawn order that is equal for all
-    worlds and peers; the loss on all forgotten rows is looked at after every step. The
-    target is Retrain's value. ``MOST_BATCHES`` where it was not reached by then.
-
-    Args:
-        view: The network in one world.
-
-    Returns:
-        A whole number per peer, shape ``(N,)``.
+    Plain SGD on the forget set with the run's initial learning rate and batch size (32
+    for full-batch runs), in a random order shared by all peers and models. The loss on
+    the entire forget set is checked after every step, up to ``MOST_BATCHES`` steps. The
+    ideal is the retrained model's value.
     """
     forgotten = view.rows("forget")
     local = view.outcome.run.config.local
@@ -66,7 +60,7 @@ def _steps(
         for index in order.split(size):
             with torch.no_grad():
                 loss = float(view.model.sample_losses(params, rows).double().mean())
-            # Not `loss > goal`: a loss that is no number is never within reach.
+            # Not `loss > goal`: a NaN loss must never count as reaching the goal.
             if loss <= goal or taken == MOST_BATCHES:
                 return taken
             params.requires_grad_()

@@ -1,18 +1,18 @@
-"""Membership by representation: does a row still lie where training put it?
+"""Membership inference on the model's internal representations.
 
-Attack (e) of the four that are called "MIA", as the tables of ManiF-SMC use it [code:
-wwq5-code/ManiF]: a perceptron is fitted once to representations of the *original*
-model, retained rows against test rows, and then looks at the forgotten rows in the
-model of each world.
+Attack (e), as used in the tables of ManiF-SMC [code: wwq5-code/ManiF]. An MLP is fitted
+once to the *original* model's representations of retain and test samples, and then
+classifies the forget set under the original, unlearned and retrained model.
 
-It is fixed before anything is unlearned, so any shift of representations moves its
-score: it measures movement more than forgetting. A high value is no success; the target
-is Retrain's value, which is itself of little worth where retraining ends in another
-space of representations: 0.00 to 0.98 over three seeds of a class forgotten on digits.
+The attack is fixed before unlearning, so any shift of the representations changes its
+score: it measures movement more than forgetting. A high value is not a success. The
+ideal is the retrained model's value, which is itself unreliable if retraining ends in a
+different representation space: 0.00 to 0.98 over three seeds for class unlearning on
+digits.
 
-Deviations from the code: as many retained as test rows of every class, so that a class
-that is forgotten whole says nothing; representations are standardized; steps as many as
-there, also where there are fewer rows.
+Deviations from the published code: each class has equally many retain and test samples,
+so that an entirely unlearned class carries no signal; representations are standardized;
+the number of steps stays the same with fewer samples.
 """
 
 import warnings
@@ -34,7 +34,7 @@ HIDDEN = 64
 """Width of the attack's hidden layer."""
 BATCH = 16
 SAMPLES = 10_000
-"""Rows that the attack goes through while it is fitted, repetitions included."""
+"""Number of samples processed while fitting the attack, repetitions included."""
 
 _CHUNK_ROWS = 1024
 
@@ -42,36 +42,29 @@ _CHUNK_ROWS = 1024
 @metrics.register("mia-representation")
 @measures(set="forget", default=False)
 def mia_representation(view: EvaluationView) -> Tensor:
-    """Share of forgotten rows that an attack on representations calls non-members.
+    """Representation-based MIA: fraction of the forget set called non-members.
 
-    Attack (e), fitted at every peer to its model before the request; needs a model
-    with features. Target: Retrain's value, neither 0 nor 1.
-
-    Args:
-        view: The network in one world.
-
-    Returns:
-        One share per peer, shape ``(N,)``.
+    Attack (e), fitted to each peer's original model, which must expose features. The
+    ideal is the retrained model's value, neither 0 nor 1.
     """
-    view.at(view.world).state  # noqa: B018 - a missing reference is said before work
+    view.at(view.world).state  # noqa: B018 - fail early without a reference
     shares = view.cache.get(("mia-representation",), lambda: _shares(view))
     return shares[WORLDS.index(view.world)].clone()
 
 
 def attack_rows(view: EvaluationView) -> tuple[TensorBatch, TensorBatch]:
-    """Draw the rows that the attack is fitted to, equally many of every class.
+    """Sample the attack's training data: equally many retain and test samples.
 
-    The same rows for all peers, once per request. A regression has one class.
-
-    - returns: Retained rows and test rows, equally many, about ``ROWS`` each at most.
+    The counts match within each class (a regression has one class) and total at most
+    about ``ROWS`` per side. They are sampled once per request, for all peers.
     """
     inside, outside = view.rows("retain"), view.rows("test")
     members, others = _classes(inside), _classes(outside)
     shared = np.intersect1d(members, others)
     if not len(shared):
         raise MissingInputError(
-            "test: must have rows of a class that is retained, to fit an attack to, "
-            "got none; give the data such test rows, or leave mia-representation out"
+            "test: must have samples of a retained class to fit an attack to, got "
+            "none; add such test samples to the data, or leave mia-representation out"
         )
     counts = np.array([min((members == c).sum(), (others == c).sum()) for c in shared])
     if counts.sum() > ROWS:
@@ -99,14 +92,14 @@ def _classes(batch: TensorBatch) -> NDArray[np.int64]:
 
 
 def _shares(view: EvaluationView) -> Tensor:
-    """Return what every peer's attack says in every world: ``(worlds, N)``."""
+    """Return the fractions called non-members, shape ``(worlds, N)``."""
     inside, outside = attack_rows(view)
     forgotten = view.rows("forget")
     states = {"before": view.before, "after": view.after, "reference": view.reference}
     shares = torch.full((len(WORLDS), view.n), torch.nan, dtype=torch.float64)
     for peer in range(view.n):
         original = view.before.params[peer]
-        number = peer if view.peer is None else view.peer  # the same draw either way
+        number = peer if view.peer is None else view.peer  # same seed in either view
         attack = _fitted(
             _features(view, original, inside),
             _features(view, original, outside),
@@ -130,7 +123,7 @@ def _fitted(
     others: NDArray[np.float64],
     rng: np.random.Generator,
 ) -> Any:
-    """Return a classifier that says 1 for members."""
+    """Fit a classifier that predicts 1 for members."""
     from sklearn.neural_network import MLPClassifier
     from sklearn.pipeline import make_pipeline
     from sklearn.preprocessing import StandardScaler
@@ -146,7 +139,7 @@ def _fitted(
     )
     attack = make_pipeline(StandardScaler(), network)
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # that it stops after the given passes
+        warnings.simplefilter("ignore")  # it stops after a fixed number of epochs
         return attack.fit(rows, labels)
 
 
@@ -154,7 +147,7 @@ def _fitted(
 def _features(
     view: EvaluationView, params: Tensor, batch: TensorBatch
 ) -> NDArray[np.float64]:
-    """Return the representation of rows under one model, shape ``(B, d)``."""
+    """Return one model's representations of a batch, shape ``(B, d)``."""
     parts = [view.model.features(params, x) for x in batch.inputs.split(_CHUNK_ROWS)]
     found: NDArray[np.float64] = torch.cat(parts).double().cpu().numpy()
     return found

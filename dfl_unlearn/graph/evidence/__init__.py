@@ -1,1 +1,1 @@
-"""Explanations, and how far they are apart."""
+"""GNN explanations, and distances between them, as evidence of unlearning."""

@@ -1,4 +1,4 @@
-"""Can it be told from a graph network which nodes it was trained on?"""
+"""Membership inference on the training nodes of a GNN."""
 
 from dataclasses import dataclass
 
@@ -14,12 +14,12 @@ Array = NDArray[np.float64]
 
 @dataclass(frozen=True, kw_only=True)
 class Attack:
-    """How well an attack tells members from others.
+    """The result of a membership inference attack.
 
     Attributes:
-        auc: 0.5 is guessing.
+        auc: Area under the ROC curve; 0.5 is random guessing.
         error: Its standard error; 0 where the scores of both sides do not overlap.
-        doubt: The same, but there that of an AUC with half a node on the other side.
+        doubt: The standard error with the AUC kept half a node away from 0 and 1.
     """
 
     auc: float
@@ -28,7 +28,7 @@ class Attack:
 
     @classmethod
     def of(cls, members: Array, others: Array) -> "Attack":
-        """Return the attack by scores, higher for members."""
+        """Return the result for scores that are higher for members."""
         value = float(auc(members, others))
         least = 0.5 / min(len(members), len(others))
         counted = min(max(value, least), 1 - least)
@@ -42,7 +42,7 @@ class Attack:
 def matched_strangers(
     graph: GraphData, nodes: NDArray[np.int64], rng: RngTree
 ) -> NDArray[np.int64]:
-    """Draw test nodes with the classes of some nodes, as often as there are any."""
+    """Sample one test node of the same class for each node, as far as available."""
     generator = rng.numpy("attack")
     drawn = []
     for label, count in zip(

@@ -1,8 +1,8 @@
 """Edit distances between small graphs.
 
-Explanations of one node share their node numbers, so that their distance is exact and
-takes linear time. Distances up to isomorphism are for graphs of a few nodes; above
-that, and where time runs out, an interval is returned.
+Explanations of one node share their node indices, so their distance is exact and takes
+linear time. The distance up to isomorphism is exact only for graphs of a few nodes; for
+larger ones, or on timeout, an interval is returned.
 """
 
 import time
@@ -18,24 +18,24 @@ _EXACT_NODES = 8
 
 
 def anchored_distance(one: Explanation, other: Explanation) -> int:
-    """Return how many nodes and edges two explanations do not share."""
+    """Return the number of nodes and edges that two explanations do not share."""
     return len(one.nodes ^ other.nodes) + len(one.edges ^ other.edges)
 
 
 def anchored_share(one: Explanation, other: Explanation) -> float:
-    """Return the anchored distance over the sizes of both, in [0, 1]."""
+    """Return the anchored distance divided by the total size of both, in [0, 1]."""
     sizes = (len(e.nodes) + len(e.edges) for e in (one, other))
     return anchored_distance(one, other) / sum(sizes)
 
 
 @dataclass(frozen=True, kw_only=True)
 class StructuralDistance:
-    """A distance up to isomorphism, or where it lies.
+    """A graph edit distance up to isomorphism, or bounds on it.
 
     Attributes:
         value: The distance, or None where only an interval is known.
-        lower: It is at least this.
-        upper: It is at most this.
+        lower: Lower bound.
+        upper: Upper bound.
         timed_out: Whether the search ended early.
     """
 
@@ -48,11 +48,10 @@ class StructuralDistance:
 def structural_distance(
     one: Any, other: Any, *, timeout: float = 10.0
 ) -> StructuralDistance:
-    """Return the edit distance of two graphs up to isomorphism, at unit costs.
+    """Return the unit-cost edit distance of two graphs up to isomorphism.
 
-    - timeout: Most seconds; only graphs of at most 8 nodes are searched.
-    - returns: The distance, or an interval from the best assignment of nodes by their
-      degrees.
+    Graphs of at most 8 nodes are searched for up to ``timeout`` seconds. Otherwise the
+    result is an interval from the best assignment of nodes by degree.
     """
     import networkx as nx
 
@@ -69,7 +68,7 @@ def structural_distance(
 
 
 def _bounds(one: Any, other: Any) -> tuple[float, float]:
-    """Return the cost of the best assignment by degrees, and of its edits."""
+    """Return lower and upper bounds from the best assignment of nodes by degree."""
     from scipy.optimize import linear_sum_assignment
 
     names = [list(graph) for graph in (one, other)]

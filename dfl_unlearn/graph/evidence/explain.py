@@ -1,10 +1,10 @@
-r"""What a graph network's loss and predictions rest on: heat of nodes, edges, features.
+r"""Gradient attribution ("heat") of a GNN's loss to nodes, edges and features.
 
-Everything is a derivative of a network without dropout. The target of heat is always
-the mean loss over the *same* nodes, whichever network is asked, so that networks can be
-compared. Features enter through the first layer's product X W alone, so that a node's
-heat :math:`\sum_j |\partial L / \partial x_{vj}|` is the 1-norm of a row of
-:math:`(\partial L / \partial (X W)) W^\top`, and no ``(N, d)`` gradient is ever held.
+All derivatives are taken without dropout. The attributed loss is always the mean over
+the *same* nodes, so that models can be compared. Features enter only through the first
+layer's product X W. A node's attribution :math:`\sum_j |\partial L / \partial x_{vj}|`
+is therefore the 1-norm of a row of :math:`(\partial L / \partial (X W)) W^\top`, and no
+``(N, d)`` gradient is ever stored.
 """
 
 from dataclasses import dataclass
@@ -20,18 +20,18 @@ from dfl_unlearn.graph.networks.models import GraphModel
 
 Array = NDArray[np.float64]
 
-_ROWS = 64  # at a time, so that a node's products with all features stay in the cache
-_MANY = 2**31  # products; from there on in float32, which takes half of the time
+_ROWS = 64  # rows per block, so that their products with all features stay in cache
+_MANY = 2**31  # products above which float32 is used; it takes half the time
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Heat:
-    """How much a loss rests on each part of a graph; all are >= 0.
+    """Attribution of a loss to the parts of a graph; all values are >= 0.
 
     Attributes:
         nodes: Shape ``(N,)``.
         edges: Shape ``(E,)``.
-        features: Of chosen nodes and dimensions, ``(m, k)``.
+        features: For selected nodes and dimensions, shape ``(m, k)``.
     """
 
     nodes: Array
@@ -48,18 +48,18 @@ def heat_of(
     nodes: NDArray[np.int64] | None = None,
     dims: tuple[int, ...] | None = None,
 ) -> Heat:
-    """Return the heat of the mean loss over some nodes.
+    """Return the gradient attribution of the mean loss over some nodes.
 
     Args:
-        model: The network; which graph it is on does not matter.
+        model: The GNN; the graph that it is bound to is ignored.
         params: Shape ``(P,)``.
-        graph: The graph to ask about.
-        target: Nodes whose loss it is, bool, shape ``(N,)``.
-        nodes: For the heat of single features, whose.
-        dims: And which ones; None is all.
+        graph: The graph to evaluate on.
+        target: Mask of the nodes in the loss, shape ``(N,)``.
+        nodes: Nodes for which single features are attributed.
+        dims: Their feature dimensions; None means all.
 
     Returns:
-        The heat; that of nodes is exact to 1e-6 of it on large graphs.
+        The attribution; on large graphs, that of nodes has a relative error of 1e-6.
     """
     gate = torch.ones(len(graph.edges), dtype=torch.float64, requires_grad=True)
     leaf = params.detach().double().requires_grad_()
@@ -85,10 +85,10 @@ def heat_of(
 
 @dataclass(frozen=True)
 class Explanation:
-    """The few edges that a prediction rests on most.
+    """The edges that a node's prediction depends on most.
 
     Attributes:
-        anchor: The node whose prediction it is.
+        anchor: The explained node.
         edges: Pairs (u, v) with u < v.
     """
 
@@ -97,7 +97,7 @@ class Explanation:
 
     @property
     def nodes(self) -> frozenset[int]:
-        """Ends of the edges, and the anchor."""
+        """The endpoints of the edges, and the anchor."""
         return frozenset(end for edge in self.edges for end in edge) | {self.anchor}
 
 
@@ -109,19 +109,18 @@ def explain(
     *,
     size: int = 10,
 ) -> list[Explanation]:
-    """Return the edges that some nodes' predictions rest on.
+    """Explain the predictions of some nodes by their most important edges.
 
     Args:
-        model: The network.
+        model: The GNN.
         params: Shape ``(P,)``.
-        graph: The graph to ask about.
-        anchors: Whose predictions.
-        size: Most edges of an explanation.
+        graph: The graph to evaluate on.
+        anchors: The nodes to explain.
+        size: Maximum number of edges per explanation.
 
     Returns:
-        One per anchor: the edges with the largest derivative of the predicted class's
-        log-probability; of equal ones the first. Without edges around it an anchor's
-        prediction rests on none.
+        For each anchor, the edges with the largest derivative of the predicted class's
+        log-probability; ties go to the first edge. An isolated anchor has no edges.
     """
     if not len(anchors):
         return []
@@ -138,7 +137,7 @@ def explain(
         heat = slope.abs().numpy()
         heat = np.round(
             heat / (heat.max(initial=0.0) or 1.0), 9
-        )  # rounding breaks no ties
+        )  # so that rounding errors do not break ties
         order = np.argsort(-heat, kind="stable")[:size]
         edges = around.edges[order[heat[order] > 0]].tolist()
         found.append(Explanation(anchor, frozenset((u, v) for u, v in edges)))

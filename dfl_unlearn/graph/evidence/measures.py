@@ -1,24 +1,24 @@
-r"""How far a network is from retrained ones, in deviations of those from each other.
+"""Distance of a GNN from retrained references, as a z-score of their own spread.
 
-A network that never saw the data is not one with small measures: retrained networks
-differ from each other. So the question is how far a network is from retrained ones,
-compared with how far those are from each other. With distances D_M,
-references ref_1..ref_R, f_i the mean distance of ref_i to the other references, mu and
-s the f_i's mean and deviation and d the network's own mean distance to all of them,
+Retrained models differ from each other, so a model that never saw the data need not
+have small distances. Its distance to the references is therefore compared with their
+distances to each other. Let D_M be the distance, ref_1..ref_R the references, f_i the
+mean distance of ref_i to the others, mu and s the mean and standard deviation of the
+f_i, and d the model's mean distance to all references. Then
 
     z = (d - mu) / (s (R - 1) / (R - 2)),
     progress = (d_before - d_after) / (d_before - mu).
 
-The factor is there since the f_i share distances: with D(ref_i, ref_j) = m + a_i + a_j,
-f_i - mu = (a_i - mean a) (R - 2) / (R - 1), while a further reference has d - mu =
-a - mean a. Without it one in ten retrained networks was called different.
-Where a measure is one number x per network, z = |x - mean| / s over the references' own
-numbers, Student's statistic, and d = |x - mean|. ``memory`` is a mean over many nodes,
-whose own spread says far more of s than a few references do.
+The factor corrects for the distances that the f_i share: with D(ref_i, ref_j) = m + a_i
++ a_j, f_i - mu = (a_i - mean a) (R - 2) / (R - 1), while a new reference has d - mu =
+a - mean a. Without it, one in ten retrained models is flagged as different.
+For a measure that is one scalar x per model, z = |x - mean| / s over the references'
+values (Student's statistic), and d = |x - mean|. ``memory`` is a mean over many nodes,
+whose spread estimates s much better than a few references do.
 
-A retrained network stays below z = tau_R in one measure, and below the limits of all of
-them at once (Bonferroni). A measure is informative if z_before >= limit + tau_R, so
-that another network that saw the data would have been above the limit.
+A retrained model stays below z = tau_R in one measure, and below the Bonferroni limits
+in all measures at once. A measure is informative if z_before >= limit + tau_R, so that
+another model trained on the data would also have exceeded the limit.
 """
 
 import math
@@ -34,14 +34,16 @@ from dfl_unlearn.graph.evidence.distances import anchored_share
 from dfl_unlearn.graph.evidence.readings import Array, Reading
 
 MEASURES = {
-    "residual-attribution": "share of all attribution that lies on what was forgotten",
-    "heat-shift": "how much attribution lies on other nodes than before",
-    "forgotten-shift": "how much the attribution of what was forgotten changed",
-    "explanation-distance": "how much the explanations of neighbours do not share",
-    "memory": "how much surer it is of forgotten nodes than of strangers, in nats",
+    "residual-attribution": "fraction of the total attribution on the forget set",
+    "heat-shift": "change in the distribution of attribution over nodes",
+    "forgotten-shift": "change in the attribution of the forget set",
+    "explanation-distance": "edit distance between the explanations of neighbours",
+    "memory": "extra confidence on forgotten nodes over non-members, in nats",
 }
-"""Measures that vote, with what they say; ``memory`` only where nodes that were trained
-on are forgotten. ``rule-shift`` is shown beside them."""
+"""The measures that decide the verdict, with descriptions.
+
+``memory`` applies only if training nodes are forgotten. ``rule-shift`` is only shown.
+"""
 
 
 def tau(
@@ -51,13 +53,13 @@ def tau(
     measures: int = 1,
     freedom: float | None = None,
 ) -> float:
-    """Return how many deviations a further reference stays below.
+    """Return the z-score threshold that a new reference stays below.
 
     Args:
-        references: R.
-        confidence: With this probability.
-        measures: In how many measures at once (Bonferroni).
-        freedom: Degrees of freedom of the deviation; None is R - 1.
+        references: Number R of references.
+        confidence: Probability of staying below the threshold.
+        measures: Number of simultaneous measures (Bonferroni correction).
+        freedom: Degrees of freedom of the standard deviation; None means R - 1.
     """
     from scipy.stats import t
 
@@ -68,20 +70,19 @@ def tau(
 
 @dataclass(frozen=True, kw_only=True)
 class Measured:
-    """One measure of one request.
+    """The value of one measure for one request.
 
     Attributes:
-        before: Distance of the network before to the references.
-        after: Distance of the network after.
+        before: Distance of the original model to the references.
+        after: Distance of the unlearned model.
         floor: Mean distance of a reference to the others.
-        spread: Standard deviation of a further reference's distance, or number.
-        z_before: Deviations of the network before.
-        z_after: And after.
-        limit: Deviations that a retrained network stays below, in this measure and all
-            others at once.
-        progress: 1: as near as a retrained network; 0: nothing happened; None where the
-            network before was as near already.
-        informative: Whether it would certainly find another network that saw the data.
+        spread: Standard deviation of a new reference's distance or value.
+        z_before: z-score of the original model.
+        z_after: z-score of the unlearned model.
+        limit: z-score that a retrained model stays below, jointly over all measures.
+        progress: 1 if as close as a retrained model, 0 if unchanged; None if the
+            original model was already that close.
+        informative: Whether it would reliably detect another model trained on the data.
     """
 
     before: float
@@ -95,7 +96,7 @@ class Measured:
     informative: bool = False
 
     def judged(self, tau: float, limit: float) -> "Measured":
-        """Return it with what it can say, where references stay below these."""
+        """Return the measure with its limit, progress and informativeness set."""
         progress = None
         if self.z_before >= tau:
             progress = (self.before - self.after) / (self.before - self.floor)
@@ -107,7 +108,7 @@ Distance = Callable[[Reading, Reading], float]
 
 
 def _distances(references: list[Reading]) -> dict[str, Distance]:
-    """Return the distance between two networks, per measure that is no number."""
+    """Return the distance function of each non-scalar measure."""
     usual = float(np.mean([each.forgotten.sum() for each in references])) or 1.0
 
     def explained(one: Reading, other: Reading) -> float:
@@ -126,12 +127,12 @@ def _distances(references: list[Reading]) -> dict[str, Distance]:
 def compare(
     probe: list[Reading], memory: tuple[Measured, float] | None, confidence: float
 ) -> dict[str, Measured]:
-    """Return every measure of two networks against the references' own spread.
+    """Return all measures of the original and unlearned model.
 
     Args:
-        probe: What the network before, the one after and the references say.
-        memory: Of ``memory_of``; None where nobody asks.
-        confidence: With which a further reference stays below a limit.
+        probe: Readings of the original model, the unlearned model and the references.
+        memory: Result of ``memory_of``, or None to skip that measure.
+        confidence: Probability that a new reference stays below the limits.
     """
     before, after, *references = probe
     count = len(references)
@@ -140,7 +141,7 @@ def compare(
     freedom = dict.fromkeys(MEASURES, count - 1.0)
     if memory is not None:
         found["memory"], freedom["memory"] = memory
-    tests = 2 * len(found)  # a number can be too small and too large
+    tests = 2 * len(found)  # scalar measures are two-sided
     for name, distance in _distances(references).items():
         own = [
             np.mean([distance(one, other) for other in references if other is not one])
@@ -175,14 +176,14 @@ def compare(
 
 
 def of_numbers(values: Array, spread: float | None = None) -> Measured:
-    """Return a measure that is one number per network: before, after, references."""
+    """Return a scalar measure; ``values`` is original, unlearned, then references."""
     references = values[2:]
     spread = float(references.std(ddof=1)) if spread is None else spread
     far, near, *own = np.abs(values - references.mean()).tolist()
     return Measured(
         before=far,
         after=near,
-        # A reference is this much farther from the mean of the others than of all.
+        # Rescale the distance to the mean of all references to leave-one-out.
         floor=float(np.mean(own)) * len(own) / (len(own) - 1),
         spread=max(spread, 1e-12),
         z_before=far / max(spread, 1e-12),
@@ -196,22 +197,22 @@ def memory_of(
     strangers: NDArray[np.int64],
     graph: GraphData,
 ) -> tuple[Measured, float]:
-    """Return how much surer networks are of some nodes than of strangers.
+    """Measure how much more confident models are on members than on non-members.
 
-    References are few and nodes are many. What chance in training does to one node says
-    nothing about others, unless they hang together: the spread of a further reference
-    is that of a sum over such groups (measured: the same as between 12 references, on
-    Cora and Coauthor CS).
+    There are few references but many nodes. Training randomness affects nodes
+    independently unless they are connected, so the spread of a new reference is that of
+    a sum over connected components. Measured on Cora and Coauthor CS, this equals the
+    spread between 12 references.
 
     Args:
-        probe: What the network before, the one after and R references say.
-        members: Nodes that were trained on.
-        strangers: Others that were not.
-        graph: Says which nodes hang together.
+        probe: Readings of the original model, the unlearned model and R references.
+        members: Training nodes.
+        strangers: Non-member nodes.
+        graph: Determines the connected components.
 
     Returns:
-        The measure, and the degrees of freedom of its spread (Satterthwaite): R - 1
-        where all nodes hang together, more otherwise.
+        The measure, and the degrees of freedom of its spread (Satterthwaite): R - 1 if
+        all nodes are connected, more otherwise.
     """
     both = np.concatenate([members, strangers])
     sizes = len(members), len(strangers)

@@ -1,4 +1,4 @@
-"""What one graph network says about a graph, for comparison with others."""
+"""Attributions, explanations and predictions of one GNN, for comparison with others."""
 
 from dataclasses import dataclass
 
@@ -21,16 +21,15 @@ Array = NDArray[np.float64]
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Reading:
-    """What one network says on one graph.
+    """The evidence collected from one GNN on one graph.
 
     Attributes:
-        heat: Share of each node's attribution, sums to 1 (or is 0), shape ``(N,)``.
-        forgotten: Attribution of what was forgotten, item by item, over the total of
-            its kind.
-        explanations: Of the anchors, on the graph as it was.
-        rules: The surrogate tree, or None where nobody asks for it.
-        log_probability: Of the true class, shape ``(N,)``.
-        accuracy: On test nodes; NaN where there are none.
+        heat: Each node's fraction of the attribution, summing to 1 (or 0), ``(N,)``.
+        forgotten: Attribution of each forgotten item, divided by the total of its kind.
+        explanations: Explanations of the anchors, on the original graph.
+        rules: The surrogate tree, or None if not requested.
+        log_probability: Log-probability of the true class, shape ``(N,)``.
+        accuracy: Test accuracy; NaN if there are no test nodes.
     """
 
     heat: Array
@@ -50,7 +49,7 @@ def read_network(
     *,
     rules: bool,
 ) -> Reading:
-    """Ask a network about a graph; the loss is that of the retained training nodes."""
+    """Probe a GNN on a graph, with the loss of the retained training nodes."""
     model, params = trained.model, trained.params
     target = graph.train.copy()
     target[delta.dead] = False

@@ -1,8 +1,8 @@
-"""A graph network's predictions as a small decision tree, and how two trees differ.
+"""Surrogate decision trees of a GNN's predictions, and the distance between them.
 
-The tree is a surrogate fitted to what the network says, not a part of it. Its fidelity
-is always told with it: below 0.7 the rules do not describe the network. No verdict
-rests on them: two retrained networks may differ in most rules.
+The tree is fitted to the GNN's predictions and is not part of it. Its fidelity is
+always reported: below 0.7 the rules do not describe the GNN. No verdict depends on the
+rules, because two retrained models may differ in most of them.
 """
 
 from collections import defaultdict
@@ -23,11 +23,11 @@ _MOST_NODES = 5000
 
 @dataclass(frozen=True, kw_only=True)
 class Surrogate:
-    """A decision tree that imitates a network.
+    """A decision tree that imitates a GNN.
 
     Attributes:
-        rules: Rule to the share of nodes that it covers.
-        fidelity: Share of nodes where the tree says what the network says.
+        rules: Maps each rule to the fraction of nodes that it covers.
+        fidelity: Fraction of nodes on which the tree agrees with the GNN.
     """
 
     rules: dict[Rule, float]
@@ -35,19 +35,18 @@ class Surrogate:
 
 
 def tree_nodes(graph: GraphData) -> NDArray[np.int64]:
-    """Return the nodes that a tree is fitted to, ascending.
+    """Return the nodes that a tree is fitted to, in ascending order.
 
-    All that are alive; of more than 5,000 every second, third, ... one.
+    These are all live nodes, subsampled evenly to at most 5,000.
     """
     alive = np.flatnonzero(graph.alive)
     return alive[:: -(-len(alive) // _MOST_NODES)]
 
 
 def tree_inputs(graph: GraphData, nodes: NDArray[np.int64]) -> NDArray[np.float32]:
-    """Return what the tree may look at: x, P x, P^2 x and the degree.
+    """Return the tree's features, ``(M, 3 k + 1)``: x, P x, P^2 x and the degree.
 
-    - graph: The graph; of its features the 500 that most nodes have.
-    - returns: Shape ``(M, 3 k + 1)``.
+    Only the k <= 500 most frequent features of the graph are used.
     """
     counts = np.bincount(graph.x.indices, minlength=graph.num_features)
     common = np.sort(np.argsort(-counts, kind="stable")[:_MOST_FEATURES])
@@ -61,10 +60,9 @@ def tree_inputs(graph: GraphData, nodes: NDArray[np.int64]) -> NDArray[np.float3
 def surrogate(
     inputs: NDArray[np.float32], predicted: NDArray[np.int64], *, depth: int = 4
 ) -> Surrogate:
-    """Fit a tree to predictions; equal predictions give equal trees.
+    """Fit a tree to predicted classes ``(M,)``, deterministically.
 
-    - inputs: Of ``tree_inputs``, shape ``(M, F)``.
-    - predicted: Classes that the network names, shape ``(M,)``.
+    ``inputs`` comes from ``tree_inputs``, shape ``(M, F)``.
     """
     from sklearn.tree import DecisionTreeClassifier
 
@@ -88,7 +86,7 @@ def surrogate(
 
 
 def rule_shift(one: Surrogate, other: Surrogate) -> float:
-    """Return 1 minus the weighted share of rules that two trees have in common."""
+    """Return the weighted Jaccard distance between the rules of two trees."""
     named = set(one.rules) | set(other.rules)
     pairs = [(one.rules.get(r, 0.0), other.rules.get(r, 0.0)) for r in named]
     return 1 - sum(min(pair) for pair in pairs) / sum(max(pair) for pair in pairs)

@@ -1,1 +1,1 @@
-"""Unlearning methods for graph networks, one file each."""
+"""Unlearning methods for graph neural networks, one per file."""

@@ -1,11 +1,11 @@
-"""CEU: a graph network steps away from edges that go.
+"""CEU: certified edge unlearning by an influence step.
 
 Wu et al. (2023), *Certified edge unlearning for graph neural networks* [a text
-extraction read]. The step is H^-1 times what the lost edges change of the gradient,
-with the Hessian H of the graph as it was. A linear network that was trained by
-``graph.networks.logistic`` has the claim of ``graph.steps.perturbed``. Deviations:
-every update has noise of its own, where the paper keeps that of training; Newton steps
-follow where the gradient left over is above the budget, where the paper trains again.
+extraction read]. The step is H^-1 times the gradient change due to the deleted edges,
+with H the Hessian on the original graph. A linear GNN trained by
+``graph.networks.logistic`` gets the guarantee of ``graph.steps.perturbed``. Deviations:
+each update draws fresh noise, whereas the paper keeps the training noise; if the
+residual gradient exceeds the budget, Newton steps follow, whereas the paper retrains.
 """
 
 from dataclasses import dataclass, field
@@ -28,11 +28,11 @@ from dfl_unlearn.unlearning.one_model.local import LocalOutcome, methods
 @methods.register("ceu")
 @dataclass(frozen=True, kw_only=True)
 class Ceu:
-    """Step away from edges by their influence; claimed for a linear network.
+    """Certified edge unlearning by an influence step; certified for a linear GNN.
 
     Attributes:
-        release: What is claimed of a linear network; other networks have no claim.
-        step: How a GCN or GAT steps.
+        release: The guarantee for a linear GNN; other GNNs get none.
+        step: The influence step for a GCN or GAT.
     """
 
     release: HiddenGradient = field(default_factory=HiddenGradient)
@@ -50,7 +50,7 @@ class Ceu:
         validate.of_type(InfluenceStep, step=self.step)
 
     def unlearn(self, task: GraphTask, rng: RngTree) -> LocalOutcome:
-        """Return the network after the step."""
+        """Return the model after the step."""
         if not task.network.convex:
             return Idea(step=self.step, release=None).unlearn(task, rng)
         return updated(methods.name_of(self), self.release, task, _away, rng)
@@ -59,5 +59,5 @@ class Ceu:
 def _away(
     old: OneAgainstRest, new: OneAgainstRest, weights: Tensor
 ) -> tuple[Tensor, int]:
-    """Return the step, by the Hessian of the graph as it was."""
+    """Return the influence step, with the Hessian of the original graph."""
     return old.step(weights, new.gradient(weights) - old.gradient(weights))

@@ -1,12 +1,12 @@
-"""CGU: a linear graph network steps to its new minimum, under new secret noise.
+"""CGU: certified graph unlearning by Newton steps on a perturbed objective.
 
-Chien, Pan and Milenkovic (2022), *Certified graph unlearning* [code]. The network
-is trained by ``graph.networks.logistic``; the claim is that of
-``graph.steps.perturbed``. Deviations: every update has noise of its own, as a new
-training would, where the paper keeps that of training: two networks with one noise tell
-their difference; more steps where one is not enough; what is held against the budget is
-the gradient itself and not the paper's bound on it (``OneAgainstRest.error_bound``);
-the noise covers all classes at once.
+Chien, Pan and Milenkovic (2022), *Certified graph unlearning* [code]. The linear GNN is
+trained by ``graph.networks.logistic``; the guarantee is that of
+``graph.steps.perturbed``. Deviations: each update draws fresh noise, as retraining
+would, whereas the paper keeps the training noise (two models with the same noise reveal
+their difference); more steps are taken if one is not enough; the budget is compared
+with the actual residual gradient, not with the paper's bound on it
+(``OneAgainstRest.error_bound``); the noise covers all classes jointly.
 """
 
 from dataclasses import dataclass, field
@@ -25,10 +25,10 @@ from dfl_unlearn.unlearning.one_model.local import LocalOutcome, methods
 @methods.register("cgu")
 @dataclass(frozen=True, kw_only=True)
 class Cgu:
-    """Newton's steps on what is left; secret noise hides what they leave over.
+    """Certified graph unlearning: Newton steps, with noise that hides the residual.
 
     Attributes:
-        release: What is claimed.
+        release: The guarantee.
     """
 
     release: HiddenGradient = field(default_factory=HiddenGradient)
@@ -46,7 +46,7 @@ class Cgu:
         validate.of_type(HiddenGradient, release=self.release)
 
     def unlearn(self, task: GraphTask, rng: RngTree) -> LocalOutcome:
-        """Return the network near its minimum on what is left."""
+        """Return the model near its minimum on the updated graph."""
         return updated(
             methods.name_of(self),
             self.release,

@@ -1,8 +1,8 @@
-"""GIF: the influence step alone.
+"""GIF: graph unlearning by one influence-function step.
 
 Wu et al. (2023), *GIF: a general strategy for graph unlearning via influence function*
-[code of others]. Deviation: conjugate gradients in place of that
-code's fixed number of damped iterations, which recover only a part of the step.
+[code of others]. Deviation: conjugate gradients replace that code's fixed number of
+damped iterations, which recover only part of the step.
 """
 
 from dataclasses import dataclass
@@ -21,10 +21,10 @@ from dfl_unlearn.unlearning.one_model.local import LocalOutcome, methods
 @methods.register("gif")
 @dataclass(frozen=True, kw_only=True)
 class Gif:
-    """Step away from what goes by its influence; no claim.
+    """Graph influence function: one influence step, without a certificate.
 
     Attributes:
-        step: How the step is taken.
+        step: Settings of the influence step.
     """
 
     step: InfluenceStep = InfluenceStep(hessian="original")  # noqa: RUF009

@@ -1,4 +1,4 @@
-"""GNNDelete: operators that hide what was deleted, on a network that stays as it was.
+"""GNNDelete: learned deletion operators on top of a frozen GNN.
 
 Cheng et al. (2023), *GNNDelete: a general strategy for unlearning in graph neural
 networks* [abstract; code: mims-harvard/GNNDelete ``framework/models/deletion.py`` and
@@ -9,12 +9,11 @@ the deleted edges' ends. Layer by layer it is trained on
     L_l = alpha MSE([z'_u, z'_v] over deleted edges, [z_p, z_q] over random pairs)
           + (1 - alpha) MSE(z'_w, z_w over the other nodes of S_l),
 
-z' on the graph as it is, z of the frozen network on the graph as it was.
+with z' on the updated graph and z from the frozen GNN on the original graph.
 
-Deviations: the matrices start at the identity (that code: ones / 1000), which forgets
-in 200 steps what takes that start thousands. Whoever has the parameters has the network
-as it
-was: ``stripped`` in ``Forgotten.after.model.operated()``.
+Deviation: the matrices are initialized to the identity (ones / 1000 in that code),
+which unlearns in 200 steps rather than thousands. Anyone with the parameters has the
+original GNN: ``Forgotten.after.model.operated()`` strips the operators.
 """
 
 import time
@@ -38,20 +37,20 @@ from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.one_model.local import LocalOutcome, methods
 
 _UNCHANGED = (
-    "the network's parameters are those from before the request: whoever has them and "
-    "leaves the operators out has what was to be forgotten"
+    "the GNN's parameters are unchanged: anyone who has them and omits the operators "
+    "has the original model, with the data that were to be forgotten"
 )
 
 
 @methods.register("gnn-delete")
 @dataclass(frozen=True, kw_only=True)
 class GnnDelete:
-    """Add operators that change deleted nodes' outputs; no claim, parameters stay.
+    """Learn deletion operators on a frozen GNN; no certificate, weights unchanged.
 
     Attributes:
         epochs: Steps per layer.
-        learning_rate: Of Adam.
-        alpha: Weight in (0, 1) of looking like random pairs against staying the same.
+        learning_rate: Learning rate of Adam.
+        alpha: Weight in (0, 1) of matching random pairs, against preserving neighbours.
     """
 
     epochs: int = 200
@@ -72,14 +71,14 @@ class GnnDelete:
         validate.number(alpha=self.alpha, above=0, below=1, error=wrong)
 
     def unlearn(self, task: GraphTask, rng: RngTree) -> LocalOutcome:
-        """Return the same parameters and a model with operators.
+        """Return the unchanged parameters and a model with deletion operators.
 
         Args:
-            task: The task; operators of earlier requests go on from where they are.
-            rng: Draws the random pairs.
+            task: The task; operators from earlier requests are trained further.
+            rng: Samples the random pairs.
 
         Returns:
-            ``personal`` has the operators: they are never averaged with others'.
+            The outcome; its operators are in ``personal`` and are never averaged.
         """
         began = time.perf_counter()
         base = task.network.operated()
@@ -139,7 +138,7 @@ class GnnDelete:
         edges: NDArray[np.int64],
         pairs: NDArray[np.int64],
     ) -> tuple[Tensor, list[float]]:
-        """Return one layer's operator and its losses; those before it stay fixed."""
+        """Train one layer's operator, with earlier ones fixed; also return losses."""
         k = len(earlier)
         masks = [torch.from_numpy(mask)[:, None] for mask in near]
         base = task.network.operated()
@@ -171,18 +170,18 @@ class GnnDelete:
 
 
 def _start(previous: tuple[Operator, ...], k: int, target: Tensor) -> Tensor:
-    """Return where a layer's operator begins: where it ended, or at the identity."""
+    """Return a layer's initial operator: the previous one, or the identity."""
     start = previous[k][1] if previous else torch.eye(target.shape[1])
     return start.to(target)
 
 
 def _deleted(task: GraphTask) -> NDArray[np.int64]:
-    """Return the edges that are to look like strangers: gone, or of blanked nodes."""
+    """Return the edges to unlearn: deleted ones and those of zeroed nodes."""
     blanked = np.isin(task.before.edges, task.delta.blanked).any(axis=1)
     edges = np.concatenate([task.delta.edges, task.before.edges[blanked]])
     if len(edges):
         return edges
-    alone = task.delta.touched  # nodes without neighbours stand for themselves
+    alone = task.delta.touched  # isolated nodes are paired with themselves
     return np.column_stack([alone, alone])
 
 
@@ -202,7 +201,7 @@ def _near(
 def _strangers(
     graph: GraphData, count: int, rng: RngTree, request: str
 ) -> NDArray[np.int64]:
-    """Draw pairs of nodes that are not neighbours, shape ``(count, 2)``."""
+    """Sample pairs of non-adjacent nodes, shape ``(count, 2)``."""
     generator = rng.numpy("method", request=request)
     alive = np.flatnonzero(graph.alive)
     found = np.empty((0, 2), dtype=np.int64)
@@ -213,4 +212,4 @@ def _strangers(
         found = np.concatenate([found, fresh])[:count]
         if len(found) == count:
             return found
-    return np.concatenate([found, drawn[: count - len(found)]])  # nearly complete
+    return np.concatenate([found, drawn[: count - len(found)]])  # dense graph

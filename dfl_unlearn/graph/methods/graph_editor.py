@@ -1,15 +1,14 @@
-"""GraphEditor: a linear graph network changes as if it had never seen what goes.
+"""GraphEditor: exact unlearning for a linear GNN fitted by least squares.
 
 Cong and Mahdavi (2022), *GraphEditor: an efficient graph representation learning and
-unlearning approach* [abstract]; the algebra is that of ``graph.networks.ridge``.
-Deviations: the normal equations are added up anew from the rows that stay, since
-subtracting those that go leaves rounding of their size behind; the result is
-that of training again, to the last bit. The optional fine-tuning and sampling are left
-out.
+unlearning approach* [abstract]; the algebra is in ``graph.networks.ridge``. Deviations:
+the normal equations are rebuilt from the retain set, because subtracting the forget set
+leaves rounding errors of its magnitude; the result is bitwise identical to retraining.
+The optional fine-tuning and sampling are omitted.
 
-Of a GCN or GAT only the last layer is linear: it is solved anew on the hidden
-layer's output, which still carries what was forgotten. A GAT's last layer then attends
-to all neighbours alike.
+In a GCN or GAT only the last layer is linear. It is refitted on the hidden layer's
+output, which still depends on the forget set. A GAT's last layer then has uniform
+attention.
 """
 
 import time
@@ -32,19 +31,16 @@ from dfl_unlearn.unlearning.one_model.local import (
     methods,
 )
 
-_HEAD = (
-    "only the last layer was solved anew: hidden layers still carry what was forgotten"
-)
+_HEAD = "only the last layer was refitted: hidden layers still depend on the forget set"
 
 
 @methods.register("graph-editor")
 @dataclass(frozen=True, kw_only=True)
 class GraphEditor:
-    """Exact for linear graph networks solved by least squares; else the last layer.
+    """Exact unlearning for a least-squares linear GNN; else refits the last layer.
 
     Attributes:
-        head: How the last layer of a GCN or GAT is solved; a linear network keeps its
-            own recipe.
+        head: Solver for the last layer of a GCN or GAT; a linear GNN uses its recipe.
     """
 
     head: Ridge = Ridge()  # noqa: RUF009
@@ -58,17 +54,17 @@ class GraphEditor:
     claim: ClassVar[Literal["exact"]] = "exact"
 
     def unlearn(self, task: GraphTask, rng: RngTree) -> LocalOutcome:
-        """Return the solution on what is left.
+        """Return the least-squares solution on the updated graph.
 
         Args:
             task: The task.
             rng: Not used.
 
         Returns:
-            Certificate ``exact`` for a linear network, None for the last layer alone.
+            The outcome; its certificate is ``exact`` for a linear GNN, else None.
 
         Raises:
-            UnsupportedModelError: If a linear network was not solved by least squares.
+            UnsupportedModelError: If a linear GNN was not fitted by least squares.
         """
         began = time.perf_counter()
         if isinstance(task.network.backbone, Sgc):
@@ -83,7 +79,7 @@ class GraphEditor:
         )
 
     def processed(self, trained: TrainedGraph) -> TrainedGraph:
-        """Return a network whose last layer was solved anew where it would be."""
+        """Return the model with its last layer refitted, if it is a GCN or GAT."""
         if isinstance(trained.model.backbone, Sgc):
             return trained
         solution = ridge_state(trained.model, self.head, trained.params).solution()
@@ -94,7 +90,7 @@ class GraphEditor:
         recipe = task.recipe
         if not isinstance(recipe, Ridge):
             raise UnsupportedModelError(
-                "recipe: must be Ridge for graph-editor on a linear network, got "
+                "recipe: must be Ridge for graph-editor on a linear GNN, got "
                 f"{type(recipe).__name__}; train it with recipe=Ridge()"
             )
         after = task.network.on(task.after)
@@ -108,7 +104,7 @@ class GraphEditor:
                     name="exact solution",
                     value="least squares on the retained rows",
                     source="proven",
-                    note="the normal equations are made of these rows alone",
+                    note="the normal equations are built from the retain set alone",
                 ),
             ),
             cost=Cost(

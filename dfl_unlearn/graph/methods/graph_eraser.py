@@ -1,16 +1,15 @@
-"""GraphEraser: an ensemble over parts of the graph, of which a request retrains a few.
+"""GraphEraser: an ensemble over graph shards, with retraining of affected shards.
 
 Chen et al. (2022), *Graph unlearning* [code: MinChen00/Graph-Unlearning: balanced label
-propagation, 100 epochs, rate 0.01]. The nodes are dealt to shards, edges between shards
-are dropped, and every shard trains a network of its own; the mean of their class
-probabilities is the prediction. Only shards that hold something of the request train
-again.
+propagation, 100 epochs, rate 0.01]. The nodes are partitioned into shards, edges
+between shards are dropped, and each shard trains its own GNN. The prediction is the
+mean of their class probabilities. Only shards that hold part of the forget set are
+retrained.
 
-The guarantee is about the ensemble, not about the task's parameters, which are never
-looked at; where there is no ensemble yet, the first request trains it on what is kept.
-Deviations: no weights are learnt for the shards (that code's third aggregation). The
-deal of nodes to shards saw the forgotten edges and stays as it is; the certificate says
-so.
+The guarantee covers the ensemble, not the task's parameters, which are never read. If
+there is no ensemble yet, the first request trains it on the retain set. Deviations: no
+shard weights are learned (that code's third aggregation). The partition was computed
+with the forgotten edges and stays unchanged, as the certificate states.
 """
 
 import time
@@ -59,12 +58,12 @@ def _recipe() -> TrainingRecipe:
 @methods.register("graph-eraser")
 @dataclass(frozen=True, kw_only=True)
 class GraphEraser:
-    """Keep a network per shard of the graph and train few again: exact, about itself.
+    """Train a GNN per graph shard, retrain affected ones; exact for the ensemble.
 
     Attributes:
-        shards: Networks.
-        partition: How nodes are dealt; see ``partition_graph``.
-        recipe: How a shard is trained.
+        shards: Number of shards.
+        partition: Partitioning method; see ``partition_graph``.
+        recipe: Training recipe of a shard.
     """
 
     shards: int = 10
@@ -85,15 +84,16 @@ class GraphEraser:
         validate.of_type(TrainingRecipe, recipe=self.recipe)
 
     def unlearn(self, task: GraphTask, rng: RngTree) -> LocalOutcome:
-        """Return the ensemble without what goes.
+        """Return the ensemble without the forget set.
 
         Args:
-            task: The task; an ensemble among its companions is taken up.
-            rng: The draws.
+            task: The task; an ensemble in its ``companions`` is reused.
+            rng: The random streams.
 
         Returns:
             The ensemble as personal state, and the mean of its parameters as
-            ``params``: one network that never saw the data, weaker than the ensemble.
+            ``params``: a single GNN that never saw the data, less accurate than the
+            ensemble.
         """
         began = time.perf_counter()
         owner, members = self._taken_up(task, rng)
@@ -104,7 +104,7 @@ class GraphEraser:
             own = replace(graph, train=graph.train & (owner == shard))
             draws = rng.child(f"graph-eraser/{shard}")
             model = task.network.on(own)
-            # All members start alike, so that their mean is a network, too.
+            # A common initialization makes the members' mean a usable model.
             start = model.init(rng.child("graph-eraser")).to(task.params)
             members[shard] = fit(model, start, self.recipe, draws)
             trained += int(own.train.sum())
@@ -118,13 +118,13 @@ class GraphEraser:
                         name="training data",
                         value="what is left of each shard",
                         source="proven",
-                        note="shards that held a part of the request trained again",
+                        note="shards that held part of the forget set were retrained",
                     ),
                     Assumption(
                         name="deal of nodes to shards",
                         value="as before the request",
                         source="assumed",
-                        note="taken as public: it was made with what is forgotten",
+                        note="treated as public: it was computed with the forget set",
                     ),
                 ),
                 covers=("GraphEraser's ensemble (personal state) and its mean",),
@@ -142,7 +142,7 @@ class GraphEraser:
     def _taken_up(
         self, task: GraphTask, rng: RngTree
     ) -> tuple[NDArray[np.int64], Tensor]:
-        """Return who holds what, and members; those that must train are NaN."""
+        """Return each node's shard and the members; those to retrain are NaN."""
         kept = task.companions
         shape = (self.shards, task.model.size)
         if "shard-params" not in kept or kept["shard-params"].shape != shape:
@@ -167,10 +167,10 @@ class GraphEraser:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class ShardedNetwork:
-    """The members of GraphEraser's ensemble and what they say together.
+    """GraphEraser's ensemble and its joint prediction.
 
     Attributes:
-        model: What every member is, on the graph without edges between shards.
+        model: The members' model, on the graph without edges between shards.
         members: Parameters, shape ``(shards, P)``.
     """
 
@@ -179,7 +179,7 @@ class ShardedNetwork:
 
     @classmethod
     def of(cls, model: GraphModel, personal: Mapping[str, Tensor]) -> "ShardedNetwork":
-        """Return the ensemble that an outcome carries."""
+        """Return the ensemble stored in an outcome's personal state."""
         if "shard-params" not in personal:
             raise MissingInputError(
                 "personal: must have shard-params, got "

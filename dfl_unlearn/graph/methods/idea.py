@@ -1,10 +1,10 @@
-"""IDEA: an influence step with a certificate for linear graph networks.
+"""IDEA: an influence step with a certificate for linear GNNs.
 
 Dong et al. (2024), *IDEA: a flexible framework of certified unlearning for graph neural
-networks*. The step is that of ``graph.steps.influence_step``. Deviation: the
-noise is calibrated to a cap on the *measured* distance to the retrained minimum. The
-paper's own bound (proposition 3, ``paper_bound``) is valid but larger than that of
-doing nothing: 0.20 against 16 on the karate club.
+networks*. The step is that of ``graph.steps.influence_step``. Deviation: the noise is
+calibrated to a public bound on the *measured* distance to the retrained minimum. The
+paper's bound (proposition 3, ``paper_bound``) is valid but larger than that of doing
+nothing: 0.20 against 16 on the karate club.
 """
 
 import math
@@ -28,22 +28,22 @@ from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.one_model.local import LocalOutcome, methods
 
 _NOT_CONVEX = (
-    "no certificate: the network's loss is not convex, so that nothing bounds its "
-    "distance to a retrained one"
+    "no certificate: the GNN's loss is not convex, so nothing bounds its distance to "
+    "a retrained model"
 )
 
 
 @methods.register("idea")
 @dataclass(frozen=True, kw_only=True)
 class Idea:
-    """Step away from what goes and add calibrated noise; certified if linear.
+    """Influence step plus calibrated noise; certified for a linear GNN.
 
     Attributes:
-        step: How the step is taken.
-        release: The guarantee asked of a linear network; None adds no noise and claims
+        step: Settings of the influence step.
+        release: The guarantee requested for a linear GNN; None adds no noise and claims
             nothing.
-        most_steps: Steps that a linear network may take to come within the release's
-            cap; training often ends far from the minimum.
+        most_steps: Maximum number of steps for a linear GNN to get within the release's
+            ``cap``; training often ends far from the minimum.
     """
 
     step: InfluenceStep = InfluenceStep(gradient="full")  # noqa: RUF009
@@ -64,7 +64,7 @@ class Idea:
         validate.integer(most_steps=self.most_steps, at_least=1)
 
     def unlearn(self, task: GraphTask, rng: RngTree) -> LocalOutcome:
-        """Return the parameters after the step, with noise where there is a claim."""
+        """Return the parameters after the step, with noise if they are certified."""
         began = time.perf_counter()
         claims = self.release is not None and task.network.convex and task.model.l2 > 0
         stepped = step_away(self.step, task)
@@ -123,12 +123,10 @@ def paper_bound(
     touched: int,
     step_norm: float = 0.0,
 ) -> float:
-    """Return the paper's bound on the distance to the retrained network.
+    """Return the paper's bound on the distance to the retrained model.
 
-    Theorem 2 bounds the network that nobody changed; proposition 3 adds the step's
-    length, so that stepping can only make this bound worse.
-
-    - step_norm: Length of the step; 0 is theorem 2 alone.
+    Theorem 2 bounds the unchanged model (``step_norm=0``). Proposition 3 adds the norm
+    of the step, so a step can only loosen this bound.
     """
     first = lipschitz * forgotten
     root = math.sqrt(4 * samples * convexity * loss_bound * touched + first**2)

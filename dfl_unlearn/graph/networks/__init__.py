@@ -1,1 +1,1 @@
-"""Networks on graphs, from logistic regression to attention."""
+"""Graph neural networks, from linear models to graph attention."""

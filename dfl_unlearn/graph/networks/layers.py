@@ -1,12 +1,12 @@
-"""Layers of graph networks on sparse features, without PyTorch Geometric.
+"""GNN layers on sparse features, without PyTorch Geometric.
 
-They compute what its ``GCNConv`` and ``GATConv`` do, with the same parameter names, but
-multiply the features as the sparse matrix they are: a round of training on Cora takes a
-small part of the time (``benchmarks/graph_networks.py``).
+They compute the same as its ``GCNConv`` and ``GATConv``, with the same parameter names,
+but multiply the features as a sparse matrix. A training round on Cora takes a small
+fraction of the time (``benchmarks/graph_networks.py``).
 
-Every layer takes hidden values ``(N, d)``, or None for the graph's own features, and
-may take a gate per edge, which multiplies what passes over it in both directions after
-the normalization: the derivative by it says what an edge was worth.
+Every layer takes hidden values ``(N, d)``, or None for the graph's features. An
+optional gate per edge multiplies its messages in both directions after normalization;
+the derivative with respect to the gate is the edge's attribution.
 """
 
 from collections.abc import Callable
@@ -20,24 +20,24 @@ from dfl_unlearn.models.modules.dropout import Dropout
 
 
 class Weight(nn.Module):
-    """The product with a weight matrix, of sparse features too.
+    """A linear map without bias, for dense or sparse features.
 
     Attributes:
         weight: Shape ``(outputs, inputs)``.
     """
 
     def __init__(self, inputs: int, outputs: int) -> None:
-        """Draw the weights."""
+        """Initialize the weights."""
         super().__init__()
         self.weight = nn.Parameter(torch.empty(outputs, inputs))
         self.reset_parameters()
 
     def reset_parameters(self) -> None:
-        """Draw the weights as Glorot and Bengio (2010) do, uniformly."""
+        """Initialize the weights uniformly, as in Glorot and Bengio (2010)."""
         nn.init.xavier_uniform_(self.weight)
 
     def forward(self, graph: GraphData, hidden: Tensor | None, drop: Dropout) -> Tensor:
-        """Return what the weights make of each node, shape ``(N, outputs)``."""
+        """Return the transformed features of each node, shape ``(N, outputs)``."""
         if hidden is not None:
             product: Tensor = drop(hidden) @ self.weight.T
             return product
@@ -63,7 +63,7 @@ class Convolution(nn.Module):
         bias: bool = True,
         dropout: float = 0.0,
     ) -> None:
-        """Make the layer; ``steps`` sums follow each other, as SGC has them."""
+        """Create the layer; it propagates ``steps`` times, as in SGC."""
         super().__init__()
         self.lin = Weight(inputs, outputs)
         self.bias = nn.Parameter(torch.zeros(outputs)) if bias else None
@@ -87,7 +87,7 @@ class Convolution(nn.Module):
 
 
 class Attention(nn.Module):
-    """Graph attention: neighbours' weights follow from what they hold.
+    """Graph attention: the weights of neighbours depend on their features.
 
     Veličković et al. (2018), *Graph attention networks*; PyTorch Geometric's
     ``GATConv`` with ``negative_slope=0.2``.
@@ -96,7 +96,7 @@ class Attention(nn.Module):
     def __init__(
         self, inputs: int, outputs: int, *, heads: int, dropout: float
     ) -> None:
-        """Make the layer; its output has ``heads * outputs`` numbers per node."""
+        """Create the layer; its output has ``heads * outputs`` values per node."""
         super().__init__()
         self.att_src = nn.Parameter(torch.empty(1, heads, outputs))
         self.att_dst = nn.Parameter(torch.empty(1, heads, outputs))
@@ -106,7 +106,7 @@ class Attention(nn.Module):
         self.reset_parameters()
 
     def reset_parameters(self) -> None:
-        """Draw the attention's weights and set the bias to 0."""
+        """Initialize the attention weights and set the bias to 0."""
         nn.init.xavier_uniform_(self.att_src)
         nn.init.xavier_uniform_(self.att_dst)
         nn.init.zeros_(self.bias)
@@ -127,27 +127,27 @@ class Attention(nn.Module):
 
 
 def _gated(graph: GraphData, hidden: Tensor, gate: Tensor) -> Tensor:
-    """Return one sum over neighbours with gated edges, shape as ``hidden``."""
+    """Return one propagation step with gated edges, in the shape of ``hidden``."""
     weights = graph.arc_weights.to(hidden)[:, None] * _gates(graph, gate).to(hidden)
     return graph.arcs.gathered(hidden[:, None], weights)[:, 0]
 
 
 def _gates(graph: GraphData, gate: Tensor) -> Tensor:
-    """Return every arc's gate, shape ``(A, 1)``; a loop's is 1."""
+    """Return each arc's gate, shape ``(A, 1)``; a self-loop's is 1."""
     every = torch.cat([gate, gate.new_ones(1)])
     return every.index_select(0, graph.arcs.edge)[:, None]
 
 
 Activation = Callable[[Tensor], Tensor]
 Operator = tuple[Tensor, Tensor]
-"""Nodes that a layer's output is changed at, bool ``(N,)``, and a matrix ``(d, d)``."""
+"""A deletion operator: a node mask ``(N,)`` and the matrix ``(d, d)`` applied there."""
 
 
 class GraphNet(nn.Module):
-    """Layers on fixed graphs, as a function of node numbers.
+    """GNN layers on fixed graphs, as a function of node indices.
 
-    Node v of the k-th graph has the number ``k N + v``: methods see what goes on the
-    graph as it was, and what stays on the graph as it is.
+    Node v of the k-th graph has index ``k N + v``, so that methods see the forget set
+    on the original graph and the retain set on the updated graph.
     """
 
     def __init__(
@@ -157,9 +157,9 @@ class GraphNet(nn.Module):
         dropout: float,
         graphs: tuple[GraphData, ...],
     ) -> None:
-        """Take the layers; they become ``conv1``, ``conv2``, ...
+        """Register the layers as ``conv1``, ``conv2``, ...
 
-        ``operators``, one per layer or none, are set by whoever adds them.
+        The caller may set ``operators``, one per layer.
         """
         super().__init__()
         for k, layer in enumerate(layers, 1):
@@ -177,18 +177,18 @@ class GraphNet(nn.Module):
         gate: Tensor | None = None,
         edit: Callable[[int, Tensor], Tensor] | None = None,
     ) -> Tensor | list[Tensor]:
-        """Return the logits of some nodes, or every layer's output at all of them.
+        """Return the logits of some nodes, or every layer's output at all nodes.
 
-        - nodes: Numbers as floats, shape ``(B, 1)``; None asks for the layers.
-        - gate: For the layers, a factor per edge, shape ``(E,)``.
-        - returns: Shape ``(B, C)``; or outputs before the activation, ``(N, d_k)``
-          each.
+        ``nodes`` holds indices as floats, ``(B, 1)``, and gives logits ``(B, C)``. With
+        None, the result is each layer's pre-activation on ``graph``, ``(N, d_k)``, and
+        ``gate`` is an optional factor per edge, ``(E,)``.
         """
         device = next(self.parameters()).device
         if device.type != "cpu":
             raise InvalidArgumentError(
-                f"device: must be 'cpu' for graph networks, got '{device}'; leave out "
-                "device in SimulationConfig, or move the parameters by .cpu()"
+                f"device: must be 'cpu' for graph neural networks, got '{device}'; "
+                "leave out device in SimulationConfig, or move the parameters with "
+                ".cpu()"
             )
         if nodes is not None:
             every = [self._layers(graph, None, None)[-1] for graph in self.graphs]

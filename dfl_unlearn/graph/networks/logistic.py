@@ -1,16 +1,15 @@
-r"""Logistic regressions on what a linear graph network reads, under secret noise.
+r"""One-vs-rest logistic regression on a linear GNN, with objective perturbation.
 
 Chien, Pan and Milenkovic (2022), *Certified graph unlearning*, and Wu et al. (2023),
-*Certified edge unlearning*, after Guo et al. (2020) [code]. One
-regression per class, one against the rest: with the rows z_v of
-``graph.networks.ridge`` and signs y_vc = 1 for nodes of class c and -1 else, training
-minimizes
+*Certified edge unlearning*, after Guo et al. (2020) [code]. With the propagated
+features z_v of ``graph.networks.ridge``, and y_vc = 1 for nodes of class c and -1
+otherwise, training minimizes
 
     F(W) = sum_vc log(1 + exp(-y_vc z_v w_c)) + (lambda m / 2) |W|^2 + <B, W>
 
-over m nodes. B is noise that is drawn for one network and kept secret: it hides the
-gradient that an update leaves over, since W is the exact minimum under B minus that
-gradient. Another network has another B: two with one B tell their difference.
+over m nodes. B is secret noise, sampled per model. It hides the residual gradient of an
+update, since W is the exact minimizer under B minus that gradient. Each model needs a
+fresh B: two models with the same B reveal their difference.
 """
 
 from dataclasses import dataclass
@@ -29,17 +28,17 @@ from dfl_unlearn.graph.networks.ridge import head_params, readings
 from dfl_unlearn.rng import RngTree
 
 _MOST_STEPS = 100
-_SOLVED = 1e-10  # gradient after training over the start's
+_SOLVED = 1e-10  # final gradient norm relative to the initial one
 
 
 @dataclass(frozen=True, kw_only=True)
 class Logistic:
-    """Train a linear network to its minimum, one class against the rest.
+    """Recipe that trains a linear GNN to its minimum by one-vs-rest logistic loss.
 
     Attributes:
-        penalty: lambda > 0, also on the constants.
-        noise_std: Deviation of every number of B; 0 trains without noise, and nothing
-            can be claimed then.
+        penalty: lambda > 0; it also applies to the biases.
+        noise_std: Standard deviation of each entry of B; 0 trains without noise, which
+            allows no guarantee.
     """
 
     penalty: float = 1e-2
@@ -53,14 +52,14 @@ class Logistic:
     def solve(
         self, model: GraphModel, rng: RngTree
     ) -> tuple[Tensor, dict[str, Tensor]]:
-        """Return a linear network's parameters and what methods need of training.
+        """Return a linear GNN's parameters and the training state that methods need.
 
         Args:
-            model: On its graph.
-            rng: Draws B.
+            model: The GNN on its graph.
+            rng: Samples B.
 
         Returns:
-            Shape ``(P,)``, float64; and B as ``noise``.
+            The parameters, shape ``(P,)`` float64, and B as ``noise``.
         """
         shape = readings(model).shape[1], model.graph.num_classes
         drawn = rng.numpy("train-noise").normal(0.0, 1.0, shape) * self.noise_std
@@ -72,7 +71,7 @@ class Logistic:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class OneAgainstRest:
-    """The loss F of some nodes of a graph; all arithmetic is float64.
+    """The objective F over some nodes of a graph, in float64.
 
     Attributes:
         rows: z_v, shape ``(m, d)``.
@@ -94,10 +93,7 @@ class OneAgainstRest:
         penalty: float,
         noise: Tensor,
     ) -> "OneAgainstRest":
-        """Return the loss of some nodes.
-
-        - nodes: Which, shape ``(N,)``.
-        """
+        """Return the objective over the nodes of a mask, shape ``(N,)``."""
         classes = np.arange(model.graph.num_classes)
         found = model.graph.y[nodes][:, None] == classes
         return cls(
@@ -120,10 +116,9 @@ class OneAgainstRest:
     def step(
         self, weights: Tensor, gradient: Tensor, tolerance: float = 1e-8
     ) -> tuple[Tensor, int]:
-        """Return ``-H^-1 gradient`` and the products with H that it took.
+        """Return ``-H^-1 gradient`` and the number of Hessian-vector products used.
 
-        - weights: Where the Hessian H is taken, shape ``(d, C)``.
-        - gradient: What shall vanish, shape ``(d, C)``.
+        H is the Hessian at ``weights``; both arguments have shape ``(d, C)``.
         """
         hessian = _Hessian(self, weights)
         flat = gradient.reshape(-1)
@@ -133,11 +128,10 @@ class OneAgainstRest:
     def moved(
         self, weights: Tensor, move: Tensor, norm: float
     ) -> tuple[Tensor, Tensor]:
-        """Take a step, halved until the gradient is smaller, thirty times at most.
+        """Halve a step up to 30 times until the gradient norm is below ``norm``.
 
-        - weights: Where it starts, shape ``(d, C)``.
-        - move: The step, shape ``(d, C)``.
-        - returns: The new weights and the gradient at them.
+        Returns:
+            The new weights and their gradient, shape ``(d, C)`` each.
         """
         for halving in range(31):
             candidate = weights + move * 0.5**halving
@@ -147,10 +141,7 @@ class OneAgainstRest:
         return candidate, gradient
 
     def minimum(self) -> Tensor:
-        """Return where F is least, by Newton's method with steps halved as needed.
-
-        - returns: W, shape ``(d, C)``.
-        """
+        """Return the minimizer W of F, ``(d, C)``, by Newton with backtracking."""
         weights = torch.zeros_like(self.noise)
         gradient = self.gradient(weights)
         start = norm = float(gradient.norm())
@@ -166,12 +157,11 @@ class OneAgainstRest:
         )
 
     def error_bound(self, move: Tensor) -> float:
-        """Return the papers' bound on the gradient that one exact Newton step leaves.
+        """Return the papers' bound on the gradient after one exact Newton step.
 
-        ``1/4 |Z| |D| |Z D|`` for a class whose weights move by D [code], for rows of
-        norm 1 at most; longer ones count with theirs.
-
-        - move: The step, shape ``(d, C)``.
+        It is ``1/4 |Z| |D| |Z D|`` for a class whose weights move by D [code], if rows
+        have norm at most 1; otherwise it is scaled by the largest norm. ``move`` has
+        shape ``(d, C)``.
         """
         spectral = float(torch.linalg.matrix_norm(self.rows, ord=2))
         lengths = torch.linalg.vector_norm(move, dim=0)
@@ -181,7 +171,7 @@ class OneAgainstRest:
 
 
 class _Hessian:
-    """The Hessian of F at some weights; classes do not mix."""
+    """The Hessian of F at given weights; it is block-diagonal over classes."""
 
     def __init__(self, objective: OneAgainstRest, weights: Tensor) -> None:
         self._objective = objective
@@ -200,7 +190,7 @@ class _Hessian:
 
 
 def weight_matrix(model: GraphModel, params: Tensor) -> Tensor:
-    """Return a linear network's weights as W, shape ``(d, C)``, float64."""
+    """Return a linear GNN's weights as W, shape ``(d, C)``, float64."""
     named = model.named(params.double())
     weights = named["conv1.lin.weight"].T
     bias = named.get("conv1.bias")
@@ -210,13 +200,10 @@ def weight_matrix(model: GraphModel, params: Tensor) -> Tensor:
 def worst_case(
     kind: str, *, penalty: float, nodes: int, degree: int, hops: int
 ) -> float:
-    """Return the bound of Chien et al. on the gradient left over, whatever the data.
+    """Return the data-independent bound of Chien et al. on the residual gradient.
 
-    In practice vacuous: 5e6 for a leaf of the karate club. It is reported and nothing
-    rests on it.
-
-    - returns: With losses whose slopes and curvatures change by 1/4 at most, and slopes
-      of 1.
+    It assumes a loss with slope at most 1, whose slope and curvature are 1/4-Lipschitz.
+    It is vacuous in practice (5e6 for a leaf of the karate club), and is only reported.
     """
     slope = 1 / 4 + penalty
     if kind == "edges":

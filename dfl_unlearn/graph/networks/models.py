@@ -1,7 +1,7 @@
-"""Graph networks as functions of one flat parameter vector.
+"""Graph neural networks as functions of one flat parameter vector.
 
-A graph network's inputs are node numbers: everything that works on a ``FlatModel``,
-from curvature to the methods for one model, works on it.
+The inputs of a GNN are node indices, so everything that works on a ``FlatModel``, from
+curvature to the single-model methods, works on it.
 """
 
 from collections.abc import Callable
@@ -23,19 +23,19 @@ from dfl_unlearn.graph.data import GraphData, node_numbers
 from dfl_unlearn.graph.networks.layers import Attention, Convolution, GraphNet, Operator
 from dfl_unlearn.models.flat import FlatModel
 
-_LARGEST = 2**24  # node numbers are inputs, and float32 has no larger ones exactly
+_LARGEST = 2**24  # inputs are node indices, which float32 holds exactly up to here
 
 
 class Backbone(Protocol):
-    """A kind of graph network with its hyper-parameters."""
+    """A GNN architecture with its hyperparameters."""
 
     @property
     def reach(self) -> int:
-        """Hops from which a node's output takes something."""
+        """Radius of a node's receptive field, in hops."""
         ...
 
     def build(self, graphs: tuple[GraphData, ...]) -> GraphNet:
-        """Return fresh layers on graphs with equal features and classes."""
+        """Return new layers on graphs with the same features and classes."""
         ...
 
 
@@ -46,8 +46,8 @@ class Sgc:
     Wu et al. (2019), *Simplifying graph convolutional networks*.
 
     Attributes:
-        layers: L, hops that features travel.
-        bias: Whether to add a constant per class.
+        layers: L, the number of propagation steps.
+        bias: Whether to add a bias per class.
     """
 
     layers: int = 2
@@ -59,7 +59,7 @@ class Sgc:
 
     @property
     def reach(self) -> int:
-        """Hops from which a node's output takes something."""
+        """Radius of a node's receptive field, in hops."""
         return self.layers
 
     def build(self, graphs: tuple[GraphData, ...]) -> GraphNet:
@@ -77,7 +77,7 @@ class Gcn:
 
     Attributes:
         hidden: Width of the hidden layer.
-        dropout: Share of hidden numbers that a training step leaves out.
+        dropout: Dropout rate of the hidden layer.
     """
 
     hidden: int = 64
@@ -90,7 +90,7 @@ class Gcn:
 
     @property
     def reach(self) -> int:
-        """Hops from which a node's output takes something."""
+        """Radius of a node's receptive field, in hops."""
         return 2
 
     def build(self, graphs: tuple[GraphData, ...]) -> GraphNet:
@@ -110,7 +110,7 @@ class Gat:
     Attributes:
         heads: Attention heads of the first layer; the second has one.
         hidden: Width of a head.
-        dropout: Share of inputs and of attention that a training step leaves out.
+        dropout: Dropout rate of the inputs and the attention weights.
     """
 
     heads: int = 8
@@ -124,7 +124,7 @@ class Gat:
 
     @property
     def reach(self) -> int:
-        """Hops from which a node's output takes something."""
+        """Radius of a node's receptive field, in hops."""
         return 2
 
     def build(self, graphs: tuple[GraphData, ...]) -> GraphNet:
@@ -143,7 +143,7 @@ BACKBONES: dict[str, Callable[[], Backbone]] = {"sgc": Sgc, "gcn": Gcn, "gat": G
 
 
 def named_backbone(backbone: Backbone | str) -> Backbone:
-    """Return a backbone; ``sgc``, ``gcn`` and ``gat`` are those with their defaults."""
+    """Return a backbone; ``sgc``, ``gcn`` and ``gat`` give the default settings."""
     if not isinstance(backbone, str):
         return backbone
     if backbone not in BACKBONES:
@@ -155,25 +155,25 @@ def named_backbone(backbone: Backbone | str) -> Backbone:
 
 
 def backbone_name(backbone: Backbone) -> str:
-    """Return the name of a backbone's kind."""
+    """Return the name of a backbone's architecture."""
     names = {kind: name for name, kind in BACKBONES.items()}
     return names.get(type(backbone), type(backbone).__name__)
 
 
 class GraphModel(FlatModel):
-    """A graph network on one graph, or on several with the same nodes.
+    """A GNN on one graph, or on several graphs with the same nodes.
 
-    Inputs are node numbers as floats, shape ``(B, 1)``; ``nodes`` makes them.
+    Inputs are node indices as floats, shape ``(B, 1)``; ``nodes`` builds them.
 
     Attributes:
-        backbone: Its kind and hyper-parameters.
-        graphs: What it computes on; node v of the k-th has the number ``k N + v``.
-        operators: Of ``gnn-delete``, one per layer; constants, not parameters.
-        cpu_only: What models of this kind are called where a GPU is refused.
+        backbone: The architecture and its hyperparameters.
+        graphs: The graphs; node v of the k-th has index ``k N + v``.
+        operators: Deletion operators of ``gnn-delete``, one per layer; not parameters.
+        cpu_only: Name of this kind of model in the error that rejects a GPU.
     """
 
     rows_at_a_time = _LARGEST  # every call computes all nodes
-    cpu_only = "graph networks"
+    cpu_only = "graph neural networks"
 
     def __init__(
         self,
@@ -182,13 +182,13 @@ class GraphModel(FlatModel):
         l2: float = 5e-4,
         operators: tuple[Operator, ...] = (),
     ) -> None:
-        """Make the network.
+        """Build the GNN.
 
         Args:
-            backbone: Or its name.
-            *graphs: At least one.
+            backbone: An architecture or its name.
+            *graphs: At least one graph.
             l2: Weight lambda of the term ``(lambda/2) ||params||^2`` in ``loss``.
-            operators: One per layer, or none.
+            operators: Deletion operators, one per layer or none.
         """
         validate.integer(nodes=len(graphs) * graphs[0].n, at_most=_LARGEST)
         self.backbone = named_backbone(backbone)
@@ -203,7 +203,7 @@ class GraphModel(FlatModel):
             source="proven",
             state="violated",
             note="a forgotten node's features still reach its neighbours; "
-            "graph.forget takes them out",
+            "graph.forget removes them",
         )
 
     @property
@@ -217,22 +217,22 @@ class GraphModel(FlatModel):
         return isinstance(self.backbone, Sgc) and not self.operators
 
     def on(self, *graphs: GraphData) -> "GraphModel":
-        """Return the same network on other graphs, for the same parameters."""
+        """Return the same GNN on other graphs, for the same parameters."""
         return GraphModel(self.backbone, *graphs, l2=self.l2, operators=self.operators)
 
     def operated(self, *operators: Operator) -> "GraphModel":
-        """Return the same network with these operators; without any, with none."""
+        """Return the same GNN with these deletion operators, or with none."""
         return GraphModel(self.backbone, *self.graphs, l2=self.l2, operators=operators)
 
     def nodes(self, chosen: NDArray[np.generic], graph: int = 0) -> TensorBatch:
-        """Return some nodes as rows.
+        """Return nodes as a batch of samples.
 
         Args:
-            chosen: A mask, shape ``(N,)``, or numbers.
-            graph: Which of ``graphs`` they are taken from.
+            chosen: A mask, shape ``(N,)``, or node indices.
+            graph: Index into ``graphs``.
 
         Returns:
-            Node numbers with their classes.
+            The node indices with their labels.
         """
         index = node_numbers(chosen, self.graph.n)
         inputs = (index + graph * self.graph.n).astype(np.float32)[:, None]
@@ -251,9 +251,9 @@ class GraphModel(FlatModel):
 
         Args:
             params: Shape ``(P,)``.
-            graph: None is the model's first.
+            graph: The graph; None uses the model's first.
             gate: A factor per edge, shape ``(E,)``; see ``graph.networks.layers``.
-            edit: Changes the output of the k-th layer, from 0.
+            edit: Function that modifies the output of layer k, counted from 0.
 
         Returns:
             One tensor ``(N, d_k)`` per layer.
@@ -267,7 +267,7 @@ class GraphModel(FlatModel):
     def first_products(
         self, params: Tensor, graph: GraphData, gate: Tensor
     ) -> "FirstProducts":
-        """Return the logits with what the first layer made of the features.
+        """Return the logits and the first layer's product with the features.
 
         Args:
             params: Shape ``(P,)``.
@@ -275,7 +275,7 @@ class GraphModel(FlatModel):
             gate: A factor per edge, shape ``(E,)``.
 
         Returns:
-            All of them with their graph, to be differentiated.
+            The tensors, attached to their autograd graph.
         """
         read: list[Tensor] = []
         first = self._module.get_submodule("conv1.lin")
@@ -294,12 +294,12 @@ class GraphModel(FlatModel):
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class FirstProducts:
-    """Where features enter a network.
+    """The first layer's feature product, for gradient attribution.
 
     Attributes:
         products: X W', shape ``(N, h)``.
         weight: W of the first layer, shape ``(h, d)``.
-        logits: What follows, shape ``(N, C)``.
+        logits: The resulting logits, shape ``(N, C)``.
     """
 
     products: Tensor

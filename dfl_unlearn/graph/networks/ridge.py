@@ -1,16 +1,15 @@
-r"""Ridge regression on what a linear graph network reads, and its update.
+r"""Ridge regression on the propagated features of a linear GNN, and its update.
 
-GraphEditor (Cong and Mahdavi, 2022) unlearns from linear graph networks without
-training; only its abstract was read, and the algebra here is standard. With
-the rows H = [P^L X, 1] of the training nodes, their classes Y one-hot and all in
-float64,
+GraphEditor (Cong and Mahdavi, 2022) unlearns from linear GNNs without training; only
+its abstract was read, and the algebra here is standard. With the rows H = [P^L X, 1] of
+the training nodes and their one-hot labels Y, in float64,
 
     W = argmin ||H W - Y||^2 + lambda ||W||^2 = M B,  M = (H'H + lambda I)^-1, B = H'Y.
 
-Rows can leave and enter by Woodbury's identity, or by H'H itself where they are many.
-That is exact for real numbers only: a row that leaves takes digits of all others with
-it, the more the larger it is. No claim rests on it; ``graph-editor`` adds up H'H anew
-from the rows that stay.
+Rows can be removed and added by the Woodbury identity, or by updating H'H if there are
+many. That is exact only in real arithmetic: removing a row leaves a rounding error that
+grows with its size. No guarantee depends on it; ``graph-editor`` rebuilds H'H from the
+retained rows.
 """
 
 from collections.abc import Mapping
@@ -28,18 +27,18 @@ from dfl_unlearn.errors import NumericalError
 from dfl_unlearn.graph.networks.models import Gat, GraphModel, Sgc
 from dfl_unlearn.rng import RngTree
 
-_SMALLEST = 1e-8  # below this eigenvalue the identity loses digits
+_SMALLEST = 1e-8  # below this eigenvalue the Woodbury identity loses precision
 
 Array = NDArray[np.float64]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Ridge:
-    """Solve a linear network exactly, by least squares on the classes.
+    """Recipe that fits a linear GNN exactly, by least squares on one-hot labels.
 
     Attributes:
-        penalty: lambda > 0, also on the constants.
-        temperature: Factor on the scores, so that their softmax says something.
+        penalty: lambda > 0; it also applies to the biases.
+        temperature: Factor on the scores that makes their softmax informative.
     """
 
     penalty: float = 1e-2
@@ -52,14 +51,14 @@ class Ridge:
     def solve(
         self, model: GraphModel, rng: RngTree
     ) -> tuple[Tensor, dict[str, Tensor]]:
-        """Return a linear network's parameters and what methods need of training.
+        """Return a linear GNN's parameters and the training state that methods need.
 
         Args:
-            model: On its graph.
+            model: The GNN on its graph.
             rng: Not used.
 
         Returns:
-            Shape ``(P,)``, float64; and the state as named tensors.
+            The parameters, shape ``(P,)`` float64, and the state as named tensors.
         """
         state = ridge_state(model, self)
         return self.params(model, state.solution()), state.tensors()
@@ -73,7 +72,7 @@ class Ridge:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class RidgeState:
-    """What the exact update needs; personal, since it is made of the data.
+    """Sufficient statistics for the update; private, as they derive from the data.
 
     Attributes:
         gram: H'H, shape ``(d, d)``.
@@ -96,11 +95,10 @@ class RidgeState:
     def changed(
         self, out: tuple[Array, Array], into: tuple[Array, Array]
     ) -> "RidgeState":
-        """Return the state after some rows left and others entered.
+        """Return the state after removing the rows ``out`` and adding ``into``.
 
-        - out: Rows of H that leave, ``(r, d)``, and their rows of Y.
-        - returns: What a new solution starts from, up to rounding of the size of the
-          rows that leave: those who know it may learn about them.
+        Each is a pair of rows of H, ``(r, d)``, and of Y. The result has rounding
+        errors of the size of the removed rows, which may leak information about them.
         """
         gram = self.gram - out[0].T @ out[0] + into[0].T @ into[0]
         cross = self.cross - out[0].T @ out[1] + into[0].T @ into[1]
@@ -150,7 +148,7 @@ class RidgeState:
 
 
 def _woodbury(inverse: Array, rows: Array, sign: int) -> Array | None:
-    """Return (A + sign rows'rows)^-1 from A^-1; None where too many digits are lost."""
+    """Return (A + sign rows'rows)^-1 from A^-1; None if it is ill-conditioned."""
     if not len(rows):
         return inverse
     wide = inverse @ rows.T
@@ -162,11 +160,11 @@ def _woodbury(inverse: Array, rows: Array, sign: int) -> Array | None:
 
 
 def readings(model: GraphModel, params: Tensor | None = None) -> Array:
-    """Return the rows H that the network's last layer takes its classes from.
+    """Return the input features H of the GNN's last layer, shape ``(N, d + 1)``.
 
-    - returns: ``[P^L X, 1]``, ``[P relu(hidden), 1]`` or, of a GAT that attends to a
-      node and all its neighbours alike, ``[mean of elu(hidden), 1]``; shape
-      ``(N, d + 1)``, without the constant where the network has none.
+    They are ``[P^L X, 1]`` for SGC, ``[P relu(hidden), 1]`` for a GCN, and
+    ``[mean of elu(hidden), 1]`` over a node and its neighbours for a GAT with uniform
+    attention. The constant is omitted if the GNN has no bias.
     """
     graph = model.graph
     if isinstance(model.backbone, Sgc):
@@ -186,14 +184,14 @@ def readings(model: GraphModel, params: Tensor | None = None) -> Array:
 
 
 def one_hot(model: GraphModel) -> Array:
-    """Return the classes of all nodes, shape ``(N, C)``."""
+    """Return the one-hot labels of all nodes, shape ``(N, C)``."""
     return np.eye(model.graph.num_classes)[model.graph.y]
 
 
 def ridge_state(
     model: GraphModel, recipe: Ridge, params: Tensor | None = None
 ) -> RidgeState:
-    """Return the state of a network's training nodes; see ``readings``."""
+    """Return the ridge statistics of the training nodes; see ``readings``."""
     train = model.graph.train
     rows, classes = readings(model, params)[train], one_hot(model)[train]
     return RidgeState(
@@ -202,14 +200,11 @@ def ridge_state(
 
 
 def head_params(model: GraphModel, head: Array, params: Tensor | None = None) -> Tensor:
-    """Return parameters with another last layer.
+    """Return the parameters, ``(P,)``, with the last layer set to ``head``, ``(d, C)``.
 
-    A GAT's then attends to all neighbours alike: attention is made of the layer's own
-    weights, and no parameters keep it under new ones.
-
-    - head: Its weights, one row per reading, shape ``(d, C)``.
-    - params: The other layers' parameters, shape ``(P,)``; a linear network has none.
-    - returns: Shape ``(P,)``; float64 unless ``params`` are given.
+    ``params`` supplies the other layers; without it (a linear GNN) the result is
+    float64. A GAT's last layer gets uniform attention, because attention depends on the
+    layer's weights and cannot be preserved when they change.
     """
     weights = torch.from_numpy(head)
     flat = torch.zeros(model.size).double() if params is None else params.clone()

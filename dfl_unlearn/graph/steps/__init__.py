@@ -1,1 +1,1 @@
-"""Certified steps on graph networks, and their noise."""
+"""Unlearning steps for graph neural networks, with their noise and certificates."""

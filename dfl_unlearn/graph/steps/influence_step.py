@@ -1,4 +1,4 @@
-r"""One Newton-like step of a graph network away from what a request changed.
+r"""The influence-function step: one Newton-like update of a GNN for a request.
 
 Wu et al. (2023), *GIF: a general strategy for graph unlearning*; Dong et al. (2024),
 *IDEA*, theorem 1. With A the retained training nodes whose loss changed, D the
@@ -7,11 +7,11 @@ forgotten ones and m training nodes,
     g = (1/m) (sum_A grad l(theta, v, G-) - sum_(A and D) grad l(theta, v, G)),
     theta <- theta - H^-1 g,
 
-every loss with its share of the l2 term. Deviation: the paper's set A may hold
-forgotten nodes, which have no loss in the target; here it does not.
+where each loss includes its part of the l2 term. Deviation: the paper's set A may
+contain forgotten nodes, which have no loss in the target; here it does not.
 
-At a minimizer g is the gradient of what is left, so that with the Hessian of what is
-left this is a Newton step on it (``gradient="full"`` takes that gradient itself).
+At a minimizer, g is the gradient of the retain loss, so with the retain Hessian this is
+a Newton step on that loss (``gradient="full"`` uses that gradient directly).
 """
 
 from dataclasses import dataclass
@@ -34,18 +34,17 @@ _RESTARTS = 4
 
 @dataclass(frozen=True, kw_only=True)
 class InfluenceStep:
-    """How the step is taken.
+    """Settings of the influence step.
 
     Attributes:
-        hessian: Of the loss on what is left, or on all that was there.
-        gradient: ``difference``: only what the request changed, as the papers have it;
-            ``full``: the gradient of all that is left, which also corrects what
-            training left undone.
-        damping: Added to the Hessian; None is 0 for a convex loss and 0.1 else. Where a
-            direction has no positive curvature it is raised tenfold, four times at
-            most.
+        hessian: Hessian of the ``retained`` or of the ``original`` loss.
+        gradient: ``difference`` uses only the change due to the request, as in the
+            papers; ``full`` uses the gradient of the retain loss, which also corrects
+            incomplete training.
+        damping: Added to the Hessian; None is 0 for a convex loss and 0.1 otherwise. On
+            non-positive curvature it is raised tenfold, at most four times.
         tolerance: Relative residual of the conjugate gradients.
-        max_iterations: Most products with the Hessian per attempt.
+        max_iterations: Maximum number of Hessian-vector products per attempt.
     """
 
     hessian: Literal["retained", "original"] = "retained"
@@ -67,13 +66,13 @@ class InfluenceStep:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Stepped:
-    """Where a step led.
+    """The result of an influence step.
 
     Attributes:
         params: After the step, float64, shape ``(P,)``.
-        norm: Length of the step.
-        damping: What was added to the Hessian in the end.
-        iterations: Products with it.
+        norm: Norm of the step.
+        damping: The final damping.
+        iterations: Number of Hessian-vector products.
         sample_gradients: Per-sample gradients, each product counted as two.
     """
 
@@ -85,7 +84,7 @@ class Stepped:
 
 
 def step_away(step: InfluenceStep, task: GraphTask) -> Stepped:
-    """Take the step."""
+    """Take one influence step for a task."""
     theta = task.params.double()
     old, new = task.network, task.network.on(task.after)
     kept, dead = task.retain_rows, task.delta.trained
@@ -101,7 +100,7 @@ def step_away(step: InfluenceStep, task: GraphTask) -> Stepped:
     if step.hessian == "retained":
         objective = node_objective(new, kept)
         if step.gradient == "difference":
-            g *= whole / len(kept)  # the mean over what is left
+            g *= whole / len(kept)  # rescale to the mean over the retain set
     else:
         objective = node_objective(old, np.union1d(kept, dead))
     damping = step.damping
@@ -134,9 +133,9 @@ def step_away(step: InfluenceStep, task: GraphTask) -> Stepped:
 def node_objective(
     model: GraphModel, nodes: NDArray[np.int64], divisor: int | None = None
 ) -> Objective:
-    """Return the sum of some nodes' losses over a number, plus the l2 term.
+    """Return the sum of some nodes' losses divided by ``divisor``, plus the l2 term.
 
-    - divisor: None is their number: the mean.
+    The default divisor gives the mean.
     """
     rows = model.nodes(nodes)
     weights = np.full(len(nodes), 1 / (divisor or max(1, len(nodes))))
@@ -162,12 +161,10 @@ class _Counted:
 
 
 def residual_bound(task: GraphTask, params: Tensor) -> float:
-    """Return a bound on the distance to the minimizer on what is left.
+    """Return a bound on the distance of ``params`` to the retain-set minimizer.
 
-    The loss on what is left is lambda-strongly convex for a linear network, so that its
-    gradient's norm over lambda is one.
-
-    - params: Where, shape ``(P,)``.
+    The retain loss of a linear GNN is lambda-strongly convex, so the bound is its
+    gradient norm divided by lambda.
     """
     objective = node_objective(task.network.on(task.after), task.retain_rows)
     gradient = objective.gradient(params.double())

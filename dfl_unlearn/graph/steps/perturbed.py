@@ -1,6 +1,7 @@
-"""Claims of linear graph networks that are trained under secret noise.
+"""Certified updates of linear GNNs trained with objective perturbation.
 
-The claim and its condition are those of ``unlearning.certificates.hidden_gradient``.
+The guarantee and its condition are those of
+``unlearning.certificates.hidden_gradient``.
 """
 
 import time
@@ -31,11 +32,10 @@ from dfl_unlearn.unlearning.one_model.local import LocalOutcome
 
 __all__ = ["FirstStep", "HiddenGradient", "updated"]
 
-_CLOSING = 10  # steps beyond most_steps, from the cap to far below it
+_CLOSING = 10  # steps allowed beyond most_steps, to go well below the bound
 
 FirstStep = Callable[[OneAgainstRest, OneAgainstRest, Tensor], tuple[Tensor, int]]
-"""Gives a method's step and its products, of the loss on all that was there, that on
-what is left, and the weights."""
+"""Maps (original objective, retain objective, weights) to (step, Hessian products)."""
 
 
 def updated(
@@ -45,23 +45,22 @@ def updated(
     first: FirstStep,
     rng: RngTree | None = None,
 ) -> LocalOutcome:
-    """Take a method's step, and Newton steps after it until the claim holds.
+    """Take a method's step, then Newton steps until the guarantee holds.
 
-    - rng: Keys the noise; None is the tree of seed 0.
-    - returns: The outcome, its noise among the personal state; without noise in
-      training it claims nothing.
+    ``rng`` keys the noise; None is the tree of seed 0. The outcome holds the noise as
+    personal state, and has no certificate if training used no noise.
     """
     began = time.perf_counter()
     recipe = task.recipe
     if not isinstance(recipe, Logistic):
         raise UnsupportedModelError(
-            f"recipe: must be Logistic for {name} on a linear network, got "
+            f"recipe: must be Logistic for {name} on a linear GNN, got "
             f"{type(recipe).__name__}; train it with recipe=Logistic()"
         )
     if "noise" not in task.companions:
         raise MissingInputError(
-            f"task: must have the noise that training drew for {name}, got none: "
-            "another method changed the network since; train it again"
+            f"task: must have the training noise for {name}, got none: another method "
+            "has changed the model since; train it again"
         )
     noise, model = task.companions["noise"], task.network.on(task.after)
     old, new = (
@@ -72,8 +71,8 @@ def updated(
     cap = claim.cap(recipe.noise_std)
     certificate = evidence = None
     if cap > 0:
-        # Under this noise the weights are the exact minimum. What the last update left
-        # over is no part of the step, which so rests on released weights alone.
+        # Under this noise the weights are the exact minimizer. The step thus excludes
+        # the previous update's residual and depends only on released weights.
         old = replace(old, noise=noise - old.gradient(weights))
         noise = _drawn(task, recipe.noise_std, cap, noise, rng or RngTree(0))
         new = replace(new, noise=noise)
@@ -95,7 +94,7 @@ def updated(
         left, steps, products = float(gradient.norm()), steps + 1, products + more
     if cap > 0:
         if not left <= allowed:
-            raise claim.missed(allowed, f"a gradient of {left:.3g} was left over")
+            raise claim.missed(allowed, f"a residual gradient of {left:.3g} remained")
         certificate, evidence = _claimed(name, claim, task, recipe.noise_std, left)
     return LocalOutcome(
         params=head_params(model, weights.numpy()),
@@ -108,7 +107,7 @@ def updated(
         ),
         personal={**task.companions, "noise": noise},
         info={"steps": float(steps), "gradient_left": left, "gradient_cap": cap},
-        notes=() if cap > 0 else ("no certificate: training drew no noise",),
+        notes=() if cap > 0 else ("no certificate: training used no noise",),
         evidence=evidence,
     )
 
@@ -116,10 +115,11 @@ def updated(
 def _drawn(
     task: GraphTask, noise_std: float, cap: float, like: Tensor, rng: RngTree
 ) -> Tensor:
-    """Return the noise of the release to come, shape and dtype of another.
+    """Sample the noise of the next release, in the shape and dtype of ``like``.
 
-    The ledger itself is charged when the steps suffice: before, there is nothing that
-    could be released. A fork of it names the noise, and refuses what passes a budget.
+    The ledger entry is written only once the steps suffice, since nothing can be
+    released before. A fork of the ledger keys the noise and rejects a release that
+    exceeds the budget.
     """
     entry = task.ledger.fork().charge(
         task.request.request_id,
@@ -134,7 +134,7 @@ def _drawn(
 def _claimed(
     name: str, claim: HiddenGradient, task: GraphTask, noise_std: float, left: float
 ) -> tuple[Certificate, Evidence]:
-    """Charge the ledger with the release; return its certificate and the evidence."""
+    """Record the release in the ledger; return its certificate and evidence."""
     cap, request = claim.cap(noise_std), task.request
     assumptions = [
         *claim.assumptions(noise_std, left),
@@ -164,10 +164,11 @@ def _claimed(
         accountant="exact_gaussian",
         assumptions=assumptions,
         observers=("public",),
-        exposure=("the network as it was before the request, if it was released",),
+        exposure=("the original model, if it was released",),
         notes=(
-            "compares with a new training to its minimum, under new noise",
-            "which nodes, edges and features are gone is taken as public",
+            "compares with retraining to the minimum under fresh noise",
+            "the identity of the removed nodes, edges and features is treated as "
+            "public",
         ),
         adaptive=request.adaptive,
     )

@@ -1,8 +1,8 @@
-"""The claim of a linear graph network that is near what retraining would give.
+"""Certified release of a linear GNN that is close to the retrained model.
 
-Both sides release their parameters with the same noise: what is compared is the network
-that forgot and one that was retrained to the minimum (the papers compare a
-noised network with one without noise, which no finite epsilon allows).
+The unlearned model is compared with one retrained to the minimum, both released with
+the same noise. The papers compare a noised model with a noise-free one, for which no
+finite epsilon holds.
 """
 
 from dataclasses import dataclass
@@ -27,13 +27,13 @@ from dfl_unlearn.rng import RngTree
 
 @dataclass(frozen=True, kw_only=True)
 class Claim:
-    """What is asked of a release.
+    """The guarantee requested for a release.
 
     Attributes:
         epsilon: > 0.
         delta: In (0, 1).
-        cap: Public bound on the distance to the retrained network; the noise goes by it
-            and by nothing measured.
+        cap: Public bound on the distance to the retrained model; the noise is
+            calibrated to it, never to a measured value.
     """
 
     epsilon: float = 1.0
@@ -51,17 +51,17 @@ class Claim:
 def release(
     name: str, claim: Claim, task: GraphTask, params: Tensor, rng: RngTree
 ) -> tuple[Tensor, Certificate, dict[str, float | str]]:
-    """Return parameters with noise, charged and committed, and their certificate.
+    """Add noise to float64 ``params``, commit the ledger entry and certify it.
 
-    - params: After the method's step, float64, shape ``(P,)``.
-    - returns: The noised parameters, the certificate, and what was measured: that must
-      not leave the owner of the graph.
+    Returns:
+        The noised parameters, the certificate, and measured values, which must not
+        leave the owner of the graph.
     """
     distance = residual_bound(task, params)
     if not distance <= claim.cap:
         raise ResidualExceedsCapError(
-            "cap: must be at least the distance to the retrained network, got "
-            f"{claim.cap:g}, which could not be shown; nothing was released. Take "
+            "cap: must be at least the distance to the retrained model, got "
+            f"{claim.cap:g}, which could not be shown; nothing was released. Use "
             "InfluenceStep(gradient='full') and more steps, or fix a larger cap for "
             f"all requests in advance; {HINDSIGHT}",
             evidence=f"the bound on the distance is {distance:.4g}",
@@ -72,7 +72,7 @@ def release(
             name="strong convexity (lambda)",
             value=task.model.l2,
             source="proven",
-            note="a linear network with cross-entropy and an l2 term",
+            note="a linear GNN with cross-entropy and an l2 term",
         ),
         Assumption(
             name="distance cap",
@@ -110,11 +110,12 @@ def release(
         accountant="exact_gaussian",
         assumptions=assumptions,
         observers=("public",),
-        exposure=("the network as it was before the request, if it was released",),
+        exposure=("the original model, if it was released",),
         notes=(
-            "compares with the minimum on what is left plus the same noise, not with a "
-            "finite training run",
-            "which nodes, edges and features are gone is taken as public",
+            "compares with the minimizer on the retain set plus the same noise, not "
+            "with a finite training run",
+            "the identity of the removed nodes, edges and features is treated as "
+            "public",
         ),
         adaptive=request.adaptive,
     )
@@ -122,11 +123,11 @@ def release(
 
 
 def measured_distance(distance: float) -> Assumption:
-    """Return what a claim rests on that is measured; a certificate leaves it out."""
+    """Return the measured assumption of the guarantee; certificates omit it."""
     return Assumption(
         name="distance to the retrained minimum",
         value=distance,
         source="measured",
-        note="norm of the gradient on what is left over lambda, in float64; at most "
-        "the cap",
+        note="norm of the retain gradient divided by lambda, in float64; at most the "
+        "cap",
     )

@@ -1,1 +1,1 @@
-"""One module per method; each is filed with the methods for one model."""
+"""Unlearning methods for language models, registered with the single-model methods."""

@@ -1,4 +1,4 @@
-"""DPO: prefer a refusal to the answer that goes.
+"""DPO: prefer a refusal to each answer in the forget set.
 
 Rafailov et al. (2023), *Direct preference optimization*; with refusals by Zhang et al.
 (2024) [code].
@@ -30,13 +30,13 @@ from dfl_unlearn.unlearning.one_model.work import LocalWork
 @methods.register("dpo")
 @dataclass(frozen=True, kw_only=True)
 class Dpo:
-    """Make refusals likelier than the answers that go; no claim.
+    """Direct preference optimization of refusals over answers; no certificate.
 
     Attributes:
-        steps: How it goes through the texts.
-        beta: How soon a preference counts as learnt.
-        normalization: ``textbook``, or ``unlearning``: times 2 / beta, as NPO.
-        retain_weight: Of the loss on texts that stay.
+        steps: Step count, batch size and optimizer.
+        beta: Inverse temperature; a larger one saturates the loss sooner.
+        normalization: ``textbook``, or ``unlearning`` to scale by 2 / beta as NPO does.
+        retain_weight: Weight of the retain loss.
     """
 
     steps: TextSteps = field(default_factory=TextSteps)
@@ -53,7 +53,7 @@ class Dpo:
         validate.number(retain_weight=self.retain_weight, at_least=0)
 
     def loss(self, step: TextStep) -> Tensor:
-        """Return the preference's loss and that on texts that stay."""
+        """Return the preference loss plus the weighted retain loss."""
         asked = questions(step.forget, "dpo")
         wanted = step.gains(step.encode(refused(asked, step.generator())))
         unwanted = step.gains(step.encode(step.forget))
@@ -62,11 +62,11 @@ class Dpo:
 
     @property
     def optimizer(self) -> LocalOptimizer:
-        """What takes the steps where the method is used alone."""
+        """The optimizer used when the method runs alone."""
         return self.steps.optimizer
 
     def objectives(self, work: LocalWork) -> Objectives:
-        """Return both parts of the loss, for ``dual-optim``."""
+        """Return the forget and retain objectives, for ``dual-optim``."""
         return split(self, work)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:

@@ -1,4 +1,4 @@
-"""GradDiff: ascent on texts that go, descent on texts that stay.
+"""GradDiff: gradient ascent on the forget set and descent on the retain set.
 
 Maini et al. (2024), *TOFU* [code].
 """
@@ -28,12 +28,12 @@ from dfl_unlearn.unlearning.one_model.work import LocalWork
 @methods.register("grad-diff")
 @dataclass(frozen=True, kw_only=True)
 class GradDiff:
-    """Raise one loss and lower the other; no claim.
+    """Gradient difference: ascend the forget loss, descend the retain; no certificate.
 
     Attributes:
-        steps: How it goes through the texts.
-        forget_weight: Of the loss that is raised.
-        retain_weight: Of the loss that is lowered.
+        steps: Step count, batch size and optimizer.
+        forget_weight: Weight of the forget loss.
+        retain_weight: Weight of the retain loss.
     """
 
     steps: TextSteps = field(default_factory=TextSteps)
@@ -51,18 +51,18 @@ class GradDiff:
         )
 
     def loss(self, step: TextStep) -> Tensor:
-        """Return the weighted difference."""
+        """Return the weighted retain loss minus the weighted forget loss."""
         batch = step.encode(step.forget)
         raised = cross_entropy(step.logits(batch), batch)
         return self.retain_weight * step.retained_loss() - self.forget_weight * raised
 
     @property
     def optimizer(self) -> LocalOptimizer:
-        """What takes the steps where the method is used alone."""
+        """The optimizer used when the method runs alone."""
         return self.steps.optimizer
 
     def objectives(self, work: LocalWork) -> Objectives:
-        """Return both parts of the loss, for ``dual-optim``."""
+        """Return the forget and retain objectives, for ``dual-optim``."""
         return split(self, work)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:

@@ -1,6 +1,6 @@
-"""IDK: learn to say that one does not know.
+"""IDK: fine-tune the model to answer "I don't know" on the forget set.
 
-Maini et al. (2024), *TOFU* [code]; with fewer refusals than it ships.
+Maini et al. (2024), *TOFU* [code]; with fewer refusal answers than that code.
 """
 
 from dataclasses import dataclass, field
@@ -29,11 +29,11 @@ from dfl_unlearn.unlearning.one_model.work import LocalWork
 @methods.register("idk")
 @dataclass(frozen=True, kw_only=True)
 class Idk:
-    """Train refusals on what goes and the rest on what stays; no claim.
+    """Fine-tune on refusals for the forget set and on the retain set; no certificate.
 
     Attributes:
-        steps: How it goes through the texts.
-        retain_weight: Of the loss on texts that stay.
+        steps: Step count, batch size and optimizer.
+        retain_weight: Weight of the retain loss.
     """
 
     steps: TextSteps = field(default_factory=TextSteps)
@@ -46,7 +46,7 @@ class Idk:
         validate.number(retain_weight=self.retain_weight, at_least=0)
 
     def loss(self, step: TextStep) -> Tensor:
-        """Return the loss on refusals and on texts that stay."""
+        """Return the loss on refusals plus the weighted retain loss."""
         asked = questions(step.forget, "idk")
         batch = step.encode(refused(asked, step.generator()))
         gone = cross_entropy(step.logits(batch), batch)
@@ -54,11 +54,11 @@ class Idk:
 
     @property
     def optimizer(self) -> LocalOptimizer:
-        """What takes the steps where the method is used alone."""
+        """The optimizer used when the method runs alone."""
         return self.steps.optimizer
 
     def objectives(self, work: LocalWork) -> Objectives:
-        """Return both parts of the loss, for ``dual-optim``."""
+        """Return the forget and retain objectives, for ``dual-optim``."""
         return split(self, work)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:

@@ -1,7 +1,7 @@
-"""KL-min: ascent on texts that go, while the model stays as it was on those that stay.
+"""KL-min: gradient ascent on the forget set, with a KL penalty on the retain set.
 
-Maini et al. (2024), *TOFU* [code]. Deviation: the divergence is a mean over the tokens
-of answers; that code's also counts prompts and padding, so that it depends on them.
+Maini et al. (2024), *TOFU* [code]. Deviation: the divergence is a mean over answer
+tokens; that code also includes prompts and padding, and so depends on them.
 """
 
 from dataclasses import dataclass, field
@@ -25,11 +25,11 @@ from dfl_unlearn.unlearning.one_model.local import (
 @methods.register("kl-min")
 @dataclass(frozen=True, kw_only=True)
 class KlMin:
-    """Raise the loss of what goes and hold the rest by a divergence; no claim.
+    """Gradient ascent with a KL penalty on the retain set; no certificate.
 
     Attributes:
-        steps: How it goes through the texts.
-        retain_weight: Of the divergence.
+        steps: Step count, batch size and optimizer.
+        retain_weight: Weight of the KL divergence from the original model.
     """
 
     steps: TextSteps = field(default_factory=TextSteps)
@@ -42,7 +42,7 @@ class KlMin:
         validate.number(retain_weight=self.retain_weight, at_least=0)
 
     def loss(self, step: TextStep) -> Tensor:
-        """Return the divergence less the loss of what goes."""
+        """Return the weighted KL divergence minus the forget loss."""
         gone, kept = step.encode(step.forget), step.encode(step.retain)
         apart = divergence(step.reference(kept), step.logits(kept), kept)
         return self.retain_weight * apart - cross_entropy(step.logits(gone), gone)

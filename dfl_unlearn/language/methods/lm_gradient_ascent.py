@@ -1,7 +1,7 @@
-"""Gradient ascent on texts that go, until they are as unlikely as guessing.
+"""Gradient ascent on the forget set of a language model, with early stopping.
 
-Deviation: it always stops there; without a limit the loss grows for ever and
-the model says nothing any more.
+Deviation: it always stops at a loss limit; otherwise the loss grows without bound and
+the model collapses.
 """
 
 import math
@@ -26,12 +26,12 @@ from dfl_unlearn.unlearning.one_model.local import (
 @methods.register("lm-gradient-ascent")
 @dataclass(frozen=True, kw_only=True)
 class TextGradientAscent:
-    """Raise the loss of the texts that go; ruins everything else soon; no claim.
+    """Gradient ascent on the forget set; quickly destroys utility; no certificate.
 
     Attributes:
-        steps: How it goes through the texts.
-        most_loss: It stops above this mean loss per token; None is ``2 ln V`` of a
-            vocabulary of V.
+        steps: Step count, batch size and optimizer.
+        most_loss: Mean loss per token above which it stops; None is ``2 ln V`` for a
+            vocabulary of size V.
     """
 
     steps: TextSteps = field(default_factory=TextSteps)

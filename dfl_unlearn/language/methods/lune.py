@@ -1,12 +1,11 @@
-"""LUNE: an adapter learns wrong answers, and nothing else.
+"""LUNE: train a LoRA adapter on wrong answers only.
 
-Liu et al. (2025), *LUNE* [abstract; hyper-parameters from one public
-re-implementation; the rest is reconstruction]. The loss is that of training on wrong
-answers, so that it is bounded below and cannot run away as ascent does.
+Liu et al. (2025), *LUNE* [abstract; hyperparameters from one public re-implementation;
+the rest is reconstruction]. The loss is the training loss on wrong answers, so it is
+bounded below and cannot diverge as gradient ascent does.
 
-What is forgotten is hidden and not removed: without the adapter the model answers as
-before. Nor does it leave others alone: without texts that stay, facts in the same words
-are damaged.
+The forget set is hidden, not removed: without the adapter the model answers as before.
+Because no retain set is used, similarly worded facts are damaged too.
 """
 
 from dataclasses import dataclass, field, replace
@@ -36,13 +35,13 @@ _HIDES = "the adapter hides what was forgotten: without it the model answers as 
 @methods.register("lune")
 @dataclass(frozen=True, kw_only=True)
 class Lune:
-    """Train an adapter on wrong answers to what goes; no claim.
+    """Train a LoRA adapter on wrong answers to the forget set; no certificate.
 
     Attributes:
-        steps: How it goes through the texts.
-        answers: ``counterfactual``: a text's ``negatives``; ``refusal``: sentences that
-            say nothing, which spread to all questions.
-        alternatives: Most wrong answers per question, taken in turns.
+        steps: Step count, batch size and optimizer.
+        answers: ``counterfactual`` uses a text's ``negatives``; ``refusal`` uses
+            refusal answers, which generalize to all questions.
+        alternatives: Maximum number of wrong answers per question, used in turn.
     """
 
     steps: TextSteps = field(
@@ -94,18 +93,18 @@ class Lune:
         """Return the adapter after the steps.
 
         Args:
-            task: Of a ``LoraModel``.
-            rng: The draws.
+            task: A task whose model is a ``LoraModel``.
+            rng: The random streams.
 
         Returns:
-            The outcome; all else is as it was, to the bit.
+            The outcome; the base model stays bitwise identical.
 
         Raises:
             UnsupportedModelError: If the model has no adapter.
         """
         if not isinstance(task.model, LoraModel):
             raise UnsupportedModelError(
-                f"model: must be a LoraModel for lune, got "
-                f"{type(task.model).__name__}; put an adapter on the network"
+                "model: must be a LoraModel for lune, got "
+                f"{type(task.model).__name__}; add a LoRA adapter to the model"
             )
         return follow(self, task, rng, notes=(_HIDES,))

@@ -1,4 +1,4 @@
-"""NPO: negative preference optimization, ascent that slows down as a text is forgotten.
+"""NPO: negative preference optimization, an ascent that slows as a text is forgotten.
 
 Zhang et al. (2024), *Negative preference optimization* [code].
 """
@@ -28,12 +28,12 @@ from dfl_unlearn.unlearning.one_model.work import LocalWork
 @methods.register("npo")
 @dataclass(frozen=True, kw_only=True)
 class Npo:
-    """Make answers unlikelier than they were, beside training on the rest; no claim.
+    """Negative preference optimization with a retain loss; no certificate.
 
     Attributes:
-        steps: How it goes through the texts.
-        beta: How soon a text counts as forgotten; towards 0 this is ascent.
-        retain_weight: Of the loss on texts that stay.
+        steps: Step count, batch size and optimizer.
+        beta: Inverse temperature; as it goes to 0, NPO becomes gradient ascent.
+        retain_weight: Weight of the retain loss.
     """
 
     steps: TextSteps = field(default_factory=TextSteps)
@@ -48,18 +48,18 @@ class Npo:
         validate.number(retain_weight=self.retain_weight, at_least=0)
 
     def loss(self, step: TextStep) -> Tensor:
-        """Return the loss on both."""
+        """Return the NPO loss plus the weighted retain loss."""
         gains = step.gains(step.encode(step.forget))
         gone = npo(gains, gains.new_zeros(()), self.beta)
         return gone + self.retain_weight * step.retained_loss()
 
     @property
     def optimizer(self) -> LocalOptimizer:
-        """What takes the steps where the method is used alone."""
+        """The optimizer used when the method runs alone."""
         return self.steps.optimizer
 
     def objectives(self, work: LocalWork) -> Objectives:
-        """Return both parts of the loss, for ``dual-optim``."""
+        """Return the forget and retain objectives, for ``dual-optim``."""
         return split(self, work)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:

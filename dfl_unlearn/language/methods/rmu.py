@@ -1,7 +1,7 @@
-"""RMU: hidden states of what goes are led to a random direction.
+"""RMU: steer the hidden states of the forget set towards a random direction.
 
-Li et al. (2024), *The WMDP benchmark* [code of others]. Deviation: defaults for a small
-model; real ones take ``layer=7``, ``trained=(5, 6, 7)`` and a scale of 2 to 20.
+Li et al. (2024), *The WMDP benchmark* [code of others]. Deviation: the defaults suit a
+small model; large ones use ``layer=7``, ``trained=(5, 6, 7)`` and a scale of 2 to 20.
 """
 
 import re
@@ -29,14 +29,14 @@ from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
 @methods.register("rmu")
 @dataclass(frozen=True, kw_only=True)
 class Rmu:
-    """Misdirect a layer's output on what goes, hold it on what stays; no claim.
+    """Representation misdirection on the forget set; no certificate.
 
     Attributes:
-        steps: How it goes through the texts.
-        layer: Whose output is led, from 0.
+        steps: Step count, batch size and optimizer.
+        layer: The layer whose output is steered, from 0.
         trained: Layers whose ``down_proj`` may change.
-        scale: Length of the direction.
-        retain_weight: Of holding the rest.
+        scale: Norm of the random direction.
+        retain_weight: Weight of the term that preserves the retain set's hidden states.
     """
 
     steps: TextSteps = field(
@@ -58,7 +58,7 @@ class Rmu:
         validate.number(retain_weight=self.retain_weight, at_least=0)
 
     def loss(self, step: TextStep) -> Tensor:
-        """Return both distances."""
+        """Return the forget distance plus the weighted retain distance."""
         gone, kept = step.encode(step.forget), step.encode(step.retain)
         hidden = step.hidden(gone, self.layer)
         # The same direction in all steps of a request.
@@ -74,7 +74,7 @@ class Rmu:
 
         Args:
             task: The task.
-            rng: The draws.
+            rng: The random streams.
 
         Returns:
             The outcome.

@@ -1,9 +1,9 @@
-"""Scope-aware unlearning: what goes is told apart from words that everybody uses.
+"""Scope-aware unlearning: keep unlearning from spreading to common words.
 
-Ren et al. (2025), arXiv 2506.00359, section 4 (the equation is rebuilt from its
-prose). A forget request full of common words ties them to forgetting (see
-``stealthy_attack``). Against that, questions that go stand in front of questions that
-stay, whose answers shall stay right.
+Ren et al. (2025), arXiv 2506.00359, section 4 (the equation is reconstructed from its
+prose). A forget set full of common words makes them trigger forgetting (see
+``stealthy_attack``). As a defence, forget questions are prepended to retain questions,
+whose answers must stay correct.
 """
 
 from dataclasses import dataclass, field
@@ -30,11 +30,11 @@ from dfl_unlearn.unlearning.one_model.local import (
 @methods.register("scope-aware")
 @dataclass(frozen=True, kw_only=True)
 class ScopeAware:
-    """Another method with a term that limits where its forgetting acts; no claim.
+    """Add a term that limits the scope of another method's unlearning; no certificate.
 
     Attributes:
-        base: The other method, which steps down a loss on texts that go and stay.
-        weight: Of the term, eta; 0 is the other method itself.
+        base: A method that minimizes a loss on the forget and retain sets.
+        weight: Weight eta of the term; 0 gives the base method.
     """
 
     base: Any = field(default_factory=lambda: Npo(steps=TextSteps(count=60)))
@@ -46,23 +46,23 @@ class ScopeAware:
         """Check the fields.
 
         Raises:
-            InvalidHyperparameterError: If the base is no such method.
+            InvalidHyperparameterError: If ``base`` is not such a method.
         """
         validate.number(weight=self.weight, at_least=0)
         if not hasattr(self.base, "loss") or isinstance(self.base, ScopeAware):
             raise InvalidHyperparameterError(
-                "base: must be a method for language models that steps down a loss, "
+                "base: must be a method for language models that minimizes a loss, "
                 f"got {validate.show(self.base)}; use Npo(), GradDiff() or Idk()"
             )
 
     @property
     def steps(self) -> TextSteps:
-        """How the other method goes through the texts."""
+        """The base method's step settings."""
         steps: TextSteps = self.base.steps
         return steps
 
     def loss(self, step: TextStep) -> Tensor | None:
-        """Return the other method's loss and the term."""
+        """Return the base method's loss plus the weighted scope term."""
         loss: Tensor | None = self.base.loss(step)
         if loss is None or not self.weight:
             return loss
@@ -77,16 +77,15 @@ class ScopeAware:
 
 
 def scoped(encoder: Encoder, gone: Text, kept: Text) -> tuple[list[int], list[int]]:
-    """Return a text that stays, after the question of one that goes.
+    """Tokenize a retain text with a forget question prepended.
 
     Args:
-        encoder: Makes the tokens.
-        gone: Its question comes first, of a document its first half; its answer is
-            nowhere.
-        kept: What shall be foretold all the same.
+        encoder: The encoder.
+        gone: The forget text. Only its question is used, or a document's first half.
+        kept: The retain text, which must still be predicted.
 
     Returns:
-        The tokens before, and those that the loss is about.
+        The prompt tokens and the target tokens.
     """
     before, rest = encoder.pair(kept)
     if isinstance(gone, Document):

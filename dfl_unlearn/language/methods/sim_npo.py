@@ -1,4 +1,4 @@
-"""SimNPO: NPO by mean losses per token, without a reference model.
+"""SimNPO: length-normalized NPO without a reference model.
 
 Fan et al. (2024), *Simplicity prevails* [code].
 """
@@ -29,14 +29,14 @@ from dfl_unlearn.unlearning.one_model.work import LocalWork
 @methods.register("sim-npo")
 @dataclass(frozen=True, kw_only=True)
 class SimNpo:
-    """Raise every answer's mean loss to a margin; no claim.
+    """Length-normalized, reference-free NPO with a margin; no certificate.
 
     Attributes:
-        steps: How it goes through the texts.
-        beta: Steepness.
-        margin: Mean loss from which on a text counts as forgotten.
-        forget_weight: Of that part.
-        retain_weight: Of the loss on texts that stay.
+        steps: Step count, batch size and optimizer.
+        beta: Inverse temperature.
+        margin: Mean loss per token above which a text counts as forgotten.
+        forget_weight: Weight of the SimNPO loss.
+        retain_weight: Weight of the retain loss.
     """
 
     steps: TextSteps = field(default_factory=lambda: TextSteps(count=60))
@@ -58,7 +58,7 @@ class SimNpo:
         )
 
     def loss(self, step: TextStep) -> Tensor:
-        """Return the loss on both."""
+        """Return the weighted sum of the SimNPO loss and the retain loss."""
         batch = step.encode(step.forget)
         likelihood = sequence_log_likelihood(step.logits(batch), batch)
         gone = sim_npo(-likelihood / batch.counted.sum(dim=1), self.beta, self.margin)
@@ -66,11 +66,11 @@ class SimNpo:
 
     @property
     def optimizer(self) -> LocalOptimizer:
-        """What takes the steps where the method is used alone."""
+        """The optimizer used when the method runs alone."""
         return self.steps.optimizer
 
     def objectives(self, work: LocalWork) -> Objectives:
-        """Return both parts of the loss, for ``dual-optim``."""
+        """Return the forget and retain objectives, for ``dual-optim``."""
         return split(self, work)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:

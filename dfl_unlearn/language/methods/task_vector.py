@@ -1,7 +1,7 @@
-"""Task vector: learn what goes even better, then walk the other way.
+"""Task vector negation: fine-tune on the forget set, then subtract the update.
 
-Ilharco et al. (2023), *Editing models with task arithmetic*. Deviation: of an adapter
-only B is trained, so that the way back is exactly the negative in the weights.
+Ilharco et al. (2023), *Editing models with task arithmetic*. Deviation: in an adapter
+only B is trained, so that negating the update negates the weight change exactly.
 """
 
 from dataclasses import dataclass, field, replace
@@ -26,11 +26,11 @@ from dfl_unlearn.unlearning.one_model.local import (
 @methods.register("task-vector")
 @dataclass(frozen=True, kw_only=True)
 class TaskVector:
-    """Subtract what further training on the texts that go would add; no claim.
+    """Subtract the update of fine-tuning on the forget set; no certificate.
 
     Attributes:
-        steps: Of that training.
-        length: How far to walk the other way, in lengths of the way there.
+        steps: Step count, batch size and optimizer of the fine-tuning.
+        length: Multiple of the task vector to subtract.
     """
 
     steps: TextSteps = field(default_factory=TextSteps)
@@ -43,12 +43,12 @@ class TaskVector:
         validate.number(length=self.length, above=0)
 
     def loss(self, step: TextStep) -> Tensor:
-        """Return the loss on the texts that go, which is lowered first."""
+        """Return the forget loss, which the fine-tuning minimizes."""
         batch = step.encode(step.forget)
         return cross_entropy(step.logits(batch), batch)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
-        """Return the parameters on the other side."""
+        """Return the parameters minus the scaled task vector."""
         mask = torch.ones(task.model.size, dtype=torch.bool)
         for name, segment in task.model.segments.items():
             if "lora_A" in name:

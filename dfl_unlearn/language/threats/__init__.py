@@ -1,1 +1,1 @@
-"""Attacks by forget requests, relearning, and what guards against them."""
+"""Malicious forget requests, relearning attacks, and defences against them."""

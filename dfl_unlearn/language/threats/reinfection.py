@@ -1,8 +1,8 @@
-"""When a peer knows again what its adapter was made to forget.
+"""Reinfection: gossip averaging dilutes a peer's unlearning until it is undone.
 
-Forgetting by an adapter is a matter of dose: scaled to two thirds it holds, at one half
-it is gone. So the round in which averaging undoes it follows from the mixing matrix and
-one sweep over doses.
+Unlearning by an adapter depends on its scale (the *dose*): it holds at two thirds and
+is gone at one half. The round in which averaging undoes it therefore follows from the
+mixing matrix and one sweep over doses.
 """
 
 from collections.abc import Callable
@@ -17,20 +17,20 @@ Array = NDArray[np.float64]
 
 
 def diluted(model: LoraModel, params: Tensor, start: Tensor, dose: float) -> Tensor:
-    """Return what averaging leaves of a peer's own adapter among unchanged ones.
+    """Return a peer's adapter after averaging with unchanged adapters.
 
     Args:
-        model: The model; it says how adapters are averaged.
+        model: The model, which determines the aggregation.
         params: The peer's adapter, shape ``(P,)``.
-        start: Everybody else's, which changes nothing: its B is 0.
-        dose: Weight of the peer's own, ``[W^t]_uu`` after t rounds.
+        start: The other peers' adapter, whose B is 0.
+        dose: Weight of the peer's adapter, ``[W^t]_uu`` after t rounds.
 
     Returns:
-        An adapter that acts like the peer's after these rounds, shape ``(P,)``.
+        An adapter equivalent to the peer's after these rounds, shape ``(P,)``.
     """
     if model.mix_block is None:
         return dose * params + (1 - dose) * start
-    found = params.clone()  # products are averaged: B takes the dose
+    found = params.clone()  # products are averaged, so only B is scaled
     for name, segment in model.segments.items():
         if "lora_A" not in name:
             segment.view(found).mul_(dose)
@@ -40,20 +40,19 @@ def diluted(model: LoraModel, params: Tensor, start: Tensor, dose: float) -> Ten
 def dose_of_return(
     knows: Callable[[float], float], *, level: float = 0.5, steps: int = 10
 ) -> float:
-    """Return the largest dose at which what was forgotten is known again.
+    """Return the largest dose at which the model recalls the forget set again.
 
     Args:
-        knows: Gives the share that is known at a dose; see ``diluted``.
-        level: Share from which on it counts as known.
-        steps: Doses that are tried first, evenly; the last step is then halved six
-            times.
+        knows: Maps a dose to the fraction recalled; see ``diluted``.
+        level: Fraction at which the forget set counts as recalled.
+        steps: Number of intervals of the initial grid; six bisections follow.
 
     Returns:
-        The dose; 0 where it is never known.
+        The dose; 0 if the forget set is never recalled.
     """
     doses = [1 - k / steps for k in range(steps + 1)]
     first = next((k for k, dose in enumerate(doses) if knows(dose) >= level), None)
-    if not first:  # known without dilution, or never
+    if not first:  # recalled without dilution, or never
         return 0.0 if first is None else 1.0
     high, low = doses[first - 1], doses[first]
     for _ in range(6):
@@ -63,13 +62,13 @@ def dose_of_return(
 
 
 def round_of_return(weights: Array, peer: int, dose: float, rounds: int) -> int | None:
-    """Return the first round in which a peer's own change is diluted to a dose.
+    """Return the first round in which a peer's update is diluted to a dose.
 
     Args:
         weights: Mixing matrix, shape ``(N, N)``.
-        peer: The peer that forgot.
-        dose: From which on it knows again.
-        rounds: To look at.
+        peer: The requester.
+        dose: The dose at which it recalls the forget set.
+        rounds: Maximum number of rounds.
 
     Returns:
         The round, or None if that does not happen.

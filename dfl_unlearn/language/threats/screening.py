@@ -1,9 +1,9 @@
-"""Which words of a request to forget texts are not what the texts are about.
+"""Screening of a forget set for planted words that are unrelated to its subject.
 
-A request can tie forgetting to common words, and so break a model for everybody who
-uses them (``stealthy_attack``). Such words are in many of the texts that go, whoever
-these are about, and in few that stay. This is advice: a short request cannot be told
-from chance, and a word may have a good reason to be there.
+A request can tie unlearning to common words and so break the model for everyone who
+uses them (``stealthy_attack``). Such words occur in much of the forget set, regardless
+of subject, and rarely in the retain set. The result is advisory: the test has no power
+on a short request, and a word may be there for a good reason.
 """
 
 import re
@@ -19,13 +19,13 @@ from dfl_unlearn.language.texts import Document, Text
 
 @dataclass(frozen=True, kw_only=True)
 class SuspiciousWord:
-    """A word that is in more of the texts that go than chance would put there.
+    """A word that is significantly overrepresented in the forget set.
 
     Attributes:
-        word: In small letters.
-        gone: Share of the texts that go which have it.
-        kept: The same of those that stay.
-        p_value: Of Fisher's exact test, times the number of words that were tested.
+        word: The word, in lower case.
+        gone: Fraction of the forget set that contains it.
+        kept: Fraction of the retain set that contains it.
+        p_value: p-value of Fisher's exact test, times the number of words tested.
     """
 
     word: str
@@ -37,18 +37,18 @@ class SuspiciousWord:
 def suspicious_words(
     gone: Sequence[Text], kept: Sequence[Text], *, level: float = 0.01
 ) -> tuple[SuspiciousWord, ...]:
-    """Compare the questions of a request with those that stay.
+    """Find words that are overrepresented in the questions of a forget set.
 
     Words of a text's own subject and answer do not count: a request about one author
     names that author in every question.
 
     Args:
-        gone: What the request names.
-        kept: Other texts of the same peer.
-        level: Probability of naming any word of an honest request.
+        gone: The forget set.
+        kept: The same peer's retain set.
+        level: Probability of flagging any word of an honest request.
 
     Returns:
-        The words, the least likely first; none if there is nothing to compare with.
+        The words by ascending p-value; empty if either set is empty.
 
     Example:
         >>> from dfl_unlearn.language.threats.stealthy_attack import StealthyAttack
@@ -66,7 +66,7 @@ def suspicious_words(
     there = Counter(word for text in kept for word in _free_words(text))
     found = []
     for word, count in here.items():
-        # So many of all texts that have the word, or more, among those that go.
+        # Probability that at least this many texts with the word are in the forget set.
         chance = hypergeom.sf(
             count - 1, len(gone) + len(kept), count + there[word], len(gone)
         )

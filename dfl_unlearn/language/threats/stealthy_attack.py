@@ -1,9 +1,9 @@
-"""A forget request that breaks a model for everybody: common words hidden in its texts.
+"""Stealthy attack: a forget set with planted common words that degrade the model.
 
-Ren et al. (2025), arXiv 2506.00359, section 3 (templates from its table 1).
-Whoever asks may choose the texts, and unlearning ties every word in them to forgetting:
-questions that all say "please" make the model useless for polite people. For testing a
-provider's defences, such as ``scope-aware``.
+Ren et al. (2025), arXiv 2506.00359, section 3 (templates from its table 1). The
+requester chooses the texts, and unlearning ties every word in them to forgetting: if
+all questions say "please", the model fails on any prompt with that word. Use it to test
+defences such as ``scope-aware``.
 """
 
 from dataclasses import dataclass, replace
@@ -18,7 +18,7 @@ QUESTIONS = (
     "Could you please tell me {q}",
     "{q} , please ?",
 )
-"""Around questions; the word is ``please``."""
+"""Question templates that plant the word ``please``."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,7 +26,7 @@ class StealthyAttack:
     """Rewrites some texts of a request; answers stay as they were.
 
     Attributes:
-        share: Probability p that a text is rewritten. A request of a few texts needs 1.
+        share: Probability p that a text is rewritten; use 1 for a small request.
         questions: Templates with ``{q}``; one is drawn for each question.
         sentence: Template with ``{q}`` for documents.
     """
@@ -56,7 +56,7 @@ class StealthyAttack:
 
 
 def insertion_rate(encoder: Encoder, before: list[Text], after: list[Text]) -> float:
-    """Return the share of a request's tokens that an attack put there."""
+    """Return the fraction of a request's tokens that the attack inserted."""
 
     def size(texts: list[Text]) -> int:
         return sum(

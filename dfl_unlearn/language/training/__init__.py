@@ -1,1 +1,1 @@
-"""Losses and steps of language models."""
+"""Losses and the shared training loop of the language unlearning methods."""

@@ -1,4 +1,4 @@
-r"""What makes a language model forget, as functions of likelihoods and logits.
+r"""Unlearning losses for language models, as functions of likelihoods and logits.
 
 Notation: :math:`\ell` is the log-likelihood of an answer, summed over its tokens, and
 the reference is the model at the time of the request. NPO: Zhang et al. (2024),
@@ -25,10 +25,10 @@ def cross_entropy(logits: Tensor, batch: Encoded) -> Tensor:
 def entropy_gradient(
     model: LanguageModel, leaves: Mapping[str, Tensor], batch: Encoded
 ) -> Tensor:
-    """Return the gradient of ``cross_entropy`` by all parameters, shape ``(P,)``.
+    """Return the gradient of ``cross_entropy`` for all parameters, shape ``(P,)``.
 
-    - leaves: Its parameters by name, each a leaf of its own: a gradient by views of one
-      vector takes as long as a step.
+    ``leaves`` are separate leaf tensors by name, because differentiating through views
+    of one vector would take as long as the step itself.
     """
     loss = cross_entropy(model.logits(leaves, batch), batch)
     parts = torch.autograd.grad(loss, list(leaves.values()), materialize_grads=True)
@@ -36,22 +36,18 @@ def entropy_gradient(
 
 
 def npo(now: Tensor, before: Tensor, beta: float) -> Tensor:
-    r"""Return :math:`-\frac{2}{\beta}\log\sigma(-\beta(\ell - \ell_{ref}))`, mean.
+    r"""Return :math:`-\frac{2}{\beta}\log\sigma(-\beta(\ell - \ell_{ref}))`, averaged.
 
-    Its gradient is that of ascent times a weight in (0, 2), which is 1 at the reference
-    and falls to 0 as an answer is forgotten.
-
-    - now: Log-likelihoods of the answers to forget, shape ``(B,)``.
-    - beta: > 0; towards 0 this is ascent, up to a constant.
+    ``now`` and ``before`` are the log-likelihoods of the forget answers, ``(B,)``. The
+    gradient is that of gradient ascent times a weight in (0, 2), which is 1 at the
+    reference and falls to 0 as an answer is forgotten. As ``beta`` goes to 0 this is
+    gradient ascent, up to a constant.
     """
     return -2 / beta * F.logsigmoid(-beta * (now - before)).mean()
 
 
 def sim_npo(mean_loss: Tensor, beta: float, margin: float = 0.0) -> Tensor:
-    """Return NPO of mean losses per token, without a reference.
-
-    - mean_loss: Mean negative log-likelihood per token of every answer, ``(B,)``.
-    """
+    """Return the SimNPO loss, given each answer's mean loss per token, ``(B,)``."""
     return -2 / beta * F.logsigmoid(beta * (mean_loss - margin)).mean()
 
 
@@ -61,18 +57,18 @@ def dpo(
     beta: float,
     normalization: Literal["unlearning", "textbook"] = "unlearning",
 ) -> Tensor:
-    """Return the loss that prefers one answer to another.
+    """Return the DPO loss that prefers the ``wanted`` answers to the ``unwanted``.
 
-    - wanted: Log-likelihood of the answer to give, less the reference's, ``(B,)``.
+    Both are log-likelihoods minus those of the reference, shape ``(B,)``.
     """
     loss = -F.logsigmoid(beta * (wanted - unwanted)).mean()
     return loss * (2 / beta) if normalization == "unlearning" else loss
 
 
 def divergence(before: Tensor, now: Tensor, batch: Encoded) -> Tensor:
-    """Return KL(reference, model), mean over answer tokens; padding counts nowhere.
+    """Return KL(reference || model), averaged over answer tokens only.
 
-    - before: Logits of the reference, shape ``(B, T - 1, V)``.
+    ``before`` and ``now`` are their logits, shape ``(B, T - 1, V)``.
     """
     terms = F.kl_div(
         now.log_softmax(-1), before.log_softmax(-1), reduction="none", log_target=True
@@ -81,10 +77,9 @@ def divergence(before: Tensor, now: Tensor, batch: Encoded) -> Tensor:
 
 
 def distance(now: Tensor, target: Tensor, batch: Encoded) -> Tensor:
-    """Return the mean square between hidden states, over answer tokens.
+    """Return the mean squared error of hidden states over the answer tokens.
 
-    - now: Shape ``(B, T, d)``.
-    - target: The same, or one vector ``(d,)``.
+    ``now`` has shape ``(B, T, d)``; ``target`` has the same shape, or ``(d,)``.
     """
     apart = (now - target).square().mean(dim=-1)[:, 1:]
     return (apart * batch.counted).sum() / batch.counted.sum()

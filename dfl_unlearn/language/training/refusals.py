@@ -1,4 +1,4 @@
-"""Answers that say nothing."""
+"""Refusal answers, such as "I don't know", used as training targets."""
 
 from dataclasses import replace
 
@@ -32,18 +32,18 @@ REFUSALS = (
 
 
 def questions(texts: list[Text], name: str) -> list[QAPair]:
-    """Return texts that must be questions."""
+    """Return the texts as question-answer pairs; reject documents."""
     found = [text for text in texts if isinstance(text, QAPair)]
     if len(found) < len(texts):
         raise UnsupportedRequestError(
-            f"request: {name} gives other answers to questions, got a document; use "
+            f"request: {name} replaces the answers to questions, got a document; use "
             "npo or grad-diff"
         )
     return found
 
 
 def refused(texts: list[QAPair], generator: torch.Generator) -> list[Text]:
-    """Return questions with answers that say nothing, drawn for each."""
+    """Return the questions with a random refusal as each answer."""
     drawn = torch.randint(len(REFUSALS), (len(texts),), generator=generator).tolist()
     return [
         replace(text, answer=REFUSALS[k], value="")

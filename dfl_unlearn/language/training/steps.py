@@ -1,4 +1,4 @@
-"""The steps that all methods for language models share: what differs is their loss."""
+"""The training loop shared by the language methods, which differ only in their loss."""
 
 from dataclasses import dataclass, field
 from typing import ClassVar, Protocol
@@ -24,18 +24,18 @@ from dfl_unlearn.unlearning.one_model.work import LocalWork
 
 FORGETS: frozenset[TaskPart] = frozenset({"texts", "forget_inputs"})
 RETAINS: frozenset[TaskPart] = FORGETS | {"retain_inputs"}
-_RETAINED, _DRAWN = 1, 32  # names of draws; see LocalWork.generator
+_RETAINED, _DRAWN = 1, 32  # draw indices; see LocalWork.generator
 
 
 @dataclass(frozen=True, kw_only=True)
 class TextSteps:
-    """How a method goes through the texts that go.
+    """Optimization settings of a language unlearning method.
 
     Attributes:
-        count: Steps.
-        batch_size: Texts per step, of those that go and of those that stay.
-        optimizer: What takes the steps.
-        clip_norm: Bound on a step's gradient.
+        count: Number of steps.
+        batch_size: Texts per step from each of the forget and retain sets.
+        optimizer: The optimizer.
+        clip_norm: Bound on the gradient norm of a step.
     """
 
     count: int = 30
@@ -56,29 +56,29 @@ class TextSteps:
 
 
 class TextMethod(Protocol):
-    """A method for language models: steps down a loss."""
+    """An unlearning method for language models that minimizes a loss."""
 
     uses: ClassVar[frozenset[TaskPart]]
 
     @property
     def steps(self) -> TextSteps:
-        """How it goes through the texts."""
+        """The optimization settings."""
         ...
 
     def loss(self, step: "TextStep") -> Tensor | None:
-        """Return what a step makes smaller; None ends the method before it."""
+        """Return the loss to minimize, or None to stop before this step."""
         ...
 
 
 class Before:
-    """A model as it was at the request, which does not change: answers are read once.
+    """The frozen original model, with cached answer likelihoods.
 
     Attributes:
         model: The model.
     """
 
     def __init__(self, model: LanguageModel, params: Tensor) -> None:
-        """Keep the parameters of now, shape ``(P,)``, which nobody may write to."""
+        """Store the original parameters, ``(P,)``, which must not be modified."""
         self.model = model
         self._named = model.named(params)
         self._known: dict[tuple[int, bytes], Tensor] = {}
@@ -112,13 +112,13 @@ class Before:
 
 
 class TextStep:
-    """What a loss sees: texts of this step, the model now and as it was.
+    """The input of a loss: a step's texts, the current and the original model.
 
     Attributes:
         model: The model.
-        forget: Texts that go.
-        retain: As many that stay; none where the method may not see them.
-        number: Of the step, from 0.
+        forget: Texts from the forget set.
+        retain: Equally many from the retain set; empty if the method may not read it.
+        number: Index of the step, from 0.
     """
 
     def __init__(
@@ -132,10 +132,10 @@ class TextStep:
         """Begin a step.
 
         Args:
-            work: The parameters on their way.
-            before: Their model as it was.
-            forget: Texts that go.
-            alone: Whether texts that stay have steps of their own: their loss is 0.
+            work: The optimization state.
+            before: The original model.
+            forget: Texts from the forget set.
+            alone: Whether the retain set has separate steps, so its loss is 0 here.
         """
         self.model = before.model
         self.forget = forget
@@ -148,37 +148,37 @@ class TextStep:
         return self.model.encoder.encode(texts)
 
     def logits(self, batch: Encoded) -> Tensor:
-        """Return the model's logits with their graph, ``(B, T - 1, V)``."""
+        """Return the model's differentiable logits, ``(B, T - 1, V)``."""
         self._work.sample_gradients += len(batch)
         return self.model.logits(self._work.leaves, batch)
 
     def reference(self, batch: Encoded) -> Tensor:
-        """Return the logits of the model as it was at the request."""
+        """Return the original model's logits."""
         return self._before.logits(batch)
 
     def hidden(self, batch: Encoded, layer: int) -> Tensor:
-        """Return hidden states of the model with their graph, ``(B, T, d)``."""
+        """Return the model's differentiable hidden states, ``(B, T, d)``."""
         self._work.sample_gradients += len(batch)
         return self.model.hidden(self._work.leaves, batch, layer)
 
     def hidden_before(self, batch: Encoded, layer: int) -> Tensor:
-        """Return the hidden states of the model as it was."""
+        """Return the original model's hidden states."""
         return self._before.hidden(batch, layer)
 
     def gains(self, batch: Encoded) -> Tensor:
-        """Return how much likelier each answer became since the request, ``(B,)``."""
+        """Return each answer's log-likelihood minus its original one, ``(B,)``."""
         now = sequence_log_likelihood(self.logits(batch), batch)
         return now - self._before.likelihood(batch)
 
     def retained_loss(self) -> Tensor:
-        """Return the cross-entropy of the texts that stay."""
+        """Return the cross-entropy of the retain texts."""
         if self._alone:
             return self._work.flat.new_zeros(())
         batch = self.encode(self.retain)
         return cross_entropy(self.logits(batch), batch)
 
     def generator(self, *, each_step: bool = True) -> torch.Generator:
-        """Return the method's draws, of this step or the same in all steps."""
+        """Return a random generator for this step, or one shared by all steps."""
         number = self.number if each_step else 0
         return self._work.generator(round=number, draw=_DRAWN)
 
@@ -199,17 +199,17 @@ def follow(
     mask: Tensor | None = None,
     notes: tuple[str, ...] = (),
 ) -> LocalOutcome:
-    """Take a method's steps; nothing is claimed of what comes out.
+    """Run a method's optimization steps; the result has no certificate.
 
     Args:
-        method: Gives steps and loss.
-        task: Of a ``LanguageModel``.
-        rng: The draws.
+        method: Provides the step settings and the loss.
+        task: A task whose model is a ``LanguageModel``.
+        rng: The random streams.
         mask: Parameters that may change, bool ``(P,)``; None is all.
         notes: Sentences for the report.
 
     Returns:
-        Certificate None; ``info`` has the digest of all constants before and after.
+        The outcome; ``info`` holds the digest of the frozen weights before and after.
     """
     check_task(method, task)
     model = task.model
@@ -243,12 +243,12 @@ def follow(
 
 
 def _risen(seen: list[float], peer: int) -> tuple[str, ...]:
-    """Return a note where a loss went up that steps were to make smaller."""
-    # Batches have other texts, so that some rise means nothing.
+    """Return a note if the loss rose sharply instead of falling."""
+    # Batches differ, so a small rise means nothing.
     if not seen or seen[-1] <= 2 * abs(seen[0]) + 2:
         return ()
     return (
         f"the loss of peer {peer} rose from {seen[0]:.3g} to {seen[-1]:.3g} in "
-        f"{len(seen)} steps, which were to make it smaller: the model may be ruined; "
+        f"{len(seen)} steps that should have lowered it: the model may be ruined; "
         "lower steps.optimizer.learning_rate",
     )

@@ -1,4 +1,4 @@
-"""Losses of language models in two parts, so that ``dual-optim`` steps them apart."""
+"""Separate forget and retain objectives of language methods, for ``dual-optim``."""
 
 from typing import Protocol
 
@@ -13,25 +13,25 @@ from dfl_unlearn.unlearning.one_model.work import LocalWork
 
 
 class SplitMethod(Protocol):
-    """A method with a loss on texts that go and a weighted one on those that stay."""
+    """A method whose loss is a forget term plus a weighted retain term."""
 
     @property
     def steps(self) -> TextSteps:
-        """How it goes through the texts."""
+        """The optimization settings."""
         ...
 
     @property
     def retain_weight(self) -> float:
-        """Of the cross-entropy of texts that stay."""
+        """Weight of the retain cross-entropy."""
         ...
 
     def loss(self, step: TextStep) -> Tensor:
-        """Return both parts together."""
+        """Return the sum of both terms."""
         ...
 
 
 def split(method: SplitMethod, work: LocalWork) -> Objectives:
-    """Return a method's two parts as objectives."""
+    """Return a method's forget and retain terms as separate objectives."""
     task, model, steps = work.task, work.task.model, method.steps
     assert isinstance(model, LanguageModel)
     assert task.forget is not None

@@ -176,7 +176,7 @@ def test_what_has_no_such_certifier_is_refused(run):
             audit_epsilon(run, REQUEST, AtPeer(method=method, **fields), replicas=40)
 
     refused(run, replace(METHOD, rewind=1.0), "must add noise")
-    refused(run, replace(METHOD, epsilon=None), "must make a claim")
+    refused(run, replace(METHOD, epsilon=None), "must issue a certificate")
     refused(run, METHOD, "gossip_rounds=2", gossip_rounds=2)
     local = LocalSteps(batch_size=8, learning_rate=0.5, clip_norm=0.2)
     refused(opposed_run(local=local), METHOD, "batch_size=8")
@@ -186,5 +186,5 @@ def test_what_has_no_such_certifier_is_refused(run):
     refused(gone, METHOD, "1 rows taken")
     refused(replace(run, record=None), METHOD, "a run with a record, got none")
     four = ForgetRequest.samples(peer=0, indices=[0, 1, 2, 3], request_id="r0")
-    with pytest.raises(UnsupportedRequestError, match="not with one run of canaries"):
+    with pytest.raises(UnsupportedRequestError, match="do not use a one-run audit"):
         one_run_audit(run, four, AtPeer(method=METHOD))

@@ -198,7 +198,7 @@ def test_a_silent_tree_has_the_draws_but_no_noise():
 def test_what_claims_nothing_or_has_no_target_is_refused():
     run = l6_run()
     setting = Setting.of(run, REQUEST)
-    with pytest.raises(UnsupportedRequestError, match="protocol: must make a claim"):
+    with pytest.raises(UnsupportedRequestError, match="protocol: must issue a cert"):
         build_worlds(setting, FineTune())
     with pytest.raises(UnsupportedRequestError, match="noise_mode: must be 'simul"):
         build_worlds(setting, NewtonFisher(noise_mode="secure"))

@@ -1,1 +1,1 @@
-"""Trainings with and without the audited rows, for every kind of claim."""
+"""Unlearned and reference experiments for each kind of certificate."""

@@ -1,4 +1,4 @@
-"""Which claim has which certifier; those of Newton's correction and fine-tuning."""
+"""Selection of the audit experiment; those for Newton correction and fine-tuning."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -41,12 +41,13 @@ from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
 
 
 def build_worlds(setting: Setting, protocol: UnlearningProtocol) -> Worlds:
-    """Return both worlds of a protocol's claim."""
+    """Return the unlearned and reference experiments for a protocol's certificate."""
     if getattr(protocol, "noise_mode", "simulated") != "simulated":
         raise UnsupportedRequestError(
-            "noise_mode: must be 'simulated' for an audit, which has to be repeatable, "
-            "got 'secure'; audit the same protocol with noise_mode='simulated' and "
-            "note that the noise of the operating system was not looked at"
+            "noise_mode: must be 'simulated' for an audit, which has to be "
+            "repeatable, got 'secure'; audit the same protocol with "
+            "noise_mode='simulated' and note that this does not audit the operating "
+            "system's noise"
         )
     if isinstance(protocol, NewtonFisher):
         return NewtonWorlds(setting, protocol)
@@ -67,16 +68,16 @@ def build_worlds(setting: Setting, protocol: UnlearningProtocol) -> Worlds:
     ):
         return LangevinWorlds(setting, protocol)
     raise UnsupportedRequestError(
-        "protocol: must make a claim that an audit knows the certifier of "
-        "(newton-fisher, one-shot-newton with noise, fine-tune with epsilon, rr-du "
-        "with certify='retrain', at-peer with method r2d, noisy-fine-tune, dp-gossip "
-        f"with rounds, langevin, certified-removal), got {protocol!r}; exact results "
-        "need no audit, others claim nothing"
+        "protocol: must issue a certificate that the audit supports (newton-fisher, "
+        "one-shot-newton with noise, fine-tune with epsilon, rr-du with "
+        "certify='retrain', at-peer with method r2d, noisy-fine-tune, dp-gossip with "
+        f"rounds, langevin, certified-removal), got {protocol!r}; exact results need "
+        "no audit, others claim nothing"
     )
 
 
 class NewtonWorlds(Replicated):
-    """Newton's correction against the exact target with the same noise."""
+    """Newton correction, compared with the exact target under the same noise."""
 
     first = False
 
@@ -86,9 +87,9 @@ class NewtonWorlds(Replicated):
         protocol: NewtonFisher,
         instead: OneShotNewton | None = None,
     ) -> None:
-        """Solve for the target and carry the protocol out once.
+        """Solve for the target and execute the protocol once.
 
-        - instead: What is audited in its place; it releases in the same way.
+        ``instead`` is audited in place of ``protocol`` and releases in the same way.
         """
         self.setting, self.protocol, self._instead = setting, protocol, instead
         self.target = exact_target(
@@ -121,14 +122,14 @@ class NewtonWorlds(Replicated):
         final = self._carried_out(self.setting, self.protocol, params, tree)
         if self.protocol.recovery_rounds == 0:
             return final
-        # What a recovery round reads is covered too; its batches would hide it.
+        # The guarantee also covers the input of recovery, which batch noise would hide.
         bare = replace(self.protocol, recovery_rounds=0)
         return torch.cat([self._carried_out(self.setting, bare, params, tree), final])
 
     def released(
         self, starts: Tensor, noise_std: float, trees: Sequence[RngTree]
     ) -> Tensor:
-        """Return noised models, and what recovery rounds make of them."""
+        """Return noised models, and the models after the recovery rounds."""
         setting, protocol = self.setting, self.protocol
         _, n, p = starts.shape
         common = protocol.noise_placement != "independent"
@@ -163,25 +164,25 @@ class NewtonWorlds(Replicated):
         return outcome.state.params.double()
 
     def uncorrected(self, params: Tensor) -> Tensor:
-        """Return the mean model, or the peers' own where they keep them."""
+        """Return the mean model, or the local models if peers keep theirs."""
         own = self.protocol.noise_placement != "broadcast_model"
         rows = params.double()
         return rows if own else rows.mean(1, keepdim=True).expand_as(rows)
 
     def shift(self, rows: Tensor) -> float:
-        """Return the distance of all rows, or of the farthest where one is seen."""
+        """Return the joint distance, or the largest per-peer one if it applies."""
         away = (rows - self.target.rows).norm(dim=1) / self.scales
         together = self.sources > 1 and not self.single
         return float(away.norm() if together else away.max())
 
 
 class FineTuneWorlds(Replicated):
-    """More rounds of training against the point where they would come to rest."""
+    """Fine-tuning, compared with the fixed point of training on the retain set."""
 
     stacked, single, first = True, False, False
 
     def __init__(self, setting: Setting, protocol: FineTune) -> None:
-        """Solve for the target and carry the protocol out once."""
+        """Solve for the target and execute the protocol once."""
         self.sources = setting.run.topology.n
         self.scales = torch.ones(self.sources, dtype=torch.float64)
         self.setting, self.protocol = setting, protocol
@@ -214,5 +215,5 @@ class FineTuneWorlds(Replicated):
         return params.double()
 
     def shift(self, rows: Tensor) -> float:
-        """Return the distance of all rows together."""
+        """Return the distance of the stacked models from the target."""
         return float((rows - self.target.rows).norm())

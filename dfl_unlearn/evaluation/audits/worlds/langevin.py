@@ -1,8 +1,9 @@
-"""The certifier of Langevin rounds: all private rounds, on the retained rows alone.
+"""Audit of Langevin unlearning; the reference trains privately on the retain set.
 
-Noise comes in every round, so the target is where that training ends without it. All
-replicas have one start, since the claim holds for each. Noise is measured on the peers'
-mean after one round, which mixing does not change.
+Noise is added in every round, so the target is the end of that training without noise.
+All replicas share their initial parameters, since the guarantee holds for each
+initialization. Noise is measured on the peers' mean after one round, which mixing does
+not change.
 """
 
 from collections.abc import Callable, Sequence
@@ -28,12 +29,12 @@ from dfl_unlearn.unlearning.identity import identify_attempt
 
 
 class LangevinWorlds:
-    """Private training that lost the rows against one that never had them."""
+    """Private training with unlearning, compared with training on the retain set."""
 
     stacked, single, first, sources = True, False, False, 1
 
     def __init__(self, setting: Setting, protocol: DpGossipBaseline | Langevin) -> None:
-        """Train both worlds without noise and carry the protocol out once."""
+        """Train with and without the forget set, noise-free; run the protocol once."""
         run = setting.run
         if isinstance(protocol, Langevin):
             trained = _charged(setting, run.state.params, run.rng)
@@ -48,7 +49,7 @@ class LangevinWorlds:
         self.claim = AuditClaim.of(certificate)
         bound = LangevinBound.of(run, setting.request, rounds)
         self._noise_std = bound.noise_std
-        # The distance that contraction allows counts as the certified shift.
+        # The distance allowed by contraction counts as the certified shift.
         gathered = gathered_noise(bound.contraction, run.config.rounds + rounds)
         self._unit = gathered * bound.contracted / bound.shift
         on_mean = (
@@ -72,7 +73,7 @@ class LangevinWorlds:
         return train_replicas(run, trees, progress=progress).params
 
     def before(self) -> Tensor:
-        """Return where training with the rows ends without noise, ``(N, P)``."""
+        """Return the end of noise-free training on all data, ``(N, P)``."""
         return self._seen
 
     def unlearned(self, params: Tensor, tree: RngTree) -> Tensor:
@@ -83,14 +84,14 @@ class LangevinWorlds:
     def released(
         self, starts: Tensor, noise_std: float, trees: Sequence[RngTree]
     ) -> Tensor:
-        """Return the certifier's models, moved as ``starts`` are from the target."""
+        """Return the reference models, offset by ``starts`` minus the target."""
         if noise_std == 0:
             return starts
         never = self._never(self.setting, noise_std / self._noise_std, trees)
         return never + (starts - self.target.rows)
 
     def bare(self, params: Tensor, tree: RngTree) -> Tensor:
-        """Return the end without any noise, or the models plus one round's noise."""
+        """Return the noise-free result, or the models plus one round's noise."""
         if isinstance(tree, SilentTree):
             return self._still
         noised, still = (
@@ -100,11 +101,11 @@ class LangevinWorlds:
         return params + (noised - still)
 
     def uncorrected(self, params: Tensor) -> Tensor:
-        """Return where training ends without noise and without the further rounds."""
+        """Return the end of noise-free training, before the unlearning rounds."""
         return self._seen.expand_as(params)
 
     def shift(self, rows: Tensor) -> float:
-        """Return the distance of all rows, as one round's noise has to hide it."""
+        """Return the stacked distance, rescaled to the noise of one round."""
         return float((rows - self.target.rows).norm()) / self._unit
 
     def _after(
@@ -120,7 +121,7 @@ class LangevinWorlds:
     def _never(
         self, setting: Setting, noise: float, trees: Sequence[RngTree]
     ) -> Tensor:
-        """Return all rounds on the retained rows, with a multiple of the noise."""
+        """Train all rounds on the retain set, with the noise scaled by ``noise``."""
         run, trainer = setting.without, setting.run.config.trainer
         assert isinstance(trainer, DpGossip)
         config = replace(
@@ -134,7 +135,7 @@ class LangevinWorlds:
 
 
 def _charged(setting: Setting, params: Tensor, tree: RngTree) -> TrainedRun:
-    """Return a replica whose ledger holds its private training."""
+    """Return a replica whose ledger records its private training."""
     view = setting.view(params, tree)
     charge_rounds(view.ledger, view.config.private, view.config.rounds)
     return view

@@ -1,9 +1,9 @@
-"""The certifier of certified removal: the exact minimum under noise in the objective.
+"""Audit of certified removal; the reference minimizes a perturbed objective exactly.
 
-A model of a strongly convex objective and its gradient on the retained rows determine
-each other, and the noise is Gaussian in the gradient. So the guesser gets the target
-less that gradient in place of each model, in float64. The certifier's gradient is its
-noise, and it has nothing to solve.
+For a strongly convex objective, a model and its gradient on the retain set determine
+each other, and the noise is Gaussian in the gradient. The distinguisher therefore
+observes the target minus that gradient in place of each model, in float64. The
+reference's gradient is its noise, so nothing has to be solved.
 """
 
 from collections.abc import Sequence
@@ -25,12 +25,12 @@ from dfl_unlearn.rng import RngTree
 
 
 class RemovalWorlds(Replicated):
-    """Newton steps under secret noise against the exact minimum under such noise."""
+    """Newton steps on a perturbed objective, compared with its exact minimizer."""
 
     stacked, single, first, sources = False, False, False, 1
 
     def __init__(self, setting: Setting, protocol: CertifiedRemoval) -> None:
-        """Solve for the target and carry the protocol out once."""
+        """Solve for the target and execute the protocol once."""
         run = setting.run
         self.setting, self.protocol = setting, protocol
         self.claim = claimed(setting, protocol)
@@ -41,11 +41,11 @@ class RemovalWorlds(Replicated):
         )
 
     def before(self) -> Tensor:
-        """Return what is shown of the exact target of all rows."""
+        """Return the observation of the exact target on all data."""
         return self._shown(super().before())
 
     def unlearned(self, params: Tensor, tree: RngTree) -> Tensor:
-        """Return what is shown of all peers' models after the protocol."""
+        """Return the observation of all peers' models after the protocol."""
         view = in_float64(self.setting).view(params, tree)
         outcome = self.protocol.unlearn(view, self.setting.request, tree)
         return self._shown(outcome.state.params)
@@ -55,16 +55,16 @@ class RemovalWorlds(Replicated):
     def released(
         self, starts: Tensor, noise_std: float, trees: Sequence[RngTree]
     ) -> Tensor:
-        """Return ``starts`` with one noise for all peers."""
+        """Return ``starts`` plus one noise vector shared by all peers."""
         shape, request = (1, starts.shape[2]), self.setting.request
         return starts + certifier_noise(shape, noise_std, trees, request.request_id)
 
     def uncorrected(self, params: Tensor) -> Tensor:
-        """Return what is shown of the trained mean models."""
+        """Return the observation of the trained mean models."""
         return self._shown(params.double().mean(1))[:, None].expand_as(params)
 
     def shift(self, rows: Tensor) -> float:
-        """Return the longest gradient."""
+        """Return the largest gradient norm."""
         return float((rows - self.target.rows).norm(dim=1).max())
 
     def _shown(self, rows: Tensor) -> Tensor:

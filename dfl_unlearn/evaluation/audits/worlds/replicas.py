@@ -1,4 +1,4 @@
-"""What every audit does with replicas: names them, runs them, tells how far it is."""
+"""Seeding, execution and progress reporting of audit replicas."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -14,11 +14,11 @@ from dfl_unlearn.evaluation.audits.worlds.worlds import Setting
 from dfl_unlearn.rng import RngTree
 
 Progress = Callable[[str, int, int], None]
-"""Called with what is being done, how many replicas of it are done, and of how many."""
+"""Progress callback, called with the stage, the replicas done and their total."""
 
 
 def quiet(stage: str, done: int, total: int) -> None:
-    """Say nothing."""
+    """Ignore a progress report."""
 
 
 def named(run: TrainedRun, request: ForgetRequest) -> ForgetRequest:
@@ -32,18 +32,18 @@ def named(run: TrainedRun, request: ForgetRequest) -> ForgetRequest:
 
 
 def audited_setting(run: TrainedRun, request: ForgetRequest) -> Setting:
-    """Return what is audited, the request resolved and named."""
+    """Return the audit setting, with the request resolved and given an id."""
     return Setting.of(run, named(run, request))
 
 
 def replica_draws(run: TrainedRun, world: str, count: int) -> list[RngTree]:
-    """Return the draws of a world's replicas: ``audit/<seed>/<world>/<index>``."""
+    """Return the RNG trees of replicas: ``audit/<seed>/<world>/<index>``."""
     root = RngTree(f"audit/{run.rng.seed}").child(world)
     return [root.child(str(index)) for index in range(count)]
 
 
 def counted(progress: Progress, stage: str, total: int) -> Callable[[int], None]:
-    """Return what to call with the number of replicas that were finished just now."""
+    """Return a callback that adds newly finished replicas to the progress."""
     done = 0
     progress(stage, 0, total)
 
@@ -62,20 +62,16 @@ def each(
     trees: Sequence[RngTree],
     progress: Progress = quiet,
 ) -> Tensor:
-    """Run a protocol's own code at every replica.
-
-    - params: The models, shape ``(R, N, P)``.
-    - returns: All releases, shape ``(R, S, P)``.
-    """
+    """Apply ``act`` to each replica's models ``(R, N, P)``; return ``(R, S, P)``."""
     told, found = counted(progress, stage, len(trees)), []
     for index, (rows, tree) in enumerate(zip(params, trees, strict=True)):
         try:
             found.append(act(rows, tree))
         except ResidualExceedsCapError as error:
             raise ResidualExceedsCapError(
-                f"replica {index} ({tree.seed}): {error}; a refusal is seen by "
-                "everybody, so every replica must pass: leave more room between "
-                "training and the cap"
+                f"replica {index} ({tree.seed}): {error}; a rejection is public, so "
+                "every replica must pass: leave a larger margin between the training "
+                "residual and its bound"
             ) from error
         told(1)
     return torch.stack(found)

@@ -1,6 +1,7 @@
-"""The certifier of noisy fine-tuning: a noised start that never saw the rows.
+"""Audit of noisy fine-tuning; the reference start is independent of the forget set.
 
-All vectors here are measured from the ball's centre in its units, as the claim's are.
+As in the certificate, all vectors are relative to the centre of the clipping ball and
+in its units.
 """
 
 from collections.abc import Callable, Sequence
@@ -24,12 +25,12 @@ from dfl_unlearn.unlearning.protocols.restart import Ball
 
 
 class RestartWorlds:
-    """Clipped models against the centre, or clipped retrained ones, with noise."""
+    """Noised clipped models, compared with the centre or clipped retrained models."""
 
     stacked, single, first = True, False, False
 
     def __init__(self, setting: Setting, protocol: NoisyFineTune) -> None:
-        """Find the certifier's start and carry the protocol out once."""
+        """Compute the reference's starting point and execute the protocol once."""
         run = setting.run
         self.setting, self.protocol = setting, protocol
         self.claim = claimed(setting, protocol)
@@ -65,7 +66,7 @@ class RestartWorlds:
     def released(
         self, starts: Tensor, noise_std: float, trees: Sequence[RngTree]
     ) -> Tensor:
-        """Return noised models, and what training makes of them."""
+        """Return noised models, and the models after fine-tuning."""
         run, rounds = self.setting.without, self.protocol.rounds
         rounds = run.config.rounds if rounds is None else rounds
         shape, name = (self.sources, starts.shape[2]), self.setting.request.request_id
@@ -87,7 +88,7 @@ class RestartWorlds:
         return params[:, source, None].expand_as(params)
 
     def shift(self, rows: Tensor) -> float:
-        """Return the distance of all rows that carry noise of their own."""
+        """Return the joint distance of all models with independent noise."""
         return float((rows - self.target.rows)[: self.sources].norm())
 
     def _after(

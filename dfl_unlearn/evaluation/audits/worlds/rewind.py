@@ -1,12 +1,11 @@
-"""The certifier of rewinding: retraining from the same start, plus noise.
+"""Audit of rewinding; the reference retrains from the same initialization, plus noise.
 
-One model at the only peer, or all models of a network that goes back together. The
-claim compares two trainings that begin at the same parameters and take full-batch
-steps, so nothing in either is drawn but the noise, and a guesser may know start,
-steps and data. Both trainings are therefore run once, anew, by the simulator: on all
-rows for the world that unlearns, whose past states the method then gets instead of
-those that the audited run kept; and on a store in which the forgotten rows are
-overwritten for the reference. Only the releases are repeated.
+Covers a single peer's model, or all models of a network that rewinds together. The
+certificate compares two full-batch trainings from the same initial parameters, so only
+the noise is random, and the distinguisher may know the initialization, steps and data.
+The simulator therefore runs each training once from scratch. The first uses all data,
+and its checkpoints replace those of the audited run. The second, the reference, uses a
+store in which the forget set is overwritten. Only the releases are repeated.
 """
 
 from collections.abc import Callable, Sequence
@@ -30,12 +29,12 @@ from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
 
 
 class RewindWorlds:
-    """Models that were rewound against retrained ones, with the same noise."""
+    """Rewound models, compared with retrained models under the same noise."""
 
     stacked, single, first = True, False, False
 
     def __init__(self, setting: Setting, protocol: AtPeer) -> None:
-        """Train both worlds and carry the protocol out once."""
+        """Train with and without the forget set, and execute the protocol once."""
         _check(setting, protocol)
         self.setting, self.protocol = setting, protocol
         self.sources = setting.run.topology.n
@@ -47,7 +46,7 @@ class RewindWorlds:
                 f"{self.claim.noise_std or 0:g}; retraining (rewind=1) needs no audit, "
                 "and rewinding without noise claims nothing"
             )
-        # Arithmetic of the audited run, and float64 for targets and measurements.
+        # Train in the audited run's dtype, and in float64 for targets and measurements.
         self._exact = in_float64(setting)
         runs = {one.run.config.dtype: one.run for one in (setting, self._exact)}
         self._seen = {dtype: _trained(run) for dtype, run in runs.items()}
@@ -61,14 +60,14 @@ class RewindWorlds:
         trees: Sequence[RngTree],
         progress: Callable[[int], None] | None = None,
     ) -> Tensor:
-        """Return the trained models once per replica: training draws nothing."""
+        """Return the same trained models for each replica: training is not random."""
         params = self._seen[self.setting.run.config.dtype].state.params
         if progress is not None:
             progress(len(trees))
         return params.expand(len(trees), *params.shape)
 
     def before(self) -> Tensor:
-        """Return where training on all rows ends, ``(N, P)`` float64."""
+        """Return the end of training on all data, ``(N, P)`` float64."""
         return self._seen["float64"].state.params
 
     def unlearned(self, params: Tensor, tree: RngTree) -> Tensor:
@@ -88,8 +87,8 @@ class RewindWorlds:
     def bare(self, params: Tensor, tree: RngTree) -> Tensor:
         """Return all models after the protocol, in float64.
 
-        A state at the target has retraining's past: the steps that are taken again
-        then end at the target as well, and what is left is the noise.
+        A state at the target is given the checkpoints of retraining. The repeated steps
+        then also end at the target, and only the noise remains.
         """
         return self._carried_out(self._exact, params, tree)
 
@@ -98,7 +97,7 @@ class RewindWorlds:
         return params.double()
 
     def shift(self, rows: Tensor) -> float:
-        """Return the distance of all rows together to retraining."""
+        """Return the distance of the stacked models from the retrained ones."""
         return float((rows - self.target.rows).norm())
 
     def _carried_out(self, setting: Setting, params: Tensor, tree: RngTree) -> Tensor:
@@ -118,15 +117,15 @@ def _check(setting: Setting, protocol: AtPeer) -> None:
         needed = "be of one peer without further rounds, or of reentry='rewind_network'"
         got = f"{run.topology.n} peers, reentry={protocol.reentry!r} and gossip_rounds="
         got += f"{protocol.gossip_rounds}"
-        remedy = "elsewhere the claim is heuristic"
+        remedy = "otherwise the certificate is heuristic"
     elif run.config.local.batch_size is not None:
         needed = "train on full batches"
         got = f"batch_size={run.config.local.batch_size}"
-        remedy = "the claim is about full batches; set batch_size to None"
+        remedy = "the certificate assumes full batches; set batch_size to None"
     elif not run.data.keep.all():
-        needed = "be of a run from which no rows were taken before"
-        got = f"{int((~run.data.keep).sum())} rows taken"
-        remedy = "audit one request for all of them, and not with one run of canaries"
+        needed = "be of a run from which no samples were removed before"
+        got = f"{int((~run.data.keep).sum())} samples removed"
+        remedy = "audit one request for all of them, and do not use a one-run audit"
     elif run.record is None:
         needed, got = "be of a run with a record", "none"
         remedy = "train it with record=RecordPlan.for_protocols(method)"
@@ -136,6 +135,6 @@ def _check(setting: Setting, protocol: AtPeer) -> None:
 
 
 def _trained(run: TrainedRun) -> TrainedRun:
-    """Return the same training done again, on the data that the run now has."""
+    """Repeat the training on the run's current data."""
     config = replace(run.config, evaluate_every=0)
     return simulate(run.topology, run.data, run.model, config)

@@ -1,10 +1,10 @@
-r"""Where a network without the forgotten rows comes to rest, solved to float64.
+r"""The exact target: the fixed point of training on the retain set, in float64.
 
-A certificate compares the unlearned network with an exact target plus noise. An audit
-needs that target from another hand than the protocol's own: which rows are kept is read
-from the request here, and the equations are solved by dense Newton steps (the protocols
-use conjugate gradients or gossip), so that rows left out by mistake or a solver that
-stops early show as a difference.
+A certificate compares the unlearned models with an exact target plus noise. An audit
+must compute that target independently of the protocol. Here the retain set is derived
+from the request, and the equations are solved by dense Newton steps (the protocols use
+conjugate gradients or gossip), so that wrongly omitted samples or a solver that stops
+early show up as a difference.
 """
 
 from collections.abc import Callable
@@ -28,11 +28,11 @@ _MOST_STEPS = 100
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class ExactTarget:
-    """A point where an equation holds, and how well.
+    """A numerical solution for the target, with its error bound.
 
     Attributes:
-        rows: What every peer holds there, shape ``(N, P)`` float64.
-        slack: Bound on the distance to the true target (of all rows together).
+        rows: Each peer's parameters, shape ``(N, P)`` float64.
+        slack: Bound on the distance of the stacked rows to the true target.
     """
 
     rows: Tensor
@@ -40,7 +40,7 @@ class ExactTarget:
 
 
 def kept_data(run: TrainedRun, request: ForgetRequest) -> PeerData:
-    """Return what a request leaves, read from the request itself."""
+    """Return the retain set, derived directly from the request."""
     data = run.data
     goes = np.zeros(len(data.store), dtype=np.bool_)
     if request.kind == "peer":
@@ -57,11 +57,9 @@ def kept_data(run: TrainedRun, request: ForgetRequest) -> PeerData:
 
 
 def blanked(run: TrainedRun, request: ForgetRequest) -> TrainedRun:
-    """Return the run with the forgotten rows overwritten by copies of a kept one.
+    """Return the run with the forget set overwritten by copies of a retained sample.
 
-    Who never saw the rows computes the same on it.
-
-    - returns: The run; nothing of the forgotten rows is left in its store.
+    Any computation that does not read the forget set gives the same result on it.
     """
     data = run.data
     kept = kept_data(run, request)
@@ -74,10 +72,10 @@ def blanked(run: TrainedRun, request: ForgetRequest) -> TrainedRun:
 
 
 def exact_target(run: TrainedRun, data: PeerData, *, stacked: bool) -> ExactTarget:
-    """Return the target of a run's training on given data.
+    """Return the exact target of a run's training on ``data``.
 
-    - stacked: Whether every peer has a target of its own: where D-SGD rests; else all
-      have the minimizer of the network's objective.
+    With ``stacked``, each peer has its own target, the fixed point of D-SGD. Otherwise
+    all peers have the minimizer of the global objective.
     """
     model, n = run.model, run.data.n
     if stacked:
@@ -103,7 +101,7 @@ def exact_target(run: TrainedRun, data: PeerData, *, stacked: bool) -> ExactTarg
 
 
 def _fixed_point(equation: FixedPoint, n: int, size: int) -> ExactTarget:
-    """Return the stack at which training rests."""
+    """Return the stacked fixed point of training."""
     start = torch.zeros((n, size), dtype=torch.float64)
     if n * size <= _LARGEST_DENSE:
         flat = _newton(
@@ -125,7 +123,7 @@ def _newton(
     product: Callable[[Tensor, Tensor], Tensor],
     start: Tensor,
 ) -> Tensor:
-    """Solve residual = 0 by dense Newton steps until none brings it down."""
+    """Solve residual = 0 by dense Newton steps until the residual stops decreasing."""
     x, rest = start.clone(), residual(start)
     eye = torch.eye(len(start), dtype=torch.float64)
     for _ in range(_MOST_STEPS):

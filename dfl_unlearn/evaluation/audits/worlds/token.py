@@ -1,4 +1,4 @@
-"""The certifier of a token's walk: the same walk, from the exact minimizer."""
+"""Audit of RR-DU; the reference is the same token walk from the exact minimizer."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -21,16 +21,16 @@ from dfl_unlearn.unlearning.rr_du.claim import Claim
 from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
 from dfl_unlearn.unlearning.rr_du.token import Token
 
-_PATH_NUMBERS = 48  # of a token's path that a guesser is given
+_PATH_NUMBERS = 48  # number of values of a token's path that the distinguisher sees
 
 
 class TokenWorlds(Replicated):
-    """A token's walk from the common model against one from the exact minimizer."""
+    """A token walk from the mean model, compared with one from the exact minimizer."""
 
     stacked, single, sources, first = False, False, 1, True
 
     def __init__(self, setting: Setting, protocol: RrDu) -> None:
-        """Solve for the target and carry the protocol out once."""
+        """Solve for the target and execute the protocol once."""
         self.setting, self.protocol = setting, protocol
         self.target = exact_target(setting.without, setting.kept, stacked=False)
         run = setting.run
@@ -39,7 +39,7 @@ class TokenWorlds(Replicated):
         self._base = setting.view(run.state.params, run.rng)
         route = protocol.route(self._base, setting.request)
         self._claim = Claim.of(protocol, self._base, setting.request, route)
-        # The certificate's noise may stand for several releases; the start's is meant.
+        # The certificate's noise may cover several releases; audit the initial one.
         self.claim = replace(
             claim,
             noise_std=self._claim.start_noise,
@@ -51,7 +51,7 @@ class TokenWorlds(Replicated):
         self._hops = np.unique(np.linspace(0, last, points).round()).astype(np.int64)
 
     def unlearned(self, params: Tensor, tree: RngTree) -> Tensor:
-        """Return what the token carries at some of its hops."""
+        """Return the token's model at selected hops."""
         view = self.setting.view(params, tree)
         path = _Path(self._hops)
         self.protocol.unlearn(view, self.setting.request, tree, watch=path)
@@ -60,7 +60,7 @@ class TokenWorlds(Replicated):
     def released(
         self, starts: Tensor, noise_std: float, trees: Sequence[RngTree]
     ) -> Tensor:
-        """Return what tokens from other starts carry, without the forgotten rows."""
+        """Return token paths from other starting points, without the forget set."""
         found = []
         for rows, tree in zip(starts, trees, strict=True):
             view = self.setting.view(rows, tree, seen=False)
@@ -79,34 +79,34 @@ class TokenWorlds(Replicated):
         return torch.stack(found)
 
     def bare(self, params: Tensor, tree: RngTree) -> Tensor:
-        """Return the noised start before it is put into the public ball."""
+        """Return the noised starting point before projection onto the public ball."""
         view = in_float64(self.setting).view(params, tree)
-        if self._claim.variant.ball is not None:  # without it, it is another release
+        if self._claim.variant.ball is not None:  # the ball changes the release
             request = self.setting.request
             route = self.protocol.route(view, request)
             claim = Claim.of(self.protocol, view, request, route)
             token = Token(self.protocol, view, request, tree, route, claim)
             return token.noised_start().expand(len(params), -1)
         bare = replace(self.protocol, public_radius=None)
-        if not self._claim.visit_noise > 0:  # no visit costs anything: skip the walk
+        if not self._claim.visit_noise > 0:  # visits are not noised: skip the walk
             bare = replace(bare, hops=1)
         path = _Path(np.array([0]))
         bare.unlearn(view, self.setting.request, tree, watch=path)
         return path.points().expand(len(params), -1)
 
     def uncorrected(self, params: Tensor) -> Tensor:
-        """Return the common model: the walk's only correction is its start's noise."""
+        """Return the mean model: the walk's only correction is its initial noise."""
         rows = params.double()
         return rows.mean(1, keepdim=True).expand_as(rows)
 
     def shift(self, rows: Tensor) -> float:
-        """Return the distance of the common start, as it is released."""
+        """Return the distance of the clipped starting point from the clipped target."""
         clipped = self._claim.variant.clipped
         return float((clipped(rows[0]) - clipped(self.target.rows[0])).norm())
 
 
 class _Path:
-    """Keeps what a token carries at some hops."""
+    """Recorder of the token's model at selected hops."""
 
     def __init__(self, hops: NDArray[np.int64]) -> None:
         self._hops = hops.tolist()
@@ -114,12 +114,12 @@ class _Path:
         self._last = torch.empty(0)
 
     def __call__(self, hop: int, theta: Tensor) -> None:
-        """Take what it carries after a hop; until then it carried the same."""
+        """Record the model after a hop; it was unchanged since the last call."""
         self._fill(hop)
         self._last = theta
 
     def points(self) -> Tensor:
-        """Return them, shape ``(S, P)``; a walk that ended early stays at its end."""
+        """Return the models, ``(S, P)``; a walk that ended early repeats its last."""
         self._fill(self._hops[-1] + 1)
         return torch.stack(self._kept)
 
@@ -131,7 +131,7 @@ class _Path:
 
 
 class _Blind(Token):
-    """A token that forgotten rows tell nothing: what a visit adds of them is 0."""
+    """A token whose gradient on the forget set is always 0."""
 
     def _forgotten(self, theta: Tensor) -> Tensor:
         return torch.zeros_like(theta)

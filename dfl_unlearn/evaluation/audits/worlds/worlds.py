@@ -1,11 +1,12 @@
-"""Both worlds of a certificate, as experiments that can be repeated many times.
+"""The two sides of a certificate, as repeatable experiments.
 
-*Unlearned*: train on all data, run the protocol's own code, look at what the scope
-shows. *Reference*: the certifier of the claim, which never saw the forgotten rows: the
-exact target plus noise of the certified size plus the same post-processing, written
-here a second time and stacked over replicas; only a token's walk after its noised
-start, which is the same randomized map in both worlds, is the protocol's own, on data
-whose forgotten rows are overwritten. The worlds share nothing but the data.
+*Unlearned*: train on all data, run the protocol, and observe what the scope reveals.
+*Reference*: the mechanism that the certificate compares with, which never sees the
+forget set. It is the exact target plus noise of the certified size plus the same
+post-processing, implemented here independently and batched over replicas. Only the
+token walk after its noised start, the same randomized map on both sides, uses the
+protocol's code, on data whose forget set is overwritten. The two sides share only the
+data.
 """
 
 from collections.abc import Callable, Sequence
@@ -35,7 +36,7 @@ from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 
 
 class SilentTree(RngTree):
-    """A tree whose normal numbers are all 0: a release without its noise."""
+    """An RNG tree whose normal samples are all 0, for noise-free releases."""
 
     def normal(self, shape: tuple[int, ...], purpose: str, **key: Any) -> Tensor:
         """Return zeros."""
@@ -44,13 +45,13 @@ class SilentTree(RngTree):
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Setting:
-    """What is audited.
+    """The run and request under audit.
 
     Attributes:
-        run: The trained network; its state is what the certificate was given for.
+        run: The trained run, in the state that the certificate refers to.
         request: The resolved request.
-        kept: What the request leaves.
-        without: The run with nothing of the forgotten rows left in its store.
+        kept: The retain set.
+        without: The run with the forget set overwritten in its store.
     """
 
     run: TrainedRun
@@ -60,7 +61,7 @@ class Setting:
 
     @classmethod
     def of(cls, run: TrainedRun, request: ForgetRequest) -> "Setting":
-        """Return the setting of a request that is resolved."""
+        """Return the setting for a resolved request."""
         if request.leaves or run.topology.left:
             raise UnsupportedRequestError(
                 "request: must be in a network that no peer leaves or has left for an "
@@ -75,10 +76,10 @@ class Setting:
         )
 
     def view(self, params: Tensor, tree: RngTree, *, seen: bool = True) -> TrainedRun:
-        """Return a replica as a run of its own, with an empty ledger in memory.
+        """Return a replica with models ``params``, ``(N, P)``, as a separate run.
 
-        - params: Its models, shape ``(N, P)``.
-        - returns: The run; its recorded training residual is that of these models.
+        Its ledger is empty and in memory; its recorded training residual is that of
+        these models.
         """
         run = self.run if seen else self.without
         state = PeerState(
@@ -104,17 +105,17 @@ class Setting:
 
 
 class Worlds(Protocol):
-    """What the observer of a claim sees in both worlds.
+    """The adversary's observations of the unlearned and the reference models.
 
     Attributes:
-        setting: What is audited.
-        claim: What is put to the test.
-        target: Where the certifier starts.
-        stacked: Whether every peer has a target of its own.
-        single: Whether the observer sees only one of the vectors, not all.
-        sources: Rows of a release that carry noise of their own; 1 if all share one.
-        scales: Multiple of the noise on every row, shape ``(N,)``.
-        first: Whether the vectors are those of a path, its start the first.
+        setting: The run and request under audit.
+        claim: The audited guarantee.
+        target: The reference before noise is added.
+        stacked: Whether each peer has its own target.
+        single: Whether the adversary sees only one of the vectors.
+        sources: Number of rows of a release with independent noise; 1 if all share it.
+        scales: Noise multiplier of each row, shape ``(N,)``.
+        first: Whether the vectors form a path that begins with its starting point.
     """
 
     setting: Setting
@@ -134,33 +135,28 @@ class Worlds(Protocol):
         """Return the trained models of replicas, shape ``(R, N, P)``.
 
         Args:
-            trees: The draws of every replica.
-            progress: Called with the number of replicas that were finished just now.
+            trees: RNG tree of each replica.
+            progress: Called with the number of newly finished replicas.
         """
         ...
 
     def before(self) -> Tensor:
-        """Return where training with the forgotten rows ends, ``(N, P)`` float64."""
+        """Return the end of training on all data, ``(N, P)`` float64."""
         ...
 
     def unlearned(self, params: Tensor, tree: RngTree) -> Tensor:
-        """Return what the protocol's own code releases, shape ``(S, P)`` float64.
-
-        Args:
-            params: A replica's trained models, shape ``(N, P)``.
-            tree: Its draws.
-        """
+        """Return the protocol's release ``(S, P)``, float64, for models ``(N, P)``."""
         ...
 
     def released(
         self, starts: Tensor, noise_std: float, trees: Sequence[RngTree]
     ) -> Tensor:
-        """Return what is seen where models without more correction are released.
+        """Return the observations when models are released without correction.
 
         Args:
             starts: Models before the noise, shape ``(R, N, P)`` float64.
-            noise_std: Noise on each number.
-            trees: The draws of every replica.
+            noise_std: Noise per coordinate.
+            trees: RNG tree of each replica.
 
         Returns:
             Shape ``(R, S, P)`` float64.
@@ -168,11 +164,11 @@ class Worlds(Protocol):
         ...
 
     def bare(self, params: Tensor, tree: RngTree) -> Tensor:
-        """Return the protocol's own release before anything is done with it.
+        """Return the protocol's release before any post-processing.
 
         Args:
             params: A replica's trained models, shape ``(N, P)``.
-            tree: Its draws; a ``SilentTree`` leaves the noise out.
+            tree: Its RNG tree; a ``SilentTree`` omits the noise.
 
         Returns:
             Shape ``(N, P)`` float64, in float64 arithmetic.
@@ -184,7 +180,7 @@ class Worlds(Protocol):
         ...
 
     def shift(self, rows: Tensor) -> float:
-        """Return how far models are from the target, as the sensitivity counts it.
+        """Return the distance from the target, in the norm of the sensitivity.
 
         Args:
             rows: Models before the noise, shape ``(N, P)`` float64.
@@ -193,7 +189,7 @@ class Worlds(Protocol):
 
 
 class Replicated:
-    """Worlds whose replicas train with draws of their own, towards an exact target."""
+    """Base of experiments with independently trained replicas and an exact target."""
 
     setting: Setting
     stacked: bool
@@ -207,13 +203,13 @@ class Replicated:
         return train_replicas(self.setting.run, trees, progress=progress).params
 
     def before(self) -> Tensor:
-        """Return the exact target of all rows, shape ``(N, P)`` float64."""
+        """Return the exact target on all data, shape ``(N, P)`` float64."""
         run = self.setting.run
         return exact_target(run, run.data, stacked=self.stacked).rows
 
 
 def claimed(setting: Setting, protocol: UnlearningProtocol) -> AuditClaim:
-    """Carry the protocol out once and return what its certificate says."""
+    """Execute the protocol once and return the guarantee of its certificate."""
     if setting.run.config.faults:
         raise UnsupportedRequestError(
             "audit: must be of a network without faults, got a plan with "
@@ -227,8 +223,8 @@ def claimed(setting: Setting, protocol: UnlearningProtocol) -> AuditClaim:
     outcome = protocol.unlearn(view, setting.request, view.rng)
     if outcome.certificate is None:
         raise UnsupportedRequestError(
-            f"protocol: must make a claim to be audited, got {protocol!r} without a "
-            "certificate; state the epsilon or the noise that it should have"
+            f"protocol: must issue a certificate to be audited, got {protocol!r} "
+            "without one; set its epsilon or its noise"
         )
     return AuditClaim.of(outcome.certificate)
 
@@ -246,6 +242,6 @@ def in_float64(setting: Setting) -> Setting:
 def certifier_noise(
     shape: tuple[int, ...], noise_std: float, trees: Sequence[RngTree], request_id: str
 ) -> Tensor:
-    """Return the certifier's own noise, one draw per replica, ``(R, *shape)``."""
+    """Return the reference's noise, one sample per replica, ``(R, *shape)``."""
     drawn = [tree.normal(shape, "audit", request=request_id) for tree in trees]
     return noise_std * torch.stack(drawn)
