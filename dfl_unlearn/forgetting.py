@@ -1,8 +1,8 @@
-"""What follows training in an experiment: forget, compare, write down, draw.
+"""Unlearning trials of an experiment, and the writing of their results.
 
-Everything may be done twice: attempts that lie in the run folder are read instead of
-repeated, one that was interrupted goes on, rows that are written are not written again.
-So an experiment that was killed anywhere is continued by doing it again.
+Every step is idempotent: attempts stored in the run folder are loaded instead of
+repeated, an interrupted attempt is resumed, and result rows are never written twice. An
+experiment that was killed at any point is therefore continued by running it again.
 """
 
 import math
@@ -39,17 +39,17 @@ if TYPE_CHECKING:
     from dfl_unlearn.pages.runs.comparison import Example
 
 _KNOWN = ("settings", "run")
-"""Columns of a table that a run folder says once, not in every row."""
+"""Columns that a run folder stores once instead of in every row."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Refusal:
-    """A protocol that did not carry out a request.
+    """A protocol's rejection of a forget request.
 
     Attributes:
-        request_id: The request.
-        protocol: What tables call it, e.g. ``at-peer.salun``.
-        error: Why.
+        request_id: The request's id.
+        protocol: The protocol's label in tables, e.g. ``at-peer.salun``.
+        error: The reason.
     """
 
     request_id: str
@@ -63,17 +63,18 @@ class Refusal:
 
 
 def planned(run: TrainedRun, protocols: Iterable[UnlearningProtocol]) -> TrainedRun:
-    """Return a run on which several protocols are tried, all fixed in advance.
+    """Declare several protocols as fixed in advance, for trials on one run.
 
-    After a refusal a claim on the same rows is conditional, since its cap may have been
-    chosen by it. That one of these is refused says nothing of the others.
+    After a rejection, a guarantee for the same samples is conditional, since its bound
+    may have been chosen in response. That does not apply among protocols that were all
+    fixed beforehand.
 
     Args:
         run: The trained run.
-        protocols: All that will be tried, with their caps.
+        protocols: All protocols that will be tried, with their bounds.
 
     Returns:
-        The same run, which does not count their refusals against each other.
+        The same run, on which their rejections do not count against each other.
     """
     return run.replaced(refusals=run.refusals.planned(map(settings, protocols)))
 
@@ -89,25 +90,25 @@ def try_all(
     keep: bool = True,
     index: TrainingIndex | None = None,
 ) -> tuple[list[Outcome], list[Refusal]]:
-    """Carry out every request by every protocol, each a trial on the same run.
+    """Apply every protocol to every request, each as a trial on the same run.
 
-    A protocol that refuses does not keep the others from trying.
+    A protocol that rejects a request does not stop the others.
 
     Args:
         run: The trained run.
         requests: Resolved requests with ids.
         protocols: The protocols.
-        reference: Whether the network is retrained, once per request.
-        execution: What changes the speed of retraining only.
-        tell: Called with one line before each part of the work.
-        keep: Whether outcomes are kept in the run's folder, and found there again.
-        index: Names other cases of a sweep that may have retrained already.
+        reference: Whether to compute a retrained reference, once per request.
+        execution: Settings that affect only the speed of retraining.
+        tell: Called with a progress message before each stage.
+        keep: Whether outcomes are stored in, and loaded from, the run's folder.
+        index: Index of other sweep cases whose retraining may be reused.
 
     Returns:
-        The outcomes, and what was refused.
+        The outcomes and the rejections.
     """
     folder = run.folder if keep else None
-    # Without a folder, a solver that breaks down would take the others' outcomes along.
+    # Without a folder, one solver's failure would lose all other outcomes.
     passed_over = (RefusedError, NumericalError) if folder is None else (RefusedError,)
     known: list[Outcome] = []
     if folder is not None and (folder / "outcomes").is_dir():
@@ -125,8 +126,8 @@ def try_all(
             and not run.config.faults
             and Retrain() in protocols
         ):
-            # It is the yardstick, too. A folder keeps outcomes in the order asked for.
-            tell(f"forgetting {request.request_id} by retrain")
+            # It doubles as the reference. Stored outcomes keep the requested order.
+            tell(f"unlearning {request.request_id} with retrain")
             with showing_progress(execution.progress):
                 before = [unlearn(run, request, Retrain())]
             yardstick = before[0].reference
@@ -138,12 +139,12 @@ def try_all(
                 continue
             if reference and yardstick is None:
                 rows = request.size(run.data)
-                tell(f"retraining without {rows} rows, as the yardstick")
+                tell(f"retraining without {rows} samples, as the reference")
                 with reusing_references(occasion):
                     yardstick = reference_of(
                         run, request, execution=execution, keep=keep, index=index
                     )
-            tell(f"forgetting {request.request_id} by {name}")
+            tell(f"unlearning {request.request_id} with {name}")
             try:
                 with showing_progress(execution.progress), reusing_references(occasion):
                     outcome = unlearn(
@@ -157,7 +158,7 @@ def try_all(
                 refused = Refusal(
                     request_id=request.request_id, protocol=name, error=error
                 )
-                tell(f"refused: {refused}")
+                tell(f"rejected: {refused}")
                 refusals.append(refused)
                 continue
             outcomes.append(outcome)
@@ -174,20 +175,20 @@ def write_results(
     refusals: Sequence[Refusal] = (),
     also: "Iterable[Example]" = (),
 ) -> Path | None:
-    """Write metric rows, tables, figures and the page of a run.
+    """Write a run's metric rows, tables, figures and HTML report.
 
     Args:
         folder: The run folder.
         run: The run.
         outcomes: Its outcomes.
         tables: One table of metrics per outcome.
-        report: Which figures and whether the page.
-        page: Where the page goes; None is ``report.html`` in the folder.
-        refusals: What was refused; noted in the results.
-        also: Further runs for the page; see ``write_report``.
+        report: Selects the figures and the HTML report.
+        page: Path of the HTML report; None means ``report.html`` in the folder.
+        refusals: Rejected requests, which are logged in the results.
+        also: Further runs for the HTML report; see ``write_report``.
 
     Returns:
-        Where the page was written, or None.
+        The path of the HTML report, or None.
     """
     with folder.locked():
         _write_rows(folder, run, tables, refusals)
@@ -210,7 +211,7 @@ def write_results(
             board.on_forgotten(label, table, claim)
     if (report.figures or report.html) and view.influence().mode == "exact":
         keep_influence(run.replaced(folder=folder.root), view.influence())
-    # Drawing is imported where something is drawn: cases of a sweep rarely do.
+    # Plotting is imported lazily, since sweep cases rarely need it.
     if report.figures:
         from dfl_unlearn.plots import save_figures
 
@@ -232,7 +233,7 @@ def write_results(
 
 
 def _known_rows(folder: RunFolder) -> tuple[Counter[Any], list[Any]]:
-    """Return how often each metric row is there, and refusals told."""
+    """Return the count of each stored metric row, and the stored rejections."""
     with understood(f"{folder.root}/results.jsonl"):
         rows = list(folder.records())
         known = Counter(_key(row) for row in rows if row["type"] == "metric")
@@ -245,9 +246,9 @@ def _write_rows(
     tables: Sequence[ResultsTable],
     refusals: Sequence[Refusal],
 ) -> None:
-    """Add what is not in the results yet, row by row: a kill may have cut a table.
+    """Append the missing rows one by one, since a kill may have truncated a table.
 
-    A protocol that is tried with several settings has rows that look alike.
+    Rows are counted, because a protocol tried with several settings has equal keys.
     """
     known, told = _known_rows(folder)
     new: list[dict[str, Any]] = []
@@ -277,7 +278,7 @@ def _key(row: Mapping[str, Any]) -> tuple[Any, ...]:
 
 
 def _record(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a metric row as it is stored; a number that is not finite is a note."""
+    """Convert a metric row for storage; a non-finite value becomes a note."""
     record = {**row, "type": "metric"}
     for column in _KNOWN:
         record.pop(column, None)

@@ -1,4 +1,4 @@
-"""The sections of an experiment: what a file may say about each part of it."""
+"""Schema of the sections of an experiment file."""
 
 import dataclasses
 from collections.abc import Mapping
@@ -15,11 +15,11 @@ from dfl_unlearn.evaluation.metrics import metrics
 
 @dataclass(frozen=True, kw_only=True)
 class Section:
-    """A registered name and the fields it is built with.
+    """A registered name and the arguments to build it with.
 
     Attributes:
         use: The name.
-        fields: Its keyword arguments; in a file they stand beside ``use``.
+        fields: Its keyword arguments; in a file they are siblings of ``use``.
     """
 
     use: str
@@ -28,10 +28,10 @@ class Section:
 
 @dataclass(frozen=True, kw_only=True)
 class TopologySection(Section):
-    """Who talks to whom.
+    """The communication graph.
 
     Attributes:
-        mixing: Name of the mixing rule, or None for the topology's own.
+        mixing: Name of the mixing rule, or None for the topology's default.
     """
 
     positional: ClassVar[bool] = True
@@ -42,19 +42,19 @@ class TopologySection(Section):
 
 @dataclass(frozen=True, kw_only=True)
 class GraphForm:
-    """A pinned graph or a graph file in the place of a family of networks.
+    """A pinned graph or a graph file, used instead of a graph family.
 
     Attributes:
         use: Name of a pinned graph, e.g. ``karate-34``, or the path of a file.
-        mixing: Name of the mixing rule; None is Metropolis-Hastings, and
-            ``out-degree`` where arcs stay arcs.
-        directed: Whether arcs stay arcs.
-        make_undirected: Whether arcs become edges.
+        mixing: Name of the mixing rule; None means Metropolis-Hastings, or
+            ``out-degree`` for a directed graph.
+        directed: Whether directed edges stay directed.
+        make_undirected: Whether directed edges become undirected.
         strict: Whether self-loops are errors.
-        merge_parallel: Whether links between the same two peers become one.
+        merge_parallel: Whether parallel edges are merged.
         largest_component: Whether peers outside the largest component are left out.
-        order: ``file``: peers in the order of the file; ``name``: in that of their
-            names, as version 0.1.0 had them.
+        order: ``file`` numbers the peers in file order; ``name`` sorts them by name, as
+            version 0.1.0 did.
     """
 
     use: str
@@ -75,20 +75,20 @@ class GraphForm:
 
 @dataclass(frozen=True, kw_only=True)
 class PartitionSection(Section):
-    """How the rows are split among the peers."""
+    """The partition of the samples among the peers."""
 
     use: str = "iid"
 
 
 @dataclass(frozen=True, kw_only=True)
 class DataSection(Section):
-    """What the peers hold; their number is the topology's.
+    """The peers' data; the number of peers is the topology's.
 
     Attributes:
-        partition: The split.
-        seed: Seed of the split; None is the experiment's.
+        partition: The partition.
+        seed: Seed of the partition; None uses the experiment's.
         backdoor: A trigger that is planted in one peer's images, or None.
-        features: An extractor whose features stand in place of the rows, or None.
+        features: An extractor whose features replace the inputs, or None.
     """
 
     use: str = "digits"
@@ -100,19 +100,18 @@ class DataSection(Section):
 
 @dataclass(frozen=True, kw_only=True)
 class ModelSection(Section):
-    """What every peer trains."""
+    """The model that every peer trains."""
 
     use: str = "logistic"
 
 
 @dataclass(frozen=True, kw_only=True)
 class EvaluationSection:
-    """What is measured.
+    """The metrics to compute.
 
     Attributes:
         metrics: Registered names, or ``default``.
-        reference: Whether the network is trained again without the forgotten data, to
-            compare with.
+        reference: Whether to retrain without the forget set, for comparison.
     """
 
     metrics: Literal["default"] | tuple[str, ...] = "default"
@@ -132,12 +131,12 @@ class EvaluationSection:
 
 @dataclass(frozen=True, kw_only=True)
 class ReportSection:
-    """Which pictures are written.
+    """The figures and reports to write.
 
     Attributes:
-        figures: File formats of the figures; none are drawn without one. ``gif`` adds
-            ``influence.gif``, the network moving through the rounds; ``mp4`` the same
-            as a film, by ffmpeg.
+        figures: File formats of the figures; empty for none. ``gif`` adds
+            ``influence.gif``, an animation of influence over the rounds; ``mp4`` adds
+            the same as a video and needs ffmpeg.
         html: Whether ``report.html`` is written.
         tensorboard: Whether event files are written to ``tensorboard/`` in the run
             folder; see ``engine.tracking``.
@@ -150,22 +149,22 @@ class ReportSection:
 
 @dataclass(frozen=True, kw_only=True)
 class RequestForm:
-    """A forget request as a file gives it; see ``ForgetRequest``.
+    """A forget request as written in a file; see ``ForgetRequest``.
 
     Attributes:
         kind: ``samples``, ``class`` or ``peer``.
-        peer: The owner, for ``samples`` and ``peer``; its number, or the name of its
-            vertex as text.
-        indices: Its row numbers, for ``samples``; or give ``fraction``.
-        fraction: Share of its rows.
+        peer: The owner, for ``samples`` and ``peer``: its index, or its vertex name as
+            a string.
+        indices: Local sample indices, for ``samples``; an alternative to ``fraction``.
+        fraction: Fraction of the owner's samples.
         class_id: The class.
-        peers: The owners, for ``class``, in the same way; None is every peer that
-            holds it.
-        seed: Of the draw that a fraction asks for; None is the experiment's.
+        peers: The owners, for ``class``, given as for ``peer``; None means every peer
+            that holds the class.
+        seed: Seed for sampling a ``fraction``; by default the experiment's.
         normalization: ``local_mean`` or ``fixed``.
         adaptive: Whether it was chosen after seeing released models.
-        reason: For readers.
-        request_id: Name on disk.
+        reason: Free text, for information only.
+        request_id: The request's name in the run folder.
         departure: For ``peer``: ``relay``, or ``leave`` the network.
     """
 
@@ -245,13 +244,13 @@ class RequestList:
     """A file with several requests, each under ``[[forget]]`` as in an experiment.
 
     Attributes:
-        forget: The requests, in the order in which they are carried out.
+        forget: The requests, in the order in which they are applied.
     """
 
     forget: tuple[ForgetRequest, ...]
 
     def __post_init__(self) -> None:
-        """Refuse an empty list, which asks for nothing."""
+        """Reject an empty list."""
         if not self.forget:
             raise InvalidArgumentError(
                 "forget: must name at least one request, got none; add [[forget]]"

@@ -458,7 +458,7 @@ def test_a_sweep_is_no_experiment_and_the_command_for_it_is_named(tmp_path):
 @pytest.mark.parametrize(
     ("override", "remedy"),
     [
-        ("unlearning.epsilon=2", r"have numbers, as in unlearning\.0\.epsilon$"),
+        ("unlearning.epsilon=2", r"are numbered, as in unlearning\.0\.epsilon$"),
         ("training.rounds=", "give a value after every ="),
         ("topology={use=ring,n=4}", "put text in brackets into quotes"),
         ("name=some text", "put text with blanks into quotes"),

@@ -92,7 +92,7 @@ def test_an_experiment_killed_at_any_file_operation_goes_on(tmp_path, clean, ste
         folder = runs / "tiny"
         if not (folder / "config.json").is_file():
             if folder.is_dir() and (folder / "lock").is_file():
-                with pytest.raises(InputFileError, match="run again"):
+                with pytest.raises(InputFileError, match="restart an experiment"):
                     resume_experiment(folder)
             continue
         begun += 1
@@ -193,7 +193,7 @@ def test_the_command_line_ends_with_4_when_the_rest_is_done(tmp_path, capsys):
     found = json.loads(out)
     assert [o["protocol"] for o in found["outcomes"]] == ["newton-fisher", "retrain"]
     assert found["refused"][0]["error"] == "PrivacyBudgetExceededError"
-    assert "refused: r0 by newton-fisher: PrivacyBudgetExceededError" in err
+    assert "rejected: r0 by newton-fisher: PrivacyBudgetExceededError" in err
 
 
 def test_the_command_line_goes_on_with_an_experiment(tmp_path, capsys, clean):

@@ -311,7 +311,7 @@ def test_data_that_changed_since_the_kill_are_refused_by_name(project, monkeypat
     killed_after(monkeypatch, 2)
     rows = np.zeros((80, 3), "float32")
     np.savez("files/rows.npz", inputs=rows, labels=np.arange(80) % 2)
-    words = r"rows\.npz was changed since then: put the old file back"
+    words = r"rows\.npz has changed since training: restore the old file"
     with pytest.raises(DataMismatchError, match=words):
         resume_experiment("runs/kept")
     with pytest.raises(DataMismatchError, match=words):

@@ -1,4 +1,4 @@
-"""Network, data and model that were made apart, fitted to each other."""
+"""Reconciliation of a user-supplied topology, dataset, model and configuration."""
 
 import logging
 from dataclasses import replace
@@ -27,26 +27,25 @@ _log = logging.getLogger(__name__)
 def network_after(
     topology: Topology, config: SimulationConfig, request: ForgetRequest
 ) -> Topology:
-    """Return the network that a request leaves; itself unless its peer leaves."""
+    """Return the topology after a request; unchanged unless the requester leaves."""
     if not request.leaves:
         return topology
     if config.faults.unreliable or config.schedule is not None:
         why = "faults" if config.faults.unreliable else "a schedule"
         raise UnsupportedRequestError(
-            "departure: must be 'relay' in a network that changes from round to round, "
-            f"got 'leave' with {why}; use "
-            "departure='relay', or train on a fixed network"
+            "departure: must be 'relay' for a time-varying topology, got 'leave' "
+            f"with {why}; use departure='relay', or train on a fixed topology"
         )
     return without_peer(topology, request.numbered(topology.labels).requester)
 
 
 def matched(topology: Topology, data: PeerData) -> tuple[Topology, PeerData]:
-    """Give each vertex the data of its name, and vertices without names the data's."""
+    """Match vertices to peers' data by name; unnamed vertices take the data's names."""
     for peer in topology.left if topology.n == data.n else ():
         if data.retained[peer]:
             raise DataError(
-                f"data: must hold no rows of peer {peer}, which has left the network, "
-                f"got {data.retained[peer]}; use the data of outcome.as_run()"
+                f"data: must hold no samples of peer {peer}, which has left the "
+                f"network, got {data.retained[peer]}; use the data of outcome.as_run()"
             )
     names, labels = data.peer_names, topology.labels
     if names is None or topology.n != data.n:
@@ -62,13 +61,14 @@ def matched(topology: Topology, data: PeerData) -> tuple[Topology, PeerData]:
         return topology, data
     if shared or set(map(str.casefold, names)) & set(map(str.casefold, labels)):
         raise DataError(
-            "data: must call its peers as the network does, got "
-            f"{validate.show(sorted(set(names) - set(labels))[:10])} where that has "
-            f"{validate.show(sorted(set(labels) - set(names))[:10])}; write them alike"
+            "data: must use the same peer names as the topology, got "
+            f"{validate.show(sorted(set(names) - set(labels))[:10])} where the "
+            f"topology has {validate.show(sorted(set(labels) - set(names))[:10])}; "
+            "spell them identically"
         )
     _log.warning(
-        "data: no peer has the name of a vertex, so they are paired in their order, %s "
-        "with %s and so on; write them alike to pair them by name",
+        "data: no peer name matches a vertex name, so they are paired by position, "
+        "%s with %s and so on; use identical names to pair them by name",
         validate.show(names[0]),
         validate.show(labels[0]),
     )
@@ -76,30 +76,29 @@ def matched(topology: Topology, data: PeerData) -> tuple[Topology, PeerData]:
 
 
 def labelled_for(model: FlatModel | nn.Module | str, data: PeerData) -> PeerData:
-    """Return the data with classes for floats such as 0.0 and 1.0, for a classifier."""
+    """Convert float labels such as 0.0 and 1.0 to classes if the model classifies."""
     values = whole_targets(data)
     if len(values) < 2 or not classifies(model, data.store.inputs, values=values):
         return data
     _log.warning(
-        "labels: the floats %s are taken as classes after all, since the model is a "
-        "classifier",
+        "labels: the floats %s are treated as classes, since the model is a classifier",
         validate.show(values[:10]),
     )
     return with_classes(data)
 
 
 def on_network(config: SimulationConfig, topology: Topology) -> SimulationConfig:
-    """Return the settings with a schedule that has the run's peers, links and seed."""
+    """Return the configuration with its schedule bound to the topology and seed."""
     if config.schedule is None:
         return config
     return replace(config, schedule=fitted(config.schedule, topology, config.seed))
 
 
 def check_schedule(config: SimulationConfig, topology: Topology) -> None:
-    """Refuse networks that cannot train, and warn of weights that do not suit."""
+    """Reject unusable schedules and warn of a mixing matrix unfit for the trainer."""
     if topology.server and (config.faults or config.schedule is not None):
         raise InvalidArgumentError(
-            "topology: must be a network of peers for "
+            "topology: must be peer-to-peer for "
             f"{'faults' if config.faults else 'a schedule'}, got 'server'; use "
             "'complete'"
         )
@@ -109,20 +108,20 @@ def check_schedule(config: SimulationConfig, topology: Topology) -> None:
     schedule.at(0)
     solves = isinstance(trainer, LeastSquares)
     if solves or hasattr(trainer, "network") or trainer.form == "events":
-        return  # they do not mix by these weights
+        return  # these trainers do not use the mixing matrix
     name = trainers.find(trainer) or type(trainer).__name__
     has_mass = config.faults and config.faults.weight_policy == "push_sum"
-    # Warnings, not errors: a trainer of the user's may correct for such weights.
+    # Warnings, not errors: a custom trainer may correct for such weights.
     if schedule.stochastic == "column" and not has_mass:
         _log.warning(
-            "trainer: should be push-sum on weights whose rows do not sum to 1, as "
-            "those of a directed network, got %s, whose models may grow and shrink "
-            "with the arcs that reach them; use trainer=PushSum()",
+            "trainer: should be push-sum if the rows of the mixing matrix do not sum "
+            "to 1, as in a directed graph, got %s, whose models may grow or shrink "
+            "with their incoming edges; use trainer=PushSum()",
             name,
         )
     if schedule.stochastic == "row" and trainer.form == "gradient_tracking":
         _log.warning(
-            "trainer: should not rest on the peers' mean where the weights do not keep "
-            "it, as those of epidemic-local, got %s; use d-sgd or push-sum",
+            "trainer: should not rely on the peers' mean if the mixing matrix does "
+            "not preserve it, as in epidemic-local, got %s; use d-sgd or push-sum",
             name,
         )

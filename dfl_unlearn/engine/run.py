@@ -1,4 +1,4 @@
-"""A finished training run: everything a protocol may look at, in memory and on disk."""
+"""The result of training, which is the input of every unlearning protocol."""
 
 import hashlib
 import html
@@ -50,21 +50,22 @@ from dfl_unlearn.topology.graph import Topology, TopologySchedule
 
 @dataclass(frozen=True, kw_only=True)
 class History:
-    """Figures taken while training, at the evaluated rounds only.
+    """Training metrics, recorded at the evaluated rounds only.
 
-    From the round in which a peer has left, its column holds the mean of the others.
+    After a peer has left, its column holds the mean of the remaining peers.
 
     Attributes:
         rounds: Rounds completed, shape ``(E,)``.
         loss: Batch loss of every peer's last round, shape ``(E, N)``.
-        accuracy: Test accuracy (a fraction; for regression minus the mean squared
-            error) of every peer, shape ``(E, N)``. In large networks it rests on a
-            sample, which ``print(run)`` names; see ``SimulationConfig.evaluate_rows``.
+        accuracy: Test accuracy of every peer (a fraction; the negative mean squared
+            error for regression), shape ``(E, N)``. In large networks it is estimated
+            from a subset of the test set, whose size ``print(run)`` shows; see
+            ``SimulationConfig.evaluate_rows``.
         consensus: Mean squared distance to the average, shape ``(E,)``.
         seconds: Elapsed training time, shape ``(E,)``; not part of the digest.
-        simulated_seconds: When the last peer was done, on the clock of
-            ``engine.messages.clock``, shape ``(E,)``; not part of the digest. None in
-            runs made before there was one.
+        simulated_seconds: Simulated time at which the last peer finished (see
+            ``engine.messages.clock``), shape ``(E,)``; not part of the digest. None for
+            older runs.
     """
 
     rounds: NDArray[np.int64]
@@ -75,21 +76,21 @@ class History:
     simulated_seconds: NDArray[np.float64] | None = None
 
     def __repr__(self) -> str:
-        """Return the first and the last figures, means over peers, in one line."""
+        """Return the first and last metrics, averaged over peers, in one line."""
         return history_line(self)
 
 
 @dataclass(frozen=True, kw_only=True)
 class CarriedOut:
-    """A forget request that a state already carries.
+    """A forget request that has been applied to a state.
 
     Attributes:
-        request_id: Its id.
-        round: The state's round when it was asked.
-        rows: Owner -> number of rows that went.
-        pending: Peer that left before it took the corrected model -> norm of the
-            influence that it left with, None where that is not known.
-        attempt: Key of the attempt that carried it out; "" where it had none.
+        request_id: The request's id.
+        round: The state's round when the request was made.
+        rows: Owner -> number of forgotten samples.
+        pending: Peer that left before receiving the corrected model -> norm of the
+            influence remaining in its model, or None if unknown.
+        attempt: Key of the attempt that applied the request, or "" if it had none.
     """
 
     request_id: str
@@ -101,31 +102,38 @@ class CarriedOut:
 
 @dataclass(frozen=True, kw_only=True)
 class TrainedRun:
-    """A trained network.
+    """A trained network of peers, as returned by ``simulate``.
 
     Attributes:
-        topology: Who talks to whom.
-        data: What each peer holds.
-        model: The model, a function of one row of the state.
-        config: How it was trained.
+        topology: The communication graph.
+        data: The peers' local datasets.
+        model: The model, as a function of one peer's flat parameter vector.
+        config: The training configuration.
         state: Every peer's parameters.
-        record: What training wrote down, or None for states made elsewhere.
-        history: Figures over the rounds, or None.
-        ledger: Privacy spent so far.
-        rng: The run's draws.
-        digest: SHA-256 of what must be equal in a repeated run.
-        folder: Where it is stored, or None.
-        info: Kernel, threads, versions and seconds, for readers only.
-        carried_out: Requests that this state carries, oldest first.
-        guard: Holds messages back, in an attempt whose claim is about all of them.
-        ahead: Rounds by which the network's clock is ahead of ``state.round``; steps
-            of communication in which nobody trained.
-        personal: What peers keep beside the models, by peer and name, as training or
-            the last request left it; see ``engine.folder.personal``.
-        refusals: Attempts that the rows they were about turned down.
-        keyed: Whether every attempt in the run's folder has noise of its own. False for
-            runs of version 0.1.0, whose attempts on one request share a noise vector;
-            they go on to the numbers that they would have had.
+        record: The training record, or None for states trained elsewhere.
+        history: Metrics over the rounds, or None.
+        ledger: Privacy budget spent so far.
+        rng: The run's keyed random streams.
+        digest: SHA-256 of everything that a repeated run must reproduce.
+        folder: The run folder, or None.
+        info: Kernel, threads, versions and timing; informational only.
+        carried_out: Forget requests applied to this state, oldest first.
+        guard: Withholds messages during an attempt whose guarantee covers all messages.
+        ahead: Number of communication rounds without training, by which the network's
+            clock is ahead of ``state.round``.
+        personal: Local state of the peers besides their models, by peer and name, after
+            training or the last request; see ``engine.folder.personal``.
+        refusals: Attempts that were rejected because of their forget set's contents.
+        keyed: Whether every attempt in the run's folder draws independent noise. False
+            for runs of version 0.1.0, whose attempts on one request share a noise
+            vector; such runs keep producing the results of that version.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> run.state.round, tuple(run.state.params.shape), run.score
+        (2, (4, 650), 'accuracy')
     """
 
     topology: Topology
@@ -149,15 +157,15 @@ class TrainedRun:
 
     @property
     def score(self) -> Literal["accuracy", "mse", "loss"]:
-        """What its predictions are judged by; the last is for language models."""
+        """Name of the test metric; ``loss`` is used for language models."""
         if self.data.num_classes:
             return "accuracy"
         return "loss" if self.model.reads_texts else "mse"
 
     @property
     def rising_score(self) -> str:
-        """What its history shows over the rounds, in words; higher is better."""
-        words = {"mse": "minus mean squared error", "loss": "minus mean loss"}
+        """Display name of the metric in ``history.accuracy``; higher is better."""
+        words = {"mse": "negative mean squared error", "loss": "negative mean loss"}
         return words.get(self.score, "test accuracy")
 
     @classmethod
@@ -169,23 +177,24 @@ class TrainedRun:
         states: Tensor | str | Path,
         config: SimulationConfig | None = None,
     ) -> "TrainedRun":
-        """Bring in models that were trained elsewhere.
+        """Create a run from models that were trained elsewhere.
 
-        Such a run has no record; protocols that need one say so.
+        Such a run has no training record; protocols that need one raise an error.
 
         Args:
-            topology: The network.
-            data: What each peer holds.
+            topology: The communication graph.
+            data: The peers' local datasets.
             model: The model.
             states: One row of parameters per peer, shape ``(N, P)``; or a ``.npz`` or
                 ``.safetensors`` file with the one array ``params``, or a ``.npy``.
-            config: How training would go on; its seed names all further draws.
+            config: Settings for any further training; its seed determines all further
+                randomness.
 
         Returns:
             The run.
 
         Raises:
-            InvalidArgumentError: If the shape does not fit network and model.
+            InvalidArgumentError: If the shape does not match the topology and model.
             NumericalError: If a row is not finite.
         """
         config = config if config is not None else SimulationConfig()
@@ -204,12 +213,13 @@ class TrainedRun:
             raise InvalidArgumentError(
                 f"states: must have shape ({topology.n}, {model.size}) for "
                 f"{topology.n} peers, got {tuple(states.shape)} and data for {data.n} "
-                "peers; give one row per peer"
+                "peers; pass one row per peer"
             )
         bad = ~states.isfinite().all(dim=1)
         if bool(bad.any()):
             raise NumericalError(
-                f"states: must be finite, got peer {int(bad.nonzero()[0])} that is not"
+                "states: must be finite, got non-finite values at peer "
+                f"{int(bad.nonzero()[0])}"
             )
         state = PeerState(params=states.detach().to(config.torch_dtype, copy=True))
         return cls(
@@ -226,20 +236,20 @@ class TrainedRun:
         )
 
     def own_scores(self) -> NDArray[np.float64]:
-        """Return how well each peer's model does on that peer's own test rows.
+        """Return the score of each peer's model on that peer's local test set.
 
         Returns:
-            Accuracies, or minus mean squared errors of a regression, shape ``(N,)``.
+            Accuracies, or negative mean squared errors for regression, shape ``(N,)``.
         """
         from dfl_unlearn.engine.rounds.history import own_scores
 
         return own_scores(self.model, self.state.params, self.data)
 
     def replaced(self, **changes: Any) -> "TrainedRun":
-        """Return a copy with other fields.
+        """Return a copy with the given fields replaced.
 
-        A copy with another state no longer has the record, the history and the digest
-        of the training that made the old one.
+        Replacing the state drops the record, history, folder and digest of the training
+        that produced the old state.
         """
         if "state" in changes:
             changes = {"record": None, "history": None, "folder": None, **changes}
@@ -247,24 +257,25 @@ class TrainedRun:
         return replace(self, **changes)
 
     def resolved(self, request: ForgetRequest) -> ForgetRequest:
-        """Return a request with its owners looked up by name, and its rows filled.
+        """Resolve a request's peer names to indices and its forget set to samples.
 
         Args:
-            request: What to forget; peers may be named as the network names them.
+            request: The forget request; peers may be given by their topology labels.
 
         Returns:
-            The request as protocols take it; see ``ForgetRequest.resolve``.
+            The request in the form that protocols take; see ``ForgetRequest.resolve``.
         """
         return request.numbered(self.topology.labels).resolve(self.data)
 
     def network_after(self, request: ForgetRequest) -> Topology:
-        """Return the network that a request leaves; the run's unless its peer leaves.
+        """Return the topology after a request; unchanged unless the peer leaves.
 
         Args:
-            request: What to forget; nothing is carried out.
+            request: The forget request; it is not applied.
 
         Raises:
-            DisconnectedGraphError: If it would fall into parts, which are named.
+            DisconnectedGraphError: If the graph would be disconnected; the message
+                names the components.
             UnsupportedRequestError: If the peer is to leave a network with faults or a
                 schedule.
         """
@@ -273,19 +284,19 @@ class TrainedRun:
     def conditions(
         self, request: ForgetRequest, *, start: bool = True, steps: bool = True
     ) -> tuple[Assumption, ...]:
-        """Return what every claim on some rows rests on, whatever the protocol.
+        """Return the assumptions that any protocol's guarantee for a request needs.
 
         Args:
             request: The resolved request.
-            start: Whether the claim rests on where training began. One that compares
-                with the one minimum of a convex objective does not.
-            steps: Whether it rests on the gradients of single steps. Training again
+            start: Whether the guarantee depends on the initial parameters. One that
+                compares with the unique minimizer of a convex objective does not.
+            steps: Whether it depends on the gradients of individual steps. Retraining
                 does not, nor does noise that covers any clipped gradient.
 
         Returns:
-            What the features, their scale, the model's constants and the number of
-            classes were made from, where that may be the rows; and whether an attempt
-            on them was refused before.
+            Assumptions on the origin of the features, their scale, the model's
+            constants and the number of classes, wherever these may depend on the forget
+            set; and whether an earlier attempt on these samples was rejected.
         """
         data, model, gone = self.data, self.model, request.mask(self.data)
         of_model = model.condition if start else model.lasting_condition
@@ -301,34 +312,34 @@ class TrainedRun:
 
     @property
     def untrained_model(self) -> FlatModel:
-        """The model, with a start that is not the result of the run's training.
+        """The model, with initial parameters that do not result from this training.
 
-        Where states were brought in, the module's own weights may be that result, and
-        are left out.
+        For imported states the module's weights may be the trained ones, so they are
+        discarded.
         """
-        trained_here = "arithmetic" in self.info  # requests and folders hand it on
+        trained_here = "arithmetic" in self.info  # survives requests and saving
         return self.model if trained_here else self.model.starting_from(None)
 
     @property
     def averages_by_weights(self) -> bool:
-        """Whether gossip is the product with W, for whole models."""
+        """Whether gossip multiplies the entire models by the mixing matrix W."""
         return self.model.mix_block is None and not self.config.local_layers
 
     @property
     def network_round(self) -> int:
-        """The network's clock: training round t is in round t + ``ahead`` of it."""
+        """The network's clock; training round t is its round t + ``ahead``."""
         return self.state.round + self.ahead
 
     @property
     def schedule(self) -> TopologySchedule:
-        """The network of every round when nothing fails."""
+        """The topology of every round in the absence of faults."""
         schedule = self.config.schedule
         return self.topology if schedule is None else schedule
 
     def faults(self) -> FaultDraws | None:
-        """Return what goes wrong in every round of the network; None if nothing does.
+        """Return the faults of every round, or None if the network is reliable.
 
-        Equal for every run with the same seed, plan and network.
+        They are identical for all runs with the same seed, fault plan and topology.
         """
         if not self.config.faults.unreliable:
             return None
@@ -337,7 +348,7 @@ class TrainedRun:
 
     @property
     def setup(self) -> EngineSetup:
-        """What a backend needs to train this network from its first round."""
+        """The setup that a backend needs to train this run from the first round."""
         return EngineSetup(
             schedule=self.schedule,
             data=self.data,
@@ -347,11 +358,12 @@ class TrainedRun:
         )
 
     def traffic(self) -> Traffic:
-        """Return the messages and bytes that training had sent by each round.
+        """Return the cumulative communication cost of training, by round.
 
-        They are counted from settings and seed, for the network as it is and rounds
-        that no request came between. Nothing is sent to a peer that is down. A
-        request's own messages are in its cost, those to such peers too.
+        Messages and bytes are computed from the settings and seed, for the current
+        topology and as if no request had interrupted training. Nothing is sent to a
+        peer that is down. The messages of a forget request are counted in its own cost
+        instead, including those to such peers.
 
         Example:
             >>> from dfl_unlearn import PeerData, SimulationConfig, simulate
@@ -366,22 +378,22 @@ class TrainedRun:
         """Return every message that ``traffic`` counts, for an event-driven trainer.
 
         Returns:
-            Named tuples in the order of the clock, as ``pandas.DataFrame`` takes them.
+            Named tuples in chronological order, suitable for ``pandas.DataFrame``.
 
         Raises:
-            UnsupportedRequestError: If the trainer works in common rounds.
+            UnsupportedRequestError: If the trainer is synchronous.
         """
         if self.config.trainer.form != "events":
             raise UnsupportedRequestError(
                 "trainer: must be event-driven for a list of messages, got "
-                f"{type(self.config.trainer).__name__}, which sends on all links in "
+                f"{type(self.config.trainer).__name__}, which sends on all edges in "
                 "every round; use traffic()"
             )
         planned = periods(self.setup, self.state.round)
         return [sent for period in planned for sent in period.messages]
 
     def transport(self) -> Transport:
-        """Return a transport over this network with an empty log."""
+        """Return a transport over this topology, with an empty message log."""
         draws = self.faults()
         if draws is None:
             return Transport(self.topology, self.requests, guard=self.guard)
@@ -396,28 +408,28 @@ class TrainedRun:
 
     @property
     def requests(self) -> int:
-        """Number of forget requests that this state already carries."""
+        """Number of forget requests that have been applied to this state."""
         return int(self.info.get("requests", 0))
 
     def save(self, path: str | Path) -> "TrainedRun":
-        """Write the run into a run folder; see ``engine.folder.stored.save_run``."""
+        """Save the run to a run folder; see ``engine.folder.stored.save_run``."""
         from dfl_unlearn.engine.folder.stored import save_run
 
         return save_run(self, path)
 
     def __str__(self) -> str:
-        """Return network, data, model and training in a few lines."""
+        """Summarize topology, data, model and training in a few lines."""
         facts = run_facts(self)
         width = max(map(len, facts))
         return "\n".join(f"{key:<{width}}  {text}" for key, text in facts.items())
 
     def __repr__(self) -> str:
-        """Return the same in one line."""
+        """Return the summary in one line."""
         facts = run_facts(self)
         return f"TrainedRun({'; '.join(facts.values())})"
 
     def _repr_html_(self) -> str:
-        """Return the same as a table for notebooks."""
+        """Return the summary as an HTML table for notebooks."""
         facts = {**run_facts(self), "digest": self.digest[:16]}
         cells = "".join(
             f"<tr><th>{key}</th><td>{html.escape(text)}</td></tr>"
@@ -434,16 +446,23 @@ def state_digest(state: PeerState) -> str:
 def load_run(
     path: str | Path, *, data: PeerData | None = None, model: FlatModel | None = None
 ) -> TrainedRun:
-    """Read a finished run from its folder.
+    """Load a finished run from its folder.
 
     Args:
         path: The run folder.
-        data: The peers' data where the run was made from arrays of your own, which
-            are never stored.
-        model: The model where it is not one of the zoo's.
+        data: The peers' data, if the run was trained on user-supplied arrays, which are
+            never stored.
+        model: The model, if it is not a built-in one.
 
     Returns:
-        The run as it was saved, its ledger bound to the folder.
+        The run as it was saved, with its ledger bound to the folder.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, load_run, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2, folder="saved-run")
+        >>> load_run("saved-run").digest == run.digest
+        True
     """
     from dfl_unlearn.engine.folder.stored import read_run
 
@@ -451,7 +470,7 @@ def load_run(
 
 
 def config_of_more_steps(run: TrainedRun) -> SimulationConfig:
-    """Return a run's settings with the kernel that trained it, and without a record."""
+    """Return the config for further training: the run's kernel and no record."""
     recorded = run.info.get("arithmetic", {}).get("kernel")
     config = with_kernel(run.data, run.model, run.config, recorded)
     return replace(config, record=RecordPlan(parts=frozenset()))

@@ -1,4 +1,4 @@
-"""Runs and their histories in a few words, computed from what they keep."""
+"""Short text summaries of runs and their histories."""
 
 from typing import TYPE_CHECKING
 
@@ -14,28 +14,25 @@ if TYPE_CHECKING:
     from dfl_unlearn.engine.run import History, TrainedRun
 
 _MOST = 5
-"""Earlier requests that are named."""
+"""Maximum number of earlier requests or departed peers that are listed."""
 
 
 def run_facts(run: "TrainedRun") -> dict[str, str]:
-    """Return what a run is, one line of clean text per part of it.
-
-    Args:
-        run: The run; nothing is computed with its model.
+    """Return one line of sanitized text per part of a run, without running its model.
 
     Returns:
-        ``network``, ``data``, ``model``, ``training``; ``faults``, ``forgotten`` and
-        ``folder`` where there are such.
+        The keys ``network``, ``data``, ``model`` and ``training``, plus ``faults``,
+        ``forgotten`` and ``folder`` where they apply.
     """
     network, data = run.topology, run.data
-    links = "arcs" if network.directed else "links"
+    links = "directed edges" if network.directed else "edges"
     count = len(network.members) if network.server else network.graph.number_of_edges()
     rounds = f"{run.state.round} round{'s' * (run.state.round != 1)}"
     facts = {
-        "network": f"{network.name or 'own graph'}, {len(network.members)} peers, "
+        "network": f"{network.name or 'custom graph'}, {len(network.members)} peers, "
         f"{count:,} {links}",
         "data": f"{data.name}, {_sizes(data.retained[network.members])}, "
-        f"{len(data.test):,} test rows",
+        f"{len(data.test):,} test samples",
         "model": _model(run),
         "training": f"{rounds}, seed {run.config.seed}{_score(run)}",
     }
@@ -67,15 +64,15 @@ def run_facts(run: "TrainedRun") -> dict[str, str]:
 
 
 def how_scored(run: "TrainedRun") -> str:
-    """Return in words which test rows a history's scores rest on; nothing for all."""
+    """Describe the test samples behind the history's scores; empty if all are used."""
     rows = len(run.data.test)
     if few := run.info.get("arithmetic", {}).get(ESTIMATED):
-        return f"estimated from {few} of {rows:,} test rows"
+        return f"estimated from {few} of {rows:,} test samples"
     return part_measured(rows, run.data.n, run.config.evaluate_rows)
 
 
 def history_line(history: "History") -> str:
-    """Return the first and the last figures of a history, means over peers."""
+    """Return the first and last metrics of a history, averaged over peers."""
     if not len(history.rounds):
         return "History(no round was evaluated)"
     parts = [
@@ -91,31 +88,31 @@ def history_line(history: "History") -> str:
 
 
 def _mean(values: NDArray[np.float64]) -> float:
-    """Return the mean of the values that are known; NaN without any."""
+    """Return the mean ignoring NaNs, or NaN if all values are NaN."""
     known = np.asarray(values)[~np.isnan(values)]
     return float(known.mean()) if known.size else float("nan")
 
 
 def _sizes(rows: NDArray[np.int64]) -> str:
-    """Return how many rows there are, and what the peers hold."""
+    """Format the total number of samples and the range per peer."""
     low, high = int(rows.min()), int(rows.max())
     each = f"{low:,}" if low == high else f"{low:,} to {high:,}"
-    return f"{int(rows.sum()):,} rows ({each} per peer)"
+    return f"{int(rows.sum()):,} samples ({each} per peer)"
 
 
 def _model(run: "TrainedRun") -> str:
     recipe = run.model.recipe or {}
-    name = str(recipe.get("use", "own module"))
+    name = str(recipe.get("use", "custom module"))
     words = f"{name}, {run.model.size:,} parameters, {run.model.loss_label} loss"
     if name == "linearized":
         return f"{words}, network: {recipe['network']}"
     if getattr(run.model, "start", None) is not None:
-        return f"{words}, started from given weights"
-    return words if run.history is None else f"{words}, started from fresh weights"
+        return f"{words}, user-supplied initial weights"
+    return words if run.history is None else f"{words}, random initial weights"
 
 
 def _score(run: "TrainedRun") -> str:
-    """Return the last score, of the mean and of the worst peer."""
+    """Format the final score: the mean over peers and the worst peer."""
     if run.history is None or not len(run.history.rounds):
         return ""
     last = run.history.accuracy[-1]
@@ -131,7 +128,7 @@ def _score(run: "TrainedRun") -> str:
 
 def _forgotten(run: "TrainedRun") -> str:
     told = [
-        f"{sum(past.rows.values()):,} rows ({past.request_id})"
+        f"{sum(past.rows.values()):,} samples ({past.request_id})"
         for past in run.carried_out[:_MOST]
     ]
     more = len(run.carried_out) - _MOST

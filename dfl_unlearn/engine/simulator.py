@@ -1,4 +1,4 @@
-"""``simulate`` and ``resume``: check what was given, then train."""
+"""Entry points of decentralized training: ``simulate``, ``resume`` and ``retrain``."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -75,33 +75,35 @@ def simulate(
     rounds: int | None = None,
     seed: int | None = None,
 ) -> TrainedRun:
-    """Train every peer of a network by gossip.
+    """Simulate decentralized training: peers take local steps and gossip.
 
     Args:
-        topology: The network; a registered name, built with one peer per part of
-            ``data``; a NetworkX graph; an adjacency matrix; or the path of a graph
-            file. Peer i has the i-th part of the data, or the part of its name.
-        data: What each peer holds.
-        model: The model; a registered name, built for the data's shape; or a module of
-            torch, whose loss follows from the labels: see ``models.given.as_model``.
-        config: Everything that changes results. None chooses rounds and rates that
-            converge for this kind of model: see ``converging``.
-        execution: What changes speed and display only. Without it and without a
-            ``config``, long training tells on standard error how far it is.
-        callbacks: Hooks after a round; see ``engine.callbacks``.
-        folder: An empty run folder to keep the run in, or None. From before the first
-            round on it can be continued by ``resume``.
-        rounds: Gossip rounds, instead of a ``config``.
-        seed: Seed of every draw, instead of a ``config``; None is 0.
+        topology: The communication graph: a ``Topology``, a registered name (built with
+            one vertex per peer of ``data``), a NetworkX graph, an adjacency matrix or
+            the path of a graph file. Vertices are matched to the peers of ``data`` by
+            name, or else by position.
+        data: The peers' local datasets.
+        model: A ``FlatModel``, a registered name (built for the data's shape) or a
+            PyTorch module, whose loss is inferred from the labels; see
+            ``models.given.as_model``.
+        config: All settings that affect results. None selects rounds and learning rates
+            that converge for this kind of model; see ``converging``.
+        execution: Settings that affect only speed and display. If both this and
+            ``config`` are None, long training reports its progress on standard error.
+        callbacks: Called after each round; see ``engine.callbacks``.
+        folder: A new or empty folder to store the run in, or None. A stored run that is
+            interrupted at any round can be continued with ``resume``.
+        rounds: Number of gossip rounds; only without ``config``.
+        seed: Seed of all randomness, 0 by default; only without ``config``.
 
     Returns:
-        The trained run. Equal arguments give equal bits.
+        The trained run. Equal arguments give bitwise identical results.
 
     Raises:
-        TopologyError: If the network and the data have different numbers of peers.
-        InvalidArgumentError: If a schedule has another number of peers, or ``rounds``
-            or ``seed`` stands beside a ``config``.
-        NumericalError: If training diverges; names peer and round.
+        TopologyError: If the topology and the data have different numbers of peers.
+        InvalidArgumentError: If a schedule has a different number of peers, or
+            ``rounds`` or ``seed`` is passed together with ``config``.
+        NumericalError: If training diverges; the message names the peer and round.
         ResourceError: If the run would not fit into memory.
 
     Example:
@@ -127,8 +129,8 @@ def simulate(
         for name, value in (("rounds", rounds), ("seed", seed)):
             if value is not None:
                 raise InvalidArgumentError(
-                    f"{name}: must be left out beside a config, got "
-                    f"{validate.show(value)}; put it into SimulationConfig({name}=...)"
+                    f"{name}: must not be passed together with a config, got "
+                    f"{validate.show(value)}; set it in SimulationConfig({name}=...)"
                 )
     validate.of_type(ExecutionConfig, execution=execution)
     topology, data = matched(as_topology(topology, n=data.n), data)
@@ -186,46 +188,44 @@ def resume(
     callbacks: Sequence[Callback] = (),
     **options: Any,
 ) -> TrainedRun:
-    """Resume a run that was interrupted, or train a finished one further.
+    """Resume an interrupted run, or train a finished run for more rounds.
 
-    The result has the digest of a run that was never interrupted, however often it was
-    and with whatever engine each part ran: states come from the newest checkpoint that
-    verifies, draws from their keys. A run with more rounds has the digest of one that
-    had them from the start where no privacy was charged (its ledger has one charge for
-    each part) and no request was committed in between.
+    The result has the same digest as an uninterrupted run, regardless of the number of
+    interruptions and of the engine that ran each part: states come from the newest
+    valid checkpoint and randomness is keyed. An extended run has the digest of a run
+    planned with that many rounds, provided that training spent no privacy budget (the
+    ledger has one entry per part) and no request was committed in between.
 
     Args:
         folder: The run folder.
-        rounds: Rounds in all; not below what was planned. None finishes what was.
-        config: Compared with the run's own settings; only ``rounds`` may be larger.
-        data: The peers' data where the run was made from arrays of your own.
-        model: The model where it is not one of the zoo's.
-        execution: What changes speed and display only.
-        callbacks: Hooks after a round; see ``engine.callbacks``.
+        rounds: Total number of rounds, at least as many as planned. None finishes the
+            planned rounds.
+        config: Checked against the stored settings; only ``rounds`` may be larger.
+        data: The peers' data, if the run was trained on user-supplied arrays.
+        model: The model, if it is not a built-in one.
+        execution: Settings that affect only speed and display.
+        callbacks: Called after each round; see ``engine.callbacks``.
         **options: Fields of ``ExecutionConfig``, instead of ``execution``.
 
     Returns:
-        The finished run; unchanged where there was nothing to do.
+        The finished run; unchanged if there was nothing to do.
 
     Raises:
-        InvalidArgumentError: If ``execution`` is given and fields of it as well.
+        InvalidArgumentError: If both ``execution`` and ``options`` are passed.
 
     Example:
-        >>> import tempfile
-        >>> from dfl_unlearn import PeerData, SimulationConfig, resume, simulate
+        >>> from dfl_unlearn import PeerData, resume, simulate
         >>> data = PeerData.load("gaussian-classes", peers=4, seed=0)
-        >>> place = tempfile.mkdtemp() + "/run"
-        >>> run = simulate("ring", data, config=SimulationConfig(rounds=5),
-        ...                model="logistic", folder=place)
-        >>> resume(place, rounds=8).state.round
+        >>> run = simulate("ring", data, "logistic", rounds=5, folder="short-run")
+        >>> resume("short-run", rounds=8).state.round
         8
     """
     from dfl_unlearn.engine.training.resuming import go_on, reopen
 
     if execution is not None and options:
         raise InvalidArgumentError(
-            f"execution: must not be given beside {', '.join(sorted(options))}; put "
-            "them into it"
+            "execution: must not be passed together with "
+            f"{', '.join(sorted(options))}; set them in the ExecutionConfig"
         )
     execution = execution if execution is not None else ExecutionConfig(**options)
     if rounds is not None:
@@ -257,13 +257,14 @@ def retrain(
     seed_offset: int = 0,
     execution: ExecutionConfig | None = None,
 ) -> TrainedRun:
-    """Train a run's network again on other data of the same peers.
+    """Retrain a run from scratch on other data of the same peers.
 
     Args:
-        run: Gives network, model, configuration and seeds.
-        data: What is kept; same stored rows, some of them dropped.
-        seed_offset: 0 repeats every draw (initial parameters, batch order).
-        execution: What changes speed and display only.
+        run: Provides the topology, model, configuration and seeds.
+        data: The retain set: the same stored samples, some of them dropped.
+        seed_offset: Added to the seed; 0 repeats all randomness (initial parameters,
+            batch order).
+        execution: Settings that affect only speed and display.
 
     Returns:
         The retrained run, without a folder.
@@ -317,8 +318,8 @@ def check_start(
     """
     if topology.n != data.n:
         raise TopologyError(
-            f"topology: must have one peer per part of the data, got {topology.n} "
-            f"peers and data for {data.n}; use load_topology(..., n={data.n})"
+            f"topology: must have as many peers as the data, got {topology.n} peers "
+            f"and data for {data.n}; use load_topology(..., n={data.n})"
         )
     config = on_network(for_model(config, model), topology)
     if "curvature" in record_plan(config).parts:
@@ -343,7 +344,7 @@ def check_start(
 
 
 def _check_averaging(model: FlatModel, config: SimulationConfig) -> None:
-    """Refuse what needs W @ rows for a model that is averaged in a way of its own."""
+    """Reject settings that need ``W @ rows`` if the model has custom averaging."""
     if model.mix_block is None:
         return
     name = ""
@@ -351,14 +352,14 @@ def _check_averaging(model: FlatModel, config: SimulationConfig) -> None:
     if config.private is not None or config.trainer.mixed != ("params",) or combines:
         name = f"trainer={type(config.trainer).__name__}"
     elif any(isinstance(m, Forgery) for m in config.faults.models):
-        name = "peers that forge their messages"
+        name = "Byzantine peers"
     elif config.faults.oldest:
-        name = "faults with late messages"
+        name = "faults with delayed messages"
     elif config.device != "cpu":
         name = f"device={config.device!r}"
     if name:
         raise InvalidArgumentError(
-            "config: must be for the trainer d-sgd on a CPU, without late messages, "
-            f"where the model is averaged in a way of its own, got {name}; change it, "
-            "or use a model that is averaged by the mixing matrix alone"
+            "config: must use the trainer d-sgd on a CPU, without delayed messages, "
+            f"for a model with custom averaging, got {name}; change it, or use a "
+            "model that is averaged by the mixing matrix alone"
         )

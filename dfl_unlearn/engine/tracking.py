@@ -1,4 +1,4 @@
-"""A run as TensorBoard shows it: curves of training, metrics of forgetting."""
+"""TensorBoard logging of training curves and unlearning metrics."""
 
 from pathlib import Path
 from typing import Any
@@ -16,10 +16,10 @@ from dfl_unlearn.store.table import NETWORK, WORLDS, ResultsTable
 class TensorBoard:
     """A callback that writes event files; ``tensorboard --logdir FOLDER`` shows them.
 
-    It reads and changes nothing, so a watched run has the digest of an unwatched one.
-    Steps are rounds. A run that is resumed takes its curves up where it goes on;
-    events of later rounds, which a kill left behind, are not shown. Every round that is
-    written is on disk before the next one begins, so a kill leaves no gap.
+    It modifies nothing, so logging does not change a run's digest. TensorBoard steps
+    are rounds. A resumed run continues its curves at the round where it resumes and
+    hides later events left by the killed process. Each logged round is flushed before
+    the next begins, so a kill leaves no gap.
 
     Scalars of training are ``loss/mean``, ``loss/worst``, ``loss/spread`` (largest
     minus smallest batch loss over peers), ``time/seconds`` (of one round),
@@ -36,8 +36,8 @@ class TensorBoard:
         """Prepare the callback; nothing is written before the first round.
 
         Args:
-            folder: Takes the event files; made when needed.
-            every: Rounds between two points of the curves of ``on_round``, >= 1.
+            folder: Directory for the event files; created when needed.
+            every: Rounds between two points logged by ``on_round``, >= 1.
 
         Raises:
             DependencyError: If the package tensorboard is not installed.
@@ -49,12 +49,12 @@ class TensorBoard:
         self._writer: Any = None
 
     def on_round(self, info: RoundInfo) -> None:
-        """Write loss over peers, time and faults of a round."""
+        """Log a round's loss over peers, its duration and its faults."""
         writer = self._training(info.round)
         if info.round % self._every:
             return
         scalars: dict[str, Any] = {"time/seconds": info.seconds}
-        known = info.loss[~np.isnan(info.loss)]  # of peers whose batch had rows
+        known = info.loss[~np.isnan(info.loss)]  # peers with a non-empty batch
         if len(known):
             scalars["loss/mean"] = known.mean()
             scalars["loss/worst"] = known.max()
@@ -63,7 +63,7 @@ class TensorBoard:
         _write(writer, scalars, info.round)
 
     def on_evaluate(self, history: History) -> None:
-        """Write test scores over peers and the consensus distance of the last round."""
+        """Log the test scores and consensus distance of the last round."""
         done = int(history.rounds[-1])
         scores = history.accuracy[-1]
         scalars = {
@@ -78,7 +78,7 @@ class TensorBoard:
         self.close()
 
     def close(self) -> None:
-        """Close the event file of training; a further round opens another one."""
+        """Close the training event file; a further round opens a new one."""
         if self._writer is not None:
             self._writer.close()
             self._writer = None
@@ -86,17 +86,17 @@ class TensorBoard:
     def on_forgotten(
         self, label: str, table: ResultsTable, certificate: Certificate | None
     ) -> None:
-        """Write what a protocol did; a second call with the label replaces the first.
+        """Log an unlearning outcome, replacing any earlier one with this label.
 
-        The metrics of the whole network, and means over peers of the others, go to
-        ``forgetting/<label>/before``, ``after`` and ``reference`` in the folder. Each
-        is a run of its own in TensorBoard, so that a metric's values share a chart.
-        ``after`` holds the claimed epsilon and the certificate's text too.
+        Network-level metrics, and means over peers of the others, are written to
+        ``forgetting/<label>/before``, ``after`` and ``reference``. Each is a separate
+        TensorBoard run, so that the values of a metric share a chart. ``after`` also
+        holds the certificate's epsilon and text.
 
         Args:
-            label: Names the outcome, e.g. one of ``ResultsView.labels``.
-            table: What ``evaluate`` returned.
-            certificate: The outcome's claim, or None.
+            label: Name of the outcome, e.g. one of ``ResultsView.labels``.
+            table: The result of ``evaluate``.
+            certificate: The outcome's certificate, or None.
         """
         for world in WORLDS:
             scalars = _means(table, world)
@@ -105,7 +105,7 @@ class TensorBoard:
                 epsilon = None if certificate is None else certificate.epsilon
                 if epsilon is not None:
                     scalars["certificate/epsilon"] = epsilon
-                texts["certificate"] = str(certificate or "no claim")
+                texts["certificate"] = str(certificate or "no certificate")
             if not scalars and not texts:
                 continue
             place = self._folder / "forgetting" / _file_name(label) / world
@@ -124,10 +124,10 @@ class TensorBoard:
 
 
 def check_installed() -> None:
-    """Refuse to go on without the package tensorboard.
+    """Check that the package tensorboard is installed.
 
     Raises:
-        DependencyError: If it is not installed; names the command that installs it.
+        DependencyError: If it is not; the message gives the installation command.
     """
     try:
         import torch.utils.tensorboard  # noqa: F401
@@ -166,5 +166,5 @@ def _means(table: ResultsTable, world: str) -> dict[str, Any]:
 
 
 def _file_name(label: str) -> str:
-    """Return a label as the name of a folder."""
+    """Convert a label to a safe directory name."""
     return "".join(c if c.isalnum() or c in "-_.=" else "_" for c in label).strip(".")

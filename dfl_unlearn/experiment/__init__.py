@@ -1,8 +1,8 @@
-"""A whole experiment as one dataclass, from TOML or JSON to a run folder.
+"""Experiments: from a TOML or JSON file to a run folder with results.
 
-``load_experiment`` reads a file and overrides, ``to_config`` gives the same experiment
-back with every default filled in, ``run_experiment`` carries it out. Everything that
-can be refused without training is refused before anything is written.
+``load_experiment`` reads a file and overrides, ``to_config`` serializes the experiment
+with all defaults filled in, and ``run_experiment`` executes it. Every error that can be
+detected without training is raised before anything is written.
 """
 
 from dfl_unlearn.experiment.definition import Experiment

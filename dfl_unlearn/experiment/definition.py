@@ -1,4 +1,4 @@
-"""What an experiment consists of, from the network to the report."""
+"""The ``Experiment`` dataclass."""
 
 from dataclasses import dataclass, field
 
@@ -20,20 +20,20 @@ from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 
 @dataclass(frozen=True, kw_only=True)
 class Experiment:
-    """Everything that one run needs, from the network to the report.
+    """The complete specification of one run, from topology to report.
 
     Attributes:
         name: Name of the run folder.
-        seed: Used by every section of a file that has none of its own.
-        topology: The network.
-        data: The data and their split.
+        seed: Default seed for every section of a file that does not set its own.
+        topology: The communication graph.
+        data: The dataset and its partition.
         model: The model.
-        training: How it is trained.
-        execution: What changes speed and display only.
-        forget: The requests, each carried out on the trained run by itself.
+        training: The training configuration.
+        execution: Settings that affect only speed and display.
+        forget: The forget requests, each applied to the trained run independently.
         unlearning: The protocols and baselines, each tried on every request.
-        evaluation: What is measured.
-        report: What is drawn.
+        evaluation: The metrics to compute.
+        report: The figures and reports to write.
     """
 
     name: str = "run"
@@ -57,6 +57,6 @@ class Experiment:
         if bool(self.forget) != bool(self.unlearning):
             missing = "unlearning" if self.forget else "forget"
             raise ConfigError(
-                f"{missing}: must not be empty when the other of forget and unlearning "
-                "is given; add one, or leave out both to train only"
+                f"{missing}: must not be empty, since forget and unlearning require "
+                "each other; add an entry, or leave out both to train only"
             )

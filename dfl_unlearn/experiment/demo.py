@@ -1,4 +1,4 @@
-"""The experiment that a newcomer sees first."""
+"""The demo experiment."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -26,4 +26,4 @@ DEMO: Mapping[str, Any] = {
         {"use": "retrain"},
     ],
 }
-"""The experiment of ``dfl-unlearn demo``, as a file would give it."""
+"""The experiment of ``dfl-unlearn demo``, in the form of an experiment file."""

@@ -1,4 +1,4 @@
-"""An experiment read from TOML or JSON, and given back as plain tables."""
+"""Reading of experiments from TOML or JSON, and serialization to plain tables."""
 
 import dataclasses
 from collections.abc import Mapping, Sequence
@@ -55,7 +55,7 @@ _REGISTRIES: dict[Any, Registry[Any]] = {
 _HEADS = ("head", "ridge-head")
 _FORMS = {ForgetRequest: RequestForm}
 FORMAT = 1
-"""Of stored experiments: ``config.json`` and ``config.toml`` of a run folder."""
+"""Format version of a run folder's ``config.json`` and ``config.toml``."""
 
 
 def load_experiment(path: str | Path, overrides: Sequence[str] = ()) -> Experiment:
@@ -63,24 +63,24 @@ def load_experiment(path: str | Path, overrides: Sequence[str] = ()) -> Experime
 
     Args:
         path: The file.
-        overrides: ``a.b.0=value``, dotted keys and values in TOML syntax; they win
-            over the file.
+        overrides: Strings ``a.b.0=value`` with dotted keys and TOML values, which take
+            precedence over the file.
 
     Returns:
         The experiment with every default filled in.
 
     Raises:
-        ConfigError: With all errors of the file, at most 20.
+        ConfigError: If the file is invalid; the message lists up to 20 errors.
     """
     table = read_config_file(path)
     if "sweep" in table:
         where = validate.clean(Path(path).name)
         raise ConfigError(
-            f"{where}: must be one experiment, got a sweep; run it with: "
-            f"dfl-unlearn sweep {where}, or take its table [sweep] out"
+            f"{where}: must be one experiment, got a sweep; run it with: dfl-unlearn "
+            f"sweep {where}, or remove its table [sweep]"
         )
     if Path(path).name == "config.toml" and Path(path).with_suffix(".json").is_file():
-        table = {"format": FORMAT, **table}  # a run folder's; version 0.1.0 wrote none
+        table = {"format": FORMAT, **table}  # stored by a run; 0.1.0 wrote no format
     for text in overrides:
         keys, value = parse_override(text)
         override(table, keys, value)
@@ -88,15 +88,7 @@ def load_experiment(path: str | Path, overrides: Sequence[str] = ()) -> Experime
 
 
 def read_stored(table: Mapping[str, Any], where: str = "") -> Experiment:
-    """Build the experiment of a run folder's or a sweep's own file.
-
-    Args:
-        table: What it says.
-        where: Its name, for messages.
-
-    Returns:
-        The experiment, as it was meant when the file was written.
-    """
+    """Build a stored experiment, with the defaults of the version that wrote it."""
     return read_experiment({"format": FORMAT, **table}, where)
 
 
@@ -104,15 +96,15 @@ def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
     """Build an experiment from plain tables; see ``load_experiment``.
 
     Args:
-        table: The tables. With ``format``, which stored ones have, fields that are not
-            there mean what they meant in version 0.1.0.
+        table: The tables. If they have the key ``format``, as stored ones do, missing
+            fields take the defaults of version 0.1.0.
         where: The file's name, for messages.
 
     Returns:
         The experiment with every default filled in.
 
     Raises:
-        ConfigError: With all errors, at most 20.
+        ConfigError: If the tables are invalid; the message lists up to 20 errors.
     """
     if "format" in table:
         table = _as_meant(table, where)
@@ -120,7 +112,7 @@ def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
         table = {**table, "training": {"converge": True, **table.get("training", {})}}
     if isinstance(table.get("training"), dict) and "converge" in table["training"]:
         table = _converging(table, where)
-    # Sections that are left out are read as well, so that all defaults are filled in.
+    # Omitted sections are read too, so that all defaults are filled in.
     table = {
         "topology": {"use": "ring", "n": 8},
         "data": {},
@@ -166,7 +158,7 @@ def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
 
 
 def to_config(experiment: Experiment) -> dict[str, Any]:
-    """Return an experiment as plain tables that ``read_experiment`` takes again."""
+    """Serialize an experiment to plain tables; the inverse of ``read_experiment``."""
     tables = to_tables(
         experiment,
         _REGISTRIES.values(),
@@ -177,14 +169,14 @@ def to_config(experiment: Experiment) -> dict[str, Any]:
 
 
 def _head_as_usual(table: Mapping[str, Any]) -> bool:
-    """Tell whether a head has the default trainer; its rates differ from others'."""
+    """Return whether the model is a head with the default trainer."""
     model, training = table.get("model"), table.get("training", {})
     usual = isinstance(training, dict) and "trainer" not in training
     return usual and isinstance(model, dict) and model.get("use") in _HEADS
 
 
 def _converging(table: Mapping[str, Any], where: str) -> dict[str, Any]:
-    """Return tables with what ``training.converge`` stands for; other keys win."""
+    """Expand ``training.converge`` into settings; explicit keys take precedence."""
     given = dict(table["training"])
     asked = given.pop("converge")
     if not isinstance(asked, bool):
@@ -202,7 +194,7 @@ def _converging(table: Mapping[str, Any], where: str) -> dict[str, Any]:
     chosen = to_tables(config, _REGISTRIES.values())
     own = given.get("local", {})
     local = chosen["local"]
-    # What was chosen for one optimizer or schedule does not hold for another.
+    # Defaults chosen for one optimizer or schedule do not apply to another.
     for key, replaced in (
         ("epochs", "steps"),
         ("optimizer", "momentum"),
@@ -216,31 +208,31 @@ def _converging(table: Mapping[str, Any], where: str) -> dict[str, Any]:
 
 
 def _with_few_rows(experiment: Experiment) -> Experiment:
-    """Return a stand-in with the same shapes and bounds, for the large data sets."""
+    """Return a small proxy of a large dataset with the same shapes and bounds."""
     source = experiment.data
     if source.use not in ("mnist", "cifar10"):
         return experiment
     features = source.features
     if features is not None and experiment.model.use in _HEADS:
-        # Any samples of norm 1 give its learning rates.
+        # Any samples of norm 1 give the same learning rates.
         features = type(features)(use="random", width=8)
     elif features is not None:
         return experiment
     fields = dict(source.fields)
-    if source.use == "cifar10":  # mnist is read whole
+    if source.use == "cifar10":  # mnist is always read completely
         fields |= {"rows": 64, "test_rows": 64}
     few = DataSection(use=source.use, fields=fields, features=features)
     return Experiment(data=few, model=experiment.model)
 
 
 def _as_meant(table: Mapping[str, Any], where: str) -> dict[str, Any]:
-    """Return stored tables with the fields that meant something else without a word."""
+    """Fill stored tables with the implicit defaults of the version that wrote them."""
     found = {key: value for key, value in table.items() if key != "format"}
     if table["format"] != FORMAT:
         raise ConfigError(
             f"{where or 'experiment'}: format must be {FORMAT}, got "
             f"{validate.show(table['format'])}; read it with the version that wrote "
-            "it, or leave format out of a file of your own"
+            "it, or omit format in a file that you wrote"
         )
     topology, data = found.get("topology"), found.get("data")
     if isinstance(topology, dict) and _is_graph(topology.get("use")):
@@ -254,7 +246,7 @@ def _as_meant(table: Mapping[str, Any], where: str) -> dict[str, Any]:
 
 
 def _is_graph(name: object) -> bool:
-    """Tell whether a topology's name is that of a pinned graph or a graph file."""
+    """Return whether a topology name refers to a pinned graph or a graph file."""
     if not isinstance(name, str) or name in topologies:
         return False
     ending = Path(name).suffix.lower()
@@ -262,7 +254,7 @@ def _is_graph(name: object) -> bool:
 
 
 def _entries(value: Any) -> Mapping[str, Any]:
-    """Return what a file says of a dataclass, but for the name of a registered one."""
+    """Return the serialized fields of a dataclass, without its registered name."""
     if isinstance(value, ForgetRequest):
         kept = _without_none(stored_fields(RequestForm.of(value)))
         if value.fraction is None:
@@ -282,7 +274,7 @@ def _entries(value: Any) -> Mapping[str, Any]:
 
 
 def _options(registry: Registry[Any], section: Section) -> Mapping[str, Any]:
-    """Return the arguments of a section's entry, as they are stored."""
+    """Return a section's arguments in their stored form."""
     if section.use in registry:
         kind = f"{registry.kind} {section.use}"
         return stored_options(kind, registry.get(section.use), section.fields)

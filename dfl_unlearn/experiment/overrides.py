@@ -1,4 +1,4 @@
-"""Changing one entry of the tables of an experiment, as ``a.b.0=value`` asks."""
+"""Overrides of the form ``a.b.0=value`` on the tables of an experiment."""
 
 import re
 from collections.abc import Sequence
@@ -14,15 +14,12 @@ _INDEX = re.compile(r"[0-9]{1,9}")
 
 
 def override(table: dict[str, Any], keys: Sequence[str], value: Any) -> None:
-    """Set one entry of nested tables; lists are indexed from 0.
+    """Set the entry at ``keys`` in nested tables, in place; lists are indexed from 0.
 
-    Args:
-        table: Is written to.
-        keys: The way to the entry; tables on it are made.
-        value: The entry.
+    Missing tables along the path are created.
 
     Raises:
-        ConfigError: If a key leads into a value, or an index is out of range.
+        ConfigError: If a key leads into a scalar, or an index is out of range.
     """
     at: Any = table
     path = validate.clean(".".join(keys))[:200]
@@ -30,8 +27,8 @@ def override(table: dict[str, Any], keys: Sequence[str], value: Any) -> None:
         last = depth == len(keys) - 1
         if isinstance(at, dict) and _INDEX.fullmatch(key) and key not in at:
             raise ConfigError(
-                f"{path}: must lead to an entry of a list at {key!r}, got no list "
-                "there; add the entry to the file first"
+                f"{path}: must index a list at {key!r}, got no list there; add the "
+                "entry to the file first"
             )
         if isinstance(at, list):
             if not _INDEX.fullmatch(key) or int(key) >= len(at):
@@ -39,7 +36,8 @@ def override(table: dict[str, Any], keys: Sequence[str], value: Any) -> None:
                 if not _INDEX.fullmatch(key):
                     first = ".".join((*keys[:depth], "0", *keys[depth:]))
                     remedy = (
-                        f"entries have numbers, as in {validate.clean(first)[:200]}"
+                        "list entries are numbered, as in "
+                        f"{validate.clean(first)[:200]}"
                     )
                 raise ConfigError(
                     f"{path}: must be an index below {len(at)} at "
@@ -56,7 +54,7 @@ def override(table: dict[str, Any], keys: Sequence[str], value: Any) -> None:
         if not last:
             at = at.setdefault(index, {}) if isinstance(at, dict) else at[index]
         elif index == "use" and at.get("use") not in (None, value):
-            # Fields of the former entry would be unknown keys of the new one.
+            # The old entry's fields would be unknown keys of the new one.
             sized = isinstance(value, str) and value in topologies
             shared = {"seed", "partition", "features"} | ({"n"} if sized else set())
             kept = {k: v for k, v in at.items() if k in shared}

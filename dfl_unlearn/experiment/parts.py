@@ -1,4 +1,4 @@
-"""Network, data, model and requests of an experiment: built and checked."""
+"""Construction and validation of an experiment's topology, data, model and requests."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -33,16 +33,16 @@ def build_parts(
     max_graph_mb: int | None = None,
     occasion: str | None = None,
 ) -> tuple[Topology, PeerData, FlatModel]:
-    """Build network, data and model of an experiment; writes nothing.
+    """Build an experiment's topology, data and model, without writing anything.
 
     Args:
-        experiment: What to build.
-        max_graph_mb: Limit of a graph file's size in MB; None is 256.
-        occasion: Names a sweep's work, in which a network that was built last is
-            used again; see ``engine.sharing.key``.
+        experiment: The experiment.
+        max_graph_mb: Size limit of a graph file in MB; None means 256.
+        occasion: Id of a sweep's execution, within which the most recently built
+            topology is reused; see ``engine.sharing.key``.
 
     Returns:
-        The three.
+        The topology, data and model.
     """
     topology = _network(experiment.topology, max_graph_mb, occasion)
     check_network(on_network(experiment.training, topology), topology)
@@ -78,14 +78,7 @@ def build_parts(
 def check_requests(
     experiment: Experiment, topology: Topology, data: PeerData, model: FlatModel
 ) -> None:
-    """Refuse requests and protocols that cannot work, whatever training gives.
-
-    Args:
-        experiment: What is asked for.
-        topology: Its network.
-        data: Its data.
-        model: Its model.
-    """
+    """Reject requests and protocols that would fail whatever the training result."""
     for request in resolved_requests(experiment, data, topology.labels):
         for protocol in experiment.unlearning:
             check_before_training(
@@ -102,7 +95,7 @@ def check_requests(
 def resolved_requests(
     experiment: Experiment, data: PeerData, labels: Sequence[str] = ()
 ) -> list[ForgetRequest]:
-    """Return the requests of an experiment with ids, numbers of peers and rows."""
+    """Return an experiment's requests with ids, peer indices and samples resolved."""
     return [
         replace(r, request_id=r.request_id or f"r{k}").numbered(labels).resolve(data)
         for k, r in enumerate(experiment.forget)
@@ -121,7 +114,7 @@ def _network(
         options["max_bytes"] = max_graph_mb * 2**20
     with _naming(topology=(*section.fields, "mixing")):
         topology = load_topology(section.use, mixing=section.mixing, **options)
-    # A user's family or rule may give another network at every call.
+    # A custom family or mixing rule may return a different graph on every call.
     if occasion is not None and ADDED_NAMES.isdisjoint((section.use, section.mixing)):
         _last_network[key] = topology
     return topology
@@ -129,7 +122,7 @@ def _network(
 
 @contextmanager
 def _naming(**sections: tuple[str, ...]) -> Iterator[None]:
-    """Put the key path before the message about an argument that a section gave."""
+    """Prefix argument errors with the key path of the section that caused them."""
     try:
         yield
     except (InvalidArgumentError, InvalidTypeError) as error:

@@ -1,4 +1,4 @@
-"""An experiment carried out in its run folder, or resumed there."""
+"""Execution and resumption of an experiment in its run folder."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -49,23 +49,23 @@ def run_experiment(
     also: "Iterable[Example]" = (),
     index: TrainingIndex | None = None,
 ) -> tuple[TrainedRun, list[Outcome], list[ResultsTable]]:
-    """Train, forget, evaluate and report; everything lands in one run folder.
+    """Train, unlearn, evaluate and report, storing everything in one run folder.
 
-    Network, data, model and requests are built and checked first; only then is the
-    folder made. Every protocol is a trial on the trained run and shares one retrained
-    reference per request. A protocol that refuses does not end the others; where it
-    was killed, ``resume_experiment`` goes on.
+    Topology, data, model and requests are built and checked before the folder is
+    created. Every protocol is an independent trial on the trained run, and all share
+    one retrained reference per request. A protocol that rejects a request does not stop
+    the others. After a kill, continue with ``resume_experiment``.
 
     Args:
-        experiment: What to do.
-        runs: The folder that holds run folders; None is ``DFL_UNLEARN_RUNS`` or
+        experiment: The experiment.
+        runs: The parent directory of run folders; None means ``DFL_UNLEARN_RUNS`` or
             ``runs``.
-        tell: Called with one line before each part of the work.
-        refusals: Takes what was refused; with None the first refusal is raised when
-            all else is done and written.
-        max_graph_mb: Limit of a graph file's size in MB; None is 256.
-        also: Further runs for the page; see ``write_report``.
-        index: For a case of a sweep: names other cases whose training it may share.
+        tell: Called with a progress message before each stage.
+        refusals: Collects rejected requests. If None, the first rejection is raised
+            after everything else has been completed and written.
+        max_graph_mb: Size limit of a graph file in MB; None means 256.
+        also: Further runs for the HTML report; see ``write_report``.
+        index: For a sweep case, the index of other cases whose training it may reuse.
 
     Returns:
         The run, the outcomes, and one table of metrics per outcome.
@@ -93,15 +93,16 @@ def resume_experiment(
     max_graph_mb: int | None = None,
     index: TrainingIndex | None = None,
 ) -> tuple[TrainedRun, list[Outcome], list[ResultsTable]]:
-    """Resume an experiment that was interrupted, wherever that was.
+    """Resume an experiment that was interrupted at any point.
 
-    Training goes on from its newest checkpoint, an attempt where it was charged or
-    released; what is complete is read. The results are those of an experiment that was
-    never interrupted, and no row is written twice.
+    Training resumes from its newest checkpoint and an attempt from its last ledger
+    entry or release; completed parts are loaded. The results equal those of an
+    uninterrupted experiment, and no result row is written twice.
 
     Args:
         folder: The run folder of ``run_experiment``.
-        execution: What changes speed and display only; None is what the folder says.
+        execution: Settings that affect only speed and display; None uses the stored
+            ones.
         tell: As in ``run_experiment``.
         refusals: As in ``run_experiment``.
         max_graph_mb: As in ``run_experiment``.
@@ -112,20 +113,21 @@ def resume_experiment(
 
     Raises:
         InputFileError: If the folder has no experiment.
-        RefusedError: If a request was committed since: the trained run is gone.
+        RefusedError: If a request has been committed since, which replaced the trained
+            run.
     """
     run_folder = RunFolder(folder)
     if not run_folder.path("config.json").is_file():
         raise InputFileError(
-            f"{run_folder.root}: must be the folder of an experiment, got none of its "
-            "config.json; a run of simulate(folder=...) goes on with resume, one that "
-            "was killed before it began is run again"
+            f"{run_folder.root}: must be the folder of an experiment, got no "
+            "config.json; continue a run of simulate(folder=...) with resume, and "
+            "restart an experiment that was killed before it began"
         )
     experiment = read_stored(run_folder.read_json("config.json"), "config.json")
     if execution is not None:
         experiment = replace(experiment, execution=execution)
     if run_folder.path("manifest.json").is_file():
-        parts = read_parts(run_folder.root)  # a file may have changed since
+        parts = read_parts(run_folder.root)  # the input files may have changed since
     else:
         parts = build_parts(experiment, max_graph_mb=max_graph_mb)
     with run_folder.locked():
@@ -134,14 +136,11 @@ def resume_experiment(
 
 
 def unfinished_experiment(folder: str | Path) -> Experiment | None:
-    """Return the experiment of a run folder, as far as it can be resumed.
-
-    Args:
-        folder: The run folder.
+    """Return the experiment of a run folder, if it can be resumed.
 
     Returns:
-        What its ``config.json`` says; None where it asks for training only, or where
-        a request was committed since, so that the trained run is gone.
+        The experiment of its ``config.json``. None if that only trains, or if the
+        trained run has since been replaced by a committed request or extended.
     """
     run_folder = RunFolder(folder)
     experiment = read_stored(run_folder.read_json("config.json"), "config.json")
@@ -155,14 +154,7 @@ def unfinished_experiment(folder: str | Path) -> Experiment | None:
 
 
 def observers_of(folder: str | Path) -> list[Callback]:
-    """Return the observers that the experiment of a run folder asks for.
-
-    Args:
-        folder: The run folder.
-
-    Returns:
-        Callbacks for ``simulate`` and ``resume``; none without a ``config.json``.
-    """
+    """Return the callbacks that a run folder's ``config.json``, if any, asks for."""
     run_folder = RunFolder(folder)
     if not run_folder.path("config.json").is_file():
         return []
@@ -179,12 +171,12 @@ def _carried_out(
     index: TrainingIndex | None,
     also: "Iterable[Example]" = (),
 ) -> tuple[TrainedRun, list[Outcome], list[ResultsTable]]:
-    """Do what is missing of an experiment in its folder."""
+    """Execute the stages of an experiment that its folder does not hold yet."""
     tell = tell if tell is not None else _silent
     execution = experiment.execution
     with kept_open(execution), large_allowed(execution.allow_large):
         train = partial(_trained, experiment, folder, parts, tell)
-        if index is None or experiment.report.tensorboard:  # which watches the rounds
+        if index is None or experiment.report.tensorboard:  # it must observe the rounds
             run = train()
         else:
             run = train_once(
@@ -192,7 +184,7 @@ def _carried_out(
             )
         if run.requests:
             raise RefusedError(
-                f"{folder.root}: must hold the trained run, got one that carries "
+                f"{folder.root}: must hold the trained run, got one with "
                 f"{run.requests} committed requests; unlearn on it, or run the "
                 "experiment again from its config.toml"
             )
@@ -207,7 +199,7 @@ def _carried_out(
         )
     tables = evaluate_each(outcomes, experiment.evaluation.metrics, tell=tell)
     if experiment.report.figures or experiment.report.html:
-        tell("drawing figures and the page")
+        tell("writing figures and the HTML report")
     write_results(
         folder, run, outcomes, tables, experiment.report, refusals=refused, also=also
     )
@@ -224,23 +216,23 @@ def _trained(
     parts: tuple[Topology, PeerData, FlatModel],
     tell: Callable[[str], None],
 ) -> TrainedRun:
-    """Train, go on training, or read the trained run."""
+    """Train, resume training, or load the trained run."""
     topology, data, model = parts
     callbacks = _observers(experiment, folder)
     if folder.path("manifest.json").is_file():
-        tell("resuming what is in the folder")
+        tell("resuming the run in the folder")
         return resume(folder.root, execution=experiment.execution, callbacks=callbacks)
     tell(
         f"training {topology.n} peers on {topology.name} with {data.name}, "
         f"{experiment.training.rounds} rounds"
     )
     if part := part_measured(len(data.test), data.n):
-        tell(f"so many peers are {part}")
+        tell(f"in a network of this size, peers are {part}")
     rows = experiment.training.evaluate_rows
     if rows and (part := part_measured(len(data.test), data.n, rows)):
-        tell(f"while they train, peers are {part}")
+        tell(f"during training, peers are {part}")
     elif few := describe_scoring(data, experiment.training).get(ESTIMATED):
-        tell(f"while they train, their scores are estimated from {few} test rows")
+        tell(f"during training, scores are estimated from {few} test samples")
     return simulate(
         topology,
         data,
@@ -259,4 +251,4 @@ def _observers(experiment: Experiment, folder: RunFolder) -> list[Callback]:
 
 
 def _silent(line: str) -> None:
-    """Say nothing."""
+    """Discard a progress message."""

@@ -1,1 +1,1 @@
-"""What training leaves behind: the notebook that protocols and plots read."""
+"""The training record, which protocols and plots read, and influence bounds on it."""

@@ -1,7 +1,7 @@
-r"""How far a peer's influence has travelled, from W and recorded scalars.
+r"""Influence of a peer's data, estimated from W and recorded gradient norms.
 
 Give peer u's data the weight :math:`\omega` and let :math:`S_i = \partial x_i /
-\partial \omega`. Two bounds on it need no gradients of others:
+\partial \omega`. Two measures of it need no gradients of others:
 
 * ``norm_bound`` propagates :math:`s_i \ge \|S_i\|` with the recorded norms of u's batch
   gradients. For convex losses (``docs/derivations.md`` D11)
@@ -13,15 +13,15 @@ Give peer u's data the weight :math:`\omega` and let :math:`S_i = \partial x_i /
 
   c is below 1 under the usual step conditions; above it the bound is valid but grows,
   and is flagged ``vacuous``.
-* ``mixing_power`` looks at the network alone: :math:`\frac1T \sum_{k=1}^T (W^k)_{iu}`.
+* ``mixing_power`` uses only the topology: :math:`\frac1T \sum_{k=1}^T (W^k)_{iu}`.
 
-Both are exactly 0 outside the light cone: where no message can have carried the data.
-The derivative itself (mode ``exact``) takes a replay of training:
+Both are exactly 0 outside the light cone, i.e. wherever no message can have carried the
+data. The derivative itself (mode ``exact``) needs a replay of training; see
 ``engine.tracing.influence.track_influence``.
 
-What the network alone says: ``first_contact`` (the light cone), ``influence_matrix``
-(whom every model comes from) and ``resolvent_weights`` (how a correction of the mean
-model is shared out).
+Three functions use only the topology: ``first_contact`` (the light cone),
+``influence_matrix`` (each peer's contribution to each model) and ``resolvent_weights``
+(how a correction of the mean model is distributed).
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -51,7 +51,7 @@ from dfl_unlearn.topology.graph import Topology, TopologySchedule
 InfluenceMode = Literal["exact", "norm_bound", "mixing_power", "leave_out"]
 Form = Literal["atc", "cta"]
 
-_SOURCES = 64  # whose bounds are carried on together: they fit a cache
+_SOURCES = 64  # sources propagated together, so that they fit the cache
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,17 +60,17 @@ class InfluenceTrace:
 
     Attributes:
         source: The peer whose data spread.
-        mode: ``exact`` (norms of the derivative :math:`S_i`, the parameters' units),
-            ``norm_bound`` (an upper bound of them), ``mixing_power`` (shares of a
-            walk; no training data needed) or ``leave_out`` (distances to the models of
-            a training without the data).
+        mode: ``exact`` (norms of the derivative :math:`S_i`, in the parameters' units),
+            ``norm_bound`` (an upper bound on them), ``mixing_power`` (visit frequencies
+            of a random walk; needs no training data) or ``leave_out`` (distances to the
+            models trained without the data).
         rounds: Rounds completed, shape ``(T',)``.
         norms: Influence on each peer, shape ``(T', N)``, float64, >= 0.
         hops: Hop distance of each peer from the source, shape ``(N,)``.
-        vacuous: Whether a peer's bound is too loose to say anything, shape ``(N,)``;
+        vacuous: Whether a peer's bound is too loose to be informative, shape ``(N,)``;
             never for ``exact``.
         vectors: The derivatives themselves, shape ``(T', N, P)`` float64, or None.
-        labels: The peers' names, for sentences; () calls them by their numbers.
+        labels: The peers' display names; if empty, their indices are used.
     """
 
     source: int
@@ -83,7 +83,7 @@ class InfluenceTrace:
     labels: tuple[str, ...] = ()
 
     def __repr__(self) -> str:
-        """Return whose influence it is, how it was measured, and its size."""
+        """Return the source, mode and size of the trace."""
         rounds, peers = self.norms.shape
         return (
             f"InfluenceTrace(of peer {self.source}, {self.mode}, {rounds} rounds, "
@@ -91,9 +91,9 @@ class InfluenceTrace:
         )
 
     def shares(self) -> NDArray[np.float64]:
-        """Return each peer's share of the influence, shape ``(T', N)``.
+        """Return each peer's fraction of the total influence, shape ``(T', N)``.
 
-        Rows sum to 1, or are 0 where nothing has happened yet.
+        Rows sum to 1, or are 0 in rounds without any influence yet.
         """
         total = self.norms.sum(axis=1, keepdims=True)
         shares: NDArray[np.float64] = np.zeros_like(self.norms)
@@ -127,12 +127,12 @@ class InfluenceTrace:
         return np.where(reached.any(axis=0), first, np.inf)
 
     def reach(self) -> Reach:
-        """Return by which rounds the influence had arrived at every peer.
+        """Return the rounds by which the influence had reached every peer.
 
         Returns:
-            The rounds ``everybody``, ``tenth`` and ``half``; printed, a sentence.
+            The rounds ``everybody``, ``tenth`` and ``half``, which print as a sentence.
         """
-        members = self.hops >= 0  # no way leads to a peer that has left
+        members = self.hops >= 0  # departed peers are unreachable
         touched = self.norms[:, members] > 0
         reached = touched.any(axis=0)
         everybody = tenth = half = None
@@ -155,7 +155,7 @@ class InfluenceTrace:
     def effective_spread(self) -> NDArray[np.float64]:
         """Return exp(entropy of the shares), shape ``(T',)``, in [1, N].
 
-        It is the number of peers among which the influence is spread; 0 before any.
+        This is the effective number of influenced peers; 0 before any influence.
         """
         shares = self.shares()
         logs = np.log(shares, out=np.zeros_like(shares), where=shares > 0)
@@ -181,14 +181,14 @@ def influence_trace(
     """Return how a peer's influence spread over the rounds of a run.
 
     Args:
-        record: What training left behind.
-        topology: The network.
+        record: The training record.
+        topology: The communication graph.
         source: The peer.
         mode: ``norm_bound`` or ``mixing_power``.
         gradient_norms: Norms of the forget set's part of the source's gradients, shape
-            ``(T,)``; None takes the whole peer's, as recorded.
-        mixing: What mixed in each round of a network that failed, as
-            ``engine.tracing.influence.mixing_of`` gives it; None is W.
+            ``(T,)``; None uses the recorded norms of all its data.
+        mixing: The effective mixing matrices of a run with faults, from
+            ``engine.tracing.influence.mixing_of``; None means W in every round.
 
     Returns:
         The trace of all rounds.
@@ -197,15 +197,15 @@ def influence_trace(
         UnknownPeerError: If ``source`` is not a peer.
         InvalidArgumentError: If ``gradient_norms`` has another shape.
         MissingRecordError: If the record lacks gradient norms.
-        UnsupportedRequestError: If the training iteration has no such bound, or the
-            network failed and ``mixing`` does not say how.
+        UnsupportedRequestError: If the training iteration has no such bound, or the run
+            had faults and ``mixing`` is missing.
     """
     validate.one_of(("norm_bound", "mixing_power"), mode=mode)
     _check_peer(topology, source)
     if record.dynamics.faulty and mixing is None:
         raise UnsupportedRequestError(
-            "mixing: must be given for a run whose network failed (W is not what mixed "
-            "in its rounds), got None; use engine.tracing.influence.track_influence"
+            "mixing: must be given for a run with faults (its rounds did not mix by "
+            "W), got None; use engine.tracing.influence.track_influence"
         )
     if mode == "mixing_power":
         return mixing_power(
@@ -240,17 +240,17 @@ def influence_trace(
 
 
 def influence_bounds(record: TrainingRecord, topology: Topology) -> NDArray[np.float64]:
-    """Return every peer's influence on every peer at the end of training, bounded.
+    """Bound every peer's influence on every peer at the end of training.
 
-    The last row of ``influence_trace(..., mode="norm_bound")`` of all sources at once.
+    This is the last row of ``influence_trace(..., mode="norm_bound")`` for all sources.
 
     Args:
-        record: What training left behind; the network did not fail.
-        topology: The network.
+        record: The training record of a run without faults.
+        topology: The communication graph.
 
     Returns:
-        Shape ``(N, N)``; entry (i, u) is how far peer u's data moved peer i at most,
-        per unit of its weight. Exactly 0 outside the light cone.
+        Shape ``(N, N)``; entry (i, u) bounds how far peer u's data moved peer i, per
+        unit of their weight. Exactly 0 outside the light cone.
 
     Raises:
         MissingRecordError: If the record lacks gradient norms.
@@ -260,7 +260,7 @@ def influence_bounds(record: TrainingRecord, topology: Topology) -> NDArray[np.f
     _refuse_unbounded(record.dynamics)
     if record.dynamics.faulty:
         raise UnsupportedRequestError(
-            "record: must be of a network that did not fail, got one that could; use "
+            "record: must come from a run without faults, got one with faults; use "
             "engine.tracing.influence.track_influence for one source"
         )
     if record.gradient_norms is None:
@@ -285,15 +285,10 @@ def _bounds(
     mixing: Mixing | None,
     grows: NDArray[np.bool_],
 ) -> Iterator[NDArray[np.float64]]:
-    """Carry the norm bounds of some sources through the rounds.
+    """Propagate the norm bounds of S sources through the rounds.
 
-    Args:
-        record: Gives the dynamics.
-        topology: The network.
-        sources: S peers.
-        gradient_norms: Theirs, shape ``(T, S)``.
-        mixing: What mixed in each round of a network that failed; None is W.
-        grows: Notes where a bound can grow without new data, shape ``(N,)``.
+    ``gradient_norms`` has shape ``(T, S)``. ``grows``, shape ``(N,)``, is set in place
+    wherever a bound can grow without new data.
 
     Yields:
         The bounds after each round, shape ``(N, S)``.
@@ -347,27 +342,27 @@ def mixing_power(
     mixing: Mixing | None = None,
     form: str = "atc",
 ) -> InfluenceTrace:
-    """Return the structure-only influence of a peer: the mean of W's powers.
+    """Return a peer's influence through the topology alone: the mean of W's powers.
 
     Args:
-        topology: The network.
+        topology: The communication graph.
         source: The peer.
-        rounds: How many powers, T.
-        mixing: What mixed in each round of a network that failed; None is W.
-        form: The training iteration. With ``cta`` a step leaves its peer one round
-            later, so the powers run from 0 to t - 1.
+        rounds: Number of powers, T.
+        mixing: The effective mixing matrices of a run with faults; None means W.
+        form: The training iteration. With ``cta`` a step is sent one round later, so
+            the powers run from 0 to t - 1.
 
     Returns:
         A trace whose row t is ``(1/t) sum_{k=1..t} W^k e_source``, or the same with
-        the products of what mixed in the rounds.
+        products of the rounds' effective mixing matrices.
 
     Raises:
         UnsupportedRequestError: If training was event-driven.
     """
     if form == "events":
         raise UnsupportedRequestError(
-            "form: must be that of common rounds, got 'events', which do not mix by W; "
-            "use influence(run, peer, mode='mixing_power')"
+            "form: must be synchronous, got 'events', which do not mix by W; use "
+            "influence(run, peer, mode='mixing_power')"
         )
     norms = np.zeros((rounds, topology.n))
     power = np.zeros(topology.n)
@@ -404,11 +399,11 @@ def first_contact(topology: Topology, source: int, form: str) -> NDArray[np.int6
     Before that round the influence is exactly 0 (the light cone).
 
     Args:
-        topology: The network.
+        topology: The communication graph.
         source: The peer.
-        form: ``cta`` takes one round to leave the peer, so hop distance + 1; ``atc``
-            and ``gradient_tracking`` send what was just learned, so at least 1 and
-            else the hop distance.
+        form: ``cta`` sends a step one round later, which gives the hop distance + 1;
+            ``atc`` and ``gradient_tracking`` send it in the same round, which gives the
+            hop distance, but at least 1.
 
     Returns:
         Rounds counted from 1, shape ``(N,)``.
@@ -419,20 +414,21 @@ def first_contact(topology: Topology, source: int, form: str) -> NDArray[np.int6
 
 
 def influence_matrix(topology: TopologySchedule, rounds: int) -> NDArray[np.float64]:
-    r"""Return where every peer's model comes from, by mixing alone.
+    r"""Return each peer's contribution to every model through mixing alone.
 
-    :math:`C = \frac1T \sum_{k=1}^{T} W_T \cdots W_k`, which is
-    :math:`\frac1T \sum_k W^k` on a network that does not change: what every peer holds
-    after T rounds of what each peer added, equally, in each of them. A symmetric W is
-    taken apart once, whatever T; otherwise T sparse products. The result is dense:
-    more than 2000 peers are refused (``influence_trace`` follows one source).
+    :math:`C = \frac1T \sum_{k=1}^{T} W_T \cdots W_k`, which is :math:`\frac1T \sum_k
+    W^k` on a static topology. It is the fraction of each peer's updates that every peer
+    holds after T rounds, if all updates are equal. A symmetric W needs one
+    eigendecomposition for any T; otherwise T sparse products are used. The result is
+    dense, so more than 2000 peers are rejected (``influence_trace`` follows one
+    source).
 
     Args:
-        topology: A network, or a schedule of networks.
+        topology: A topology, or a schedule of topologies.
         rounds: T >= 1.
 
     Returns:
-        Shape ``(N, N)``; row i says whose additions peer i holds and sums to 1 (for
+        Shape ``(N, N)``; row i gives the origin of peer i's updates and sums to 1 (for
         row-stochastic W). Exactly 0 outside the light cone.
 
     Example:
@@ -456,7 +452,7 @@ def influence_matrix(topology: TopologySchedule, rounds: int) -> NDArray[np.floa
                 values * (1 - values**rounds) / np.where(near, 1.0, gap) / rounds,
             )
             matrix: NDArray[np.float64] = (basis * series) @ basis.T
-            if rounds < n - 1:  # farther apart no two peers can be
+            if rounds < n - 1:  # n - 1 bounds the diameter
                 apart = shortest_path(topology.weights, unweighted=True)
                 matrix[apart > rounds] = 0.0
             return np.maximum(matrix, 0.0)
@@ -474,10 +470,10 @@ def resolvent_weights(
     curvature: float,
     form: Form = "cta",
 ) -> NDArray[np.float64]:
-    r"""Return how much of a mean-model correction each peer is due.
+    r"""Return each peer's multiple of a correction of the mean model.
 
-    D-SGD with the uniform curvature h answers a small change of the source's gradient
-    by the multiples (``docs/derivations.md`` D12)
+    Under uniform curvature h, D-SGD responds to a small change of the source's gradient
+    with the multiples (``docs/derivations.md`` D12)
 
     - cta: :math:`a = N\eta h\,(I - W + \eta h I)^{-1} e_u`,
     - atc: :math:`a = N\eta h\,(I - (1 - \eta h) W)^{-1} W e_u`
@@ -485,7 +481,7 @@ def resolvent_weights(
     of the change of the mean; for :math:`\eta h \ll 1 - \rho` all tend to 1.
 
     Args:
-        topology: The network; doubly stochastic weights.
+        topology: The communication graph, with a doubly stochastic mixing matrix.
         source: The peer u whose gradient changes.
         learning_rate: Step size, above 0.
         curvature: h, above 0, e.g. the mean of the Hessian's diagonal;
@@ -538,7 +534,7 @@ def best_trace(
     *,
     mixing: Mixing | None = None,
 ) -> InfluenceTrace:
-    """Return the norm bound where it says something, else the mixing power."""
+    """Return the norm bound unless it is vacuous, and otherwise the mixing power."""
     try:
         trace = influence_trace(record, topology, source, "norm_bound", mixing=mixing)
     except (UnsupportedRequestError, MissingRecordError):
@@ -563,19 +559,19 @@ def _check_peer(topology: Topology, source: int) -> None:
 def _refuse_unbounded(dynamics: Dynamics, mixing: Mixing | None = None) -> None:
     reasons: Mapping[str, bool] = {
         f"it was trained with {dynamics.uncovered}": bool(dynamics.uncovered),
-        "its network changed, which track_influence follows": dynamics.changing
+        "its topology changed, which track_influence supports": dynamics.changing
         and mixing is None,
         "the loss is not convex with a known smoothness": not dynamics.convex
         or dynamics.smoothness is None,
-        "momentum carries influence in its own state": dynamics.momentum > 0,
+        "momentum carries influence in the optimizer state": dynamics.momentum > 0,
         f"{dynamics.optimizer} carries influence in its own state": dynamics.optimizer
         != "sgd",
-        "a gradient tracker carries influence in its own state": dynamics.form
+        "gradient tracking carries influence in the tracker": dynamics.form
         == "gradient_tracking",
     }
     for reason, applies in reasons.items():
         if applies:
             raise UnsupportedRequestError(
-                f"mode: must be 'mixing_power' for this run, got 'norm_bound'; {reason}"
-                "; 'leave_out' measures any run"
+                "mode: must be 'mixing_power' for this run, got 'norm_bound'; "
+                f"{reason}; 'leave_out' supports any run"
             )

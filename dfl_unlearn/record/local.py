@@ -1,4 +1,4 @@
-"""What training one model left behind, for methods that rewind or go on."""
+"""Training history of one model, for methods that rewind or continue training."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -12,22 +12,24 @@ from dfl_unlearn._base.assumption import Assumption
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class LocalHistory:
-    """What one model's training left.
+    """The training history of one model.
 
     Attributes:
         optimizer: ``sgd``, or an optimizer of ``torch.optim`` in lower case.
-        learning_rate: Step size of the first step.
-        lr_schedule: ``constant``, or in words how the step size changed; ``rates`` has
-            it step by step.
+        learning_rate: Learning rate of the first step.
+        lr_schedule: ``constant``, or a description of the schedule; ``rates`` has its
+            values.
         momentum: Heavy-ball momentum.
-        weight_decay: Added times the parameters to each gradient.
+        weight_decay: Factor on the parameters that is added to each gradient.
         clip_norm: Bound on every sample's gradient, or None.
-        batch_size: Rows per step; None is the full batch.
+        batch_size: Samples per step; None means the full batch.
         steps: T, optimizer steps (not epochs).
         steps_per_round: Steps between two rounds of mixing.
         rates: Learning rate of every step, shape ``(T,)``.
-        samples: n, rows that training began with; earlier requests included.
-        checkpoints: Step t -> parameters after t steps, ``(P,)``; 0 is the start.
+        samples: n, the number of samples at the start of training, including those
+            forgotten by earlier requests.
+        checkpoints: Step t -> parameters after t steps, ``(P,)``; 0 is the
+            initialization.
         loss_name: The model's loss.
         start_norm: Norm of the initial parameters, which are drawn from a public key;
             None where they are not known.
@@ -37,9 +39,10 @@ class LocalHistory:
         strong_convexity: mu >= 0 of the objective, or None where it is not convex.
         gossip: Whether the trajectory was mixed with neighbours'.
         private: Whether training added noise to its steps.
-        uncovered: What else training had that these fields do not describe, in words.
-        batch_rows: Step -> places (``0 .. n-1``, forgotten ones included) of the rows
-            that it took, as training drew them.
+        uncovered: Description of any features of training that these fields do not
+            cover.
+        batch_rows: Step -> indices (``0 .. n-1``, including forgotten samples) of the
+            batch that training drew.
     """
 
     optimizer: str = "sgd"

@@ -1,4 +1,4 @@
-"""Which parts of a training run to keep, and how often."""
+"""Selection of what the training record stores, and how often."""
 
 from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
@@ -15,20 +15,27 @@ _MOST_CHECKPOINTS = 8
 
 @dataclass(frozen=True, kw_only=True)
 class RecordPlan:
-    """What training writes down besides the final state.
+    """Selects what training records besides the final state.
 
-    Batches are never kept: the keyed draws give them again.
+    Batches are never stored, since the keyed random streams reproduce them.
 
     Attributes:
         parts: Any of ``initial_state``, ``checkpoints`` (the state after some rounds),
             ``gradient_norms`` (one number per round and peer, for influence),
-            ``training_residual`` (how far the last mean model is from a minimizer) and
+            ``training_residual`` (how far the final mean model is from a minimizer) and
             ``curvature`` (the statistics of ``one-shot-newton``). The default is all
-            but the last, which ``ridge-head`` always keeps.
-        every: Rounds between checkpoints; ``"auto"`` spreads at most eight of them
-            evenly, fewer if they would not fit the budget.
-        memory_budget: Bytes that checkpoints may take in memory; the peers' own
-            Hessians of ``curvature`` may take as much again.
+            but the last, which ``ridge-head`` always records.
+        every: Rounds between checkpoints; ``"auto"`` spaces at most eight evenly, fewer
+            if they would exceed the memory budget.
+        memory_budget: Maximum bytes of checkpoints in memory. The per-peer Hessians of
+            ``curvature`` may use the same amount again.
+
+    Example:
+        >>> from dfl_unlearn import RecordPlan, SimulationConfig
+        >>> plan = RecordPlan(parts=frozenset({"checkpoints"}), every=25)
+        >>> config = SimulationConfig(rounds=100, record=plan)
+        >>> plan.checkpoint_rounds(config.rounds, state_bytes=1000)
+        (25, 50, 75)
     """
 
     parts: frozenset[RecordPart] = field(
@@ -48,10 +55,11 @@ class RecordPlan:
 
     @classmethod
     def for_protocols(cls, *protocols: Any) -> "RecordPlan":
-        """Return the smallest plan that serves the given protocols.
+        """Return the smallest plan that supports the given protocols.
 
         Args:
-            *protocols: Protocol classes or instances; their ``needs`` are united.
+            *protocols: Protocol classes or instances; the union of their ``needs`` is
+                used.
 
         Returns:
             The plan.
@@ -59,23 +67,23 @@ class RecordPlan:
         needs: frozenset[RecordPart] = frozenset()
         for protocol in protocols:
             found: Any = getattr(protocol, "needs", frozenset())
-            # Of a class whose fields decide: what its defaults need.
+            # If needs depends on the fields, a class stands for its default instance.
             needs |= protocol().needs if isinstance(found, property) else found
         return cls(parts=needs)
 
     def checkpoint_rounds(self, rounds: int, state_bytes: int) -> tuple[int, ...]:
-        """Return after which rounds the state is kept.
+        """Return the rounds after which the state is recorded.
 
         Args:
-            rounds: Length of the run.
+            rounds: Number of rounds of the run.
             state_bytes: Size of one state.
 
         Returns:
-            Ascending round numbers in ``1 .. rounds``; the last round is not among
-            them, since the final state is kept anyway.
+            Ascending round numbers in ``1 .. rounds``, without the last round, since
+            the final state is always stored.
 
         Raises:
-            InvalidArgumentError: If a given cadence does not fit the budget.
+            InvalidArgumentError: If ``every`` would exceed the memory budget.
         """
         if "checkpoints" not in self.parts:
             return ()

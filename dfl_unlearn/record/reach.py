@@ -1,4 +1,4 @@
-"""When a peer's influence has arrived everywhere, in three numbers and a sentence."""
+"""Summary of when a peer's influence reached all other peers."""
 
 from dataclasses import dataclass
 
@@ -8,25 +8,32 @@ MEASURED = {
     "mixing_power": " (estimated from the mixing weights)",
     "leave_out": " (measured by training without it)",
 }
-"""What follows a statement about influence, by the mode of its trace."""
+"""Trace mode -> the qualifier appended to a statement about influence."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Reach:
-    """The rounds by which a peer's influence had arrived at every peer.
+    """The rounds by which a peer's influence had reached every peer.
 
-    An even share is 1/N of the influence on all N peers. A round is None where
+    A uniform share is 1/N of the total influence on all N peers. A round is None if
     training ended first.
 
     Attributes:
         who: The source, e.g. ``"peer 7"``.
-        everybody: By this round every peer had held some of the influence.
-        tenth: By this round every peer had held a tenth of an even share.
-        half: By this round every peer had held half of an even share.
-        reached: How many peers held some of it in any round.
+        everybody: Round by which every peer had had nonzero influence.
+        tenth: Round by which every peer had held 10 % of a uniform share.
+        half: Round by which every peer had held 50 % of a uniform share.
+        reached: Number of peers with nonzero influence in any round.
         peers: N.
-        rounds: The last round that was looked at.
+        rounds: The last round of the trace.
         mode: How the influence was measured, as in ``InfluenceTrace``.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, influence, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> reach = influence(simulate("ring", data, "logistic", rounds=2), 0).reach()
+        >>> reach.reached, reach.everybody
+        (4, 2)
     """
 
     who: str
@@ -39,15 +46,17 @@ class Reach:
     mode: str
 
     def __str__(self) -> str:
-        """Return the rounds as a sentence, which says if they are estimates."""
+        """Return the rounds as a sentence that marks estimates as such."""
         return f"{self.who} has reached {self._whom()}{MEASURED[self.mode]}"
 
     def _whom(self) -> str:
-        end = f"by round {self.rounds}, the last"
+        end = f"by the last round ({self.rounds})"
         if self.everybody is None:
             return f"{self.reached} of {self.peers} peers {end}"
-        first = f"everybody after round {self.everybody}"
+        first = f"all peers by round {self.everybody}"
         if self.tenth is None:
-            return f"{first}, but not with a tenth of an even share {end}"
-        half = f"but not half {end}" if self.half is None else f"half after {self.half}"
-        return f"{first}, with a tenth of an even share after {self.tenth}, {half}"
+            return f"{first}, but not with 10 % of a uniform share {end}"
+        half = (
+            f"but not 50 % {end}" if self.half is None else f"50 % by round {self.half}"
+        )
+        return f"{first}, with 10 % of a uniform share by round {self.tenth}, {half}"

@@ -1,4 +1,4 @@
-"""What mixed in a round of a network that failed, for recursions over the rounds."""
+"""Effective mixing matrices of rounds with faults, for recursions over the rounds."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import csr_array
 
-# Rounds of rows that can matter; engine.failures.plan allows 64 rounds of age.
+# Number of rounds to buffer; engine.failures.plan allows a delay of up to 64 rounds.
 _OLDEST = 65
 
 
@@ -16,9 +16,9 @@ class RoundWeights:
     """The effective weights of one round.
 
     Attributes:
-        by_age: Weights on rows that are 0, 1, .. rounds old, shape ``(N, N)`` each; all
-            together the rows sum to 1.
-        works: Who did its local work, shape ``(N,)``.
+        by_age: Weights on models that are 0, 1, ... rounds old, shape ``(N, N)`` each;
+            their sum is row-stochastic.
+        works: Mask of the peers that took local steps, shape ``(N,)``.
     """
 
     by_age: tuple[csr_array, ...]
@@ -26,26 +26,18 @@ class RoundWeights:
 
 
 Mixing = Callable[[int], RoundWeights]
-"""Round of training, from 0 -> what mixed in it."""
+"""Training round, counted from 0 -> its effective weights."""
 
 
 class Inboxes:
-    """Mixes one row per peer, with what was sent in earlier rounds."""
+    """Mixes one row per peer, buffering earlier rounds for delayed messages."""
 
     def __init__(self) -> None:
-        """Start with nothing sent."""
+        """Start with empty buffers."""
         self._sent: list[NDArray[np.float64]] = []
 
     def mix(self, now: RoundWeights, sent: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Return what arrives.
-
-        Args:
-            now: The round.
-            sent: What every peer sends in it, shape ``(N,)`` or ``(N, K)``.
-
-        Returns:
-            The sums by weight, in the same shape.
-        """
+        """Buffer ``sent``, ``(N,)`` or ``(N, K)``, and return the weighted sums."""
         self._sent = [sent, *self._sent][:_OLDEST]
         total: NDArray[np.float64] = np.zeros_like(sent)
         for weights, rows in zip(now.by_age, self._sent, strict=False):

@@ -1,4 +1,4 @@
-"""The notebook of one training run: states, step sizes, gradient norms, dynamics."""
+"""The training record: states, learning rates, gradient norms and dynamics."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -13,26 +13,28 @@ from dfl_unlearn.record.plan import RecordPlan
 
 @dataclass(frozen=True, kw_only=True)
 class Dynamics:
-    """What the influence recursions need to know of the training iteration.
+    """The properties of the training iteration that influence bounds need.
 
     Attributes:
-        form: ``atc`` (adapt, then combine), ``cta`` (combine the old rows, then add
-            the local change), ``gradient_tracking``, or what another trainer calls it.
+        form: ``atc`` (adapt, then combine), ``cta`` (combine the old models, then add
+            the local update), ``gradient_tracking``, or another trainer's name for its
+            form.
         local_steps: Gradient steps per round and peer, shape ``(N,)``.
         scale: Factor on each peer's objective, shape ``(N,)``; 0 for a peer that only
             relays.
-        decay: The model's l2, a part of each objective: ``scale`` applies to it.
-        weight_decay: Decay of the optimizer, which no ``scale`` applies to.
+        decay: The model's l2, which is part of each objective, so ``scale`` applies to
+            it.
+        weight_decay: The optimizer's weight decay, to which ``scale`` does not apply.
         momentum: Momentum of the local steps; 0 for plain descent.
-        optimizer: ``sgd``, or what else took the local steps.
+        optimizer: Name of the local optimizer, e.g. ``sgd``.
         convex: Whether the data term is convex by the model's registered type.
-        smoothness: Bound on the largest eigenvalue of a batch Hessian, l2 included
-            and weight decay not, or None where no bound is known.
+        smoothness: Bound on the largest eigenvalue of a batch Hessian, including l2 but
+            not weight decay; None if no bound is known.
         clip_norm: Per-sample clipping norm, or None.
-        faulty: Whether the network could fail, so that a round did not mix by W.
-        changing: Whether every round had a network of its own.
-        uncovered: What else the run was trained with that these fields do not describe,
-            in words. No bound follows such a run.
+        faulty: Whether faults were possible, so that a round may not have mixed by W.
+        changing: Whether the topology was time-varying.
+        uncovered: Description of any features of training that these fields do not
+            cover. No bound applies to such a run.
     """
 
     form: str
@@ -52,20 +54,20 @@ class Dynamics:
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingRecord:
-    """What one training run left behind.
+    """Everything recorded during one training run.
 
     Attributes:
-        plan: What was to be kept.
+        plan: What was to be recorded.
         dynamics: The training iteration.
         step_sizes: Learning rate of each round, shape ``(T,)``, float64.
         initial: State before round 1, shape ``(N, P)``, or None.
         checkpoints: Round number -> state **after** that many rounds, ``(N, P)``.
-        gradient_norms: Per round and peer the sum over local steps of the norm of the
-            batch gradient's data term, shape ``(T, N)``, float64, or None.
-        training_residual: Round number -> norm of the gradient of the network's
-            objective at the mean of all models after that many rounds. Measured at the
-            end of training, before any request, by two sums over all peers: everybody
-            knows that mean model from then on.
+        gradient_norms: Norm of the batch gradient's data term, summed over the local
+            steps of each round and peer; shape ``(T, N)``, float64, or None.
+        training_residual: Round number -> gradient norm of the global objective at the
+            mean of all models after that many rounds. It is measured at the end of
+            training, before any request, by two all-reduces, so every peer knows that
+            mean model from then on.
     """
 
     plan: RecordPlan
@@ -77,7 +79,7 @@ class TrainingRecord:
     training_residual: Mapping[int, float] = field(default_factory=dict)
 
     def __repr__(self) -> str:
-        """Return the number of rounds and what was kept of them."""
+        """Return the number of rounds and the recorded parts."""
         parts = ", ".join(sorted(self.plan.parts)) or "nothing"
         return f"TrainingRecord({self.rounds} rounds: {parts})"
 

@@ -1,1 +1,1 @@
-"""Run folders and tables: arrays, JSON and rows on disk, nothing above that."""
+"""Low-level storage: run folders of arrays, JSON and text, and tables of metrics."""

@@ -1,4 +1,4 @@
-"""What a row of metric values says, and how it is checked."""
+"""Columns of a row of metric values, and their validation."""
 
 import math
 import numbers
@@ -27,21 +27,21 @@ COLUMNS = (
     "unit",
     "seed",
 )
-"""What every row says."""
+"""The required columns."""
 MORE_COLUMNS = ("name", "settings", "run")
-"""What a row may say besides, as text; "" where it does not.
+"""Optional string columns; "" if absent.
 
-``name`` is the peer's in a network with names of its own; ``settings`` are those of the
-protocol and ``run`` those of training and request, without the seed, as words
-``key=value``: rows that differ in them are no replicates.
+``name`` is the peer's name, if the topology has names. ``settings`` holds the
+protocol's settings and ``run`` those of training and request, without the seed, as
+``key=value`` words. Rows that differ in them are not replicates.
 """
 TEXT_COLUMNS = ("case", "world", "protocol", "request", "set", "metric", "unit")
 INTEGER_COLUMNS = ("round", "peer", "hop", "seed")
 NETWORK = -1
 """Value of ``peer`` and ``hop`` in a row about the whole network."""
 
-# A membership attack's registered name starts so; its value says nothing without the
-# value that a retrained network has under the same attack.
+# Name prefixes of membership inference attacks, whose values are meaningless without
+# the value of the retrained reference under the same attack.
 ATTACKS = ("mia-", "lira", "u-lira")
 
 _NAMES = frozenset(COLUMNS)
@@ -50,28 +50,25 @@ EXACT = tuple(
     str if c in TEXT_COLUMNS else int if c in INTEGER_COLUMNS else float
     for c in COLUMNS
 )
-"""The plain type of each of ``COLUMNS``."""
+"""The built-in type of each of ``COLUMNS``."""
 _cells = operator.itemgetter(*COLUMNS)
 _IN_ORDER = {
     (*COLUMNS, *more): (more, EXACT + (str,) * count)
     for count in range(len(MORE_COLUMNS) + 1)
     for more in combinations(MORE_COLUMNS, count)
 }
-"""By the keys of a row as ``checked`` returns it: further columns, all types."""
+"""Keys of a row that ``checked`` returned -> its optional columns and all types."""
 
 
 def checked(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a row with plain Python values, the empty ones of ``MORE_COLUMNS`` out.
-
-    Args:
-        row: All of ``COLUMNS``, any of ``MORE_COLUMNS``.
+    """Validate a row and convert its values to built-in types.
 
     Returns:
-        A new mapping.
+        A new mapping with ``COLUMNS`` and the non-empty ones of ``MORE_COLUMNS``.
 
     Raises:
-        InvalidArgumentError: If it has other columns, or an unknown world.
-        InvalidTypeError: If a value is of another kind.
+        InvalidArgumentError: If it has other columns, or an unknown ``world``.
+        InvalidTypeError: If a value has the wrong type.
     """
     further, kinds = _IN_ORDER.get(tuple(row), ((), None))
     if (

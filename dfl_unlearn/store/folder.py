@@ -1,8 +1,8 @@
-"""One run folder: plain files that one run owns.
+"""The run folder: a directory of plain files owned by one run.
 
-Every file is written whole or not at all; ``results.jsonl`` grows by whole lines with a
-checksum each. The folder knows arrays, JSON and text, nothing of runs or protocols.
-What lies where, and the rules: ``docs/run-folder.md``.
+Every file is written atomically; ``results.jsonl`` grows by complete lines, each with a
+checksum. This module handles arrays, JSON and text and knows nothing of runs or
+protocols. See ``docs/run-folder.md`` for the layout and its rules.
 """
 
 import os
@@ -50,13 +50,13 @@ _RESULTS = "results.jsonl"
 _DONE = "done.json"
 _LOCK = "lock"
 _MAX_NAME = 64
-# Rows that training makes by the hundred reach the disk together; the rest at once.
+# Frequent record types are synced in batches; all others immediately.
 _FREQUENT = frozenset({"round", "metric"})
 _SYNC_EVERY = 100
 
 
 def runs_root(argument: str | Path | None = None) -> Path:
-    """Return the folder that holds run folders.
+    """Return the parent directory of run folders.
 
     Args:
         argument: A folder given by the user, or None.
@@ -68,7 +68,7 @@ def runs_root(argument: str | Path | None = None) -> Path:
 
 
 class RunFolder:
-    """A folder that one run owns; every write stays inside it.
+    """A folder owned by one run; all writes are confined to it.
 
     Attributes:
         root: The folder, an absolute path without links.
@@ -83,7 +83,7 @@ class RunFolder:
         Raises:
             UnsafeFormatError: If the folder is a symbolic link.
             InputFileError: If it does not exist or is not a run folder.
-            StoreCorruptError: If it is a case of a sweep that a power failure cut off.
+            StoreCorruptError: If it is a sweep case left incomplete by a power failure.
         """
         path = Path(path)
         if path.is_symlink():
@@ -105,8 +105,9 @@ class RunFolder:
         self.root = path.resolve()
         if was_cut_off(self.root):
             raise StoreCorruptError(
-                f"{path}: must be on the disk, got a case whose machine went down, or "
-                "is still writing it; run its sweep again, which begins the case anew"
+                f"{path}: must be completely written to disk, got a case whose "
+                "machine crashed or is still writing it; run its sweep again, which "
+                "restarts the case"
             )
         self._lock: int | None = None
         self._guarded = True
@@ -117,19 +118,19 @@ class RunFolder:
 
     @classmethod
     def create(cls, root: str | Path | None, name: str) -> "RunFolder":
-        """Make a new run folder; an existing one is never touched.
+        """Create a new run folder; an existing one is never modified.
 
         Args:
-            root: The folder that holds run folders, or None for ``runs_root()``.
+            root: The parent directory, or None for ``runs_root()``.
             name: Its name, ``[A-Za-z0-9][A-Za-z0-9._-]{0,63}``; if it is taken,
                 ``-2``, ``-3`` and so on are appended.
 
         Returns:
-            The new folder, with nothing in it but its lock file.
+            The new folder, empty except for its lock file.
 
         Raises:
             ConfigError: If the name is not allowed.
-            UnsafeFormatError: If a symbolic link stands where the folder would go.
+            UnsafeFormatError: If its path is a symbolic link.
         """
         validate.identifier(error=ConfigError, name=name)
         base = runs_root(root)
@@ -156,14 +157,14 @@ class RunFolder:
 
     @property
     def name(self) -> str:
-        """The folder's own name."""
+        """The folder's name."""
         return self.root.name
 
     def path(self, rel: str) -> Path:
-        """Return the place of a file inside the folder.
+        """Return the absolute path of a file inside the folder.
 
         Args:
-            rel: Path with ``/`` between parts, below the folder.
+            rel: Relative path with ``/`` as separator.
 
         Returns:
             The absolute path; the file need not exist.
@@ -175,8 +176,8 @@ class RunFolder:
         parts = rel.split("/")
         if not {"", ".", ".."}.isdisjoint(parts) or rel != validate.clean(rel):
             raise InvalidArgumentError(
-                f"path: must lead to a place inside the run folder, got "
-                f"{validate.show(rel)}; use plain names with / between them"
+                f"path: must be inside the run folder, got {validate.show(rel)}; use "
+                "plain names separated by /"
             )
         place = str(self.root)
         for part in parts:
@@ -184,18 +185,18 @@ class RunFolder:
             if os.path.islink(place):
                 raise UnsafeFormatError(
                     f"{place}: must be a plain file or folder, got a symbolic link; "
-                    "links inside a run folder are refused, copy the file instead"
+                    "links inside a run folder are not allowed, copy the file instead"
                 )
         return self.root / rel
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Hold the folder for writing; the same object may hold it twice.
+        """Lock the folder for writing; reentrant for the same object.
 
-        Meanwhile what the package logs is also written to ``log.jsonl``.
+        While it is locked, the package's log is also written to ``log.jsonl``.
 
         Yields:
-            Nothing; the lock is released at the end, or by the system with the process.
+            Nothing; the lock is released on exit, or when the process dies.
 
         Raises:
             RunLockedError: If another process, or another object, holds it.
@@ -204,8 +205,8 @@ class RunFolder:
             self._lock = self._acquire()
             if self._lock is None:
                 raise RunLockedError(
-                    f"{self.root} is in use by {self._holder()}; if that process is "
-                    "gone, the lock is released by itself"
+                    f"{self.root} is in use by {self._holder()}; the lock is released "
+                    "automatically when that process ends"
                 )
             self._log = attach(self.path(LOG))
             if not self._guarded:
@@ -222,11 +223,11 @@ class RunFolder:
 
     @contextmanager
     def sharing_with(self, other: Path) -> Iterator[None]:
-        """Let tensors that are written meanwhile share the disk with another folder's.
+        """Deduplicate tensor files written in this block against another folder.
 
         Args:
-            other: A run folder. Where it has the same bytes in the same place, the new
-                file is a hard link to that one.
+            other: A run folder. If it has identical bytes at the same relative path,
+                the new file is a hard link to that one.
 
         Yields:
             Nothing.
@@ -237,20 +238,20 @@ class RunFolder:
         finally:
             self._twin = None
 
-    # --- whole files -----------------------------------------------------------
+    # --- atomic files ----------------------------------------------------------
 
     def write_bytes(
         self, rel: str, data: bytes | memoryview, *, private: bool = False
     ) -> Path:
-        """Write a file whole or not at all.
+        """Write a file atomically.
 
         Args:
-            rel: Place inside the folder; missing folders are made.
+            rel: Relative path; missing directories are created.
             data: The content.
             private: Whether only the owner may read it.
 
         Returns:
-            Where it was written.
+            The file's path.
         """
         place = self.path(rel)
         make_folder(place.parent)
@@ -261,7 +262,7 @@ class RunFolder:
         """Return a file's content.
 
         Args:
-            rel: Place inside the folder.
+            rel: Path relative to the folder.
 
         Returns:
             The bytes.
@@ -275,18 +276,18 @@ class RunFolder:
         except OSError as error:
             raise InputFileError(
                 f"{place}: must be a readable file, got {cause(error)}; the run "
-                "folder is incomplete, make the run again"
+                "folder is incomplete, repeat the run"
             ) from error
 
     def write_text(self, rel: str, text: str, *, private: bool = False) -> Path:
-        """Write UTF-8 text; as ``write_bytes``."""
+        """Write UTF-8 text; see ``write_bytes``."""
         return self.write_bytes(rel, text.encode(), private=private)
 
     def read_text(self, rel: str) -> str:
         """Return a file's text.
 
         Args:
-            rel: Place inside the folder.
+            rel: Path relative to the folder.
 
         Returns:
             The text.
@@ -299,20 +300,20 @@ class RunFolder:
         except UnicodeDecodeError as error:
             raise StoreCorruptError(
                 f"{self.path(rel)}: must be UTF-8, got byte {error.object[error.start]}"
-                f" at offset {error.start}; the file is damaged, make the run again"
+                f" at offset {error.start}; the file is damaged, repeat the run"
             ) from error
 
     def write_json(self, rel: str, value: object, *, private: bool = False) -> Path:
         """Write JSON with sorted keys, so that equal values give equal files.
 
         Args:
-            rel: Place inside the folder.
+            rel: Path relative to the folder.
             value: Dictionaries with string keys, lists, strings, finite numbers,
                 booleans and None.
             private: Whether only the owner may read it.
 
         Returns:
-            Where it was written.
+            The file's path.
         """
         text = to_json(rel, value, indent=2) + "\n"
         return self.write_text(rel, text, private=private)
@@ -321,7 +322,7 @@ class RunFolder:
         """Return the value of a JSON file.
 
         Args:
-            rel: Place inside the folder.
+            rel: Path relative to the folder.
 
         Returns:
             The value.
@@ -336,7 +337,7 @@ class RunFolder:
         except ValueError as error:
             raise StoreCorruptError(
                 f"{self.path(rel)}: must be JSON, got {validate.clean(str(error))}; "
-                "the file is damaged, make the run again"
+                "the file is damaged, repeat the run"
             ) from error
 
     def write_tensors(
@@ -345,11 +346,11 @@ class RunFolder:
         """Write tensors as safetensors, readable by the owner only.
 
         Args:
-            rel: Place inside the folder, ending in ``.safetensors``.
+            rel: Path relative to the folder, ending in ``.safetensors``.
             tensors: Name -> float32, float64, int64, uint8 or bool.
 
         Returns:
-            Where they were written.
+            The file's path.
         """
         data = to_safetensors(rel, tensors)
         if self._twin is not None:
@@ -365,42 +366,42 @@ class RunFolder:
         """Return the tensors of a safetensors file.
 
         Args:
-            rel: Place inside the folder.
+            rel: Path relative to the folder.
             expected: Name -> (dtype, shape) of exactly the tensors it must hold,
-                checked before any is allocated; None accepts what the file says.
+                checked before any is allocated; None accepts any.
 
         Returns:
             Name -> tensor on the CPU.
 
         Raises:
             InputFileError: If the file is missing or unreadable.
-            StoreCorruptError: If it is damaged, its header is over 16 MiB, or it has
-                a type that is never written here, or other tensors than expected.
+            StoreCorruptError: If it is corrupt, its header exceeds 16 MiB, or it has an
+                unsupported dtype or other tensors than expected.
         """
         place = self.path(rel)
         if not place.is_file():
             raise InputFileError(
                 f"{place}: must be a readable file, got nothing there; the run folder "
-                "is incomplete, make the run again"
+                "is incomplete, repeat the run"
             )
         try:
             return from_safetensors(place, expected)
         except OSError as error:
             raise InputFileError(
                 f"{place}: must be a readable file, got {cause(error)}; check its "
-                "rights"
+                "permissions"
             ) from error
         except ValueError as error:
             raise StoreCorruptError(
                 f"{place}: must be an intact safetensors file, got "
-                f"{validate.clean(str(error))}; it is damaged, make the run again"
+                f"{validate.clean(str(error))}; it is damaged, repeat the run"
             ) from error
 
     def remove_leftovers(self, rel: str = "") -> None:
-        """Remove what killed writes left half-written; the folder must be held.
+        """Remove temporary files of killed writes; the folder must be locked.
 
         Args:
-            rel: A folder inside; "" is all of it.
+            rel: A subdirectory; "" means the entire folder.
         """
         place = self.path(rel) if rel else self.root
         for file in place.rglob(".*.tmp-*"):
@@ -412,11 +413,11 @@ class RunFolder:
     def append(self, *records: Mapping[str, Any]) -> None:
         """Add records to ``results.jsonl`` with one write.
 
-        Rounds and metrics are made durable a hundred at a time and by ``finish``, all
-        other records at once.
+        Rounds and metrics are synced in batches of 100 and by ``finish``; all other
+        records are synced immediately.
 
         Args:
-            records: JSON values; ``type`` says what each is.
+            records: JSON objects; the key ``type`` gives their kind.
         """
         self._unsynced += len(records)
         kinds = {record.get("type") for record in records}
@@ -431,25 +432,26 @@ class RunFolder:
         self._unsynced = 0
 
     def records(self) -> Iterator[dict[str, Any]]:
-        """Iterate over the records of ``results.jsonl``, each checked.
+        """Iterate over the records of ``results.jsonl``, verifying each.
 
-        A damaged last line, as a crash leaves it, is moved to ``results.torn-<n>``,
-        unless another process holds the folder and may still be writing it. A damaged
-        line before it is a ``StoreCorruptError`` that names line and byte offset.
+        A corrupt last line, as left by a crash, is moved to ``results.torn-<n>``,
+        unless another process holds the lock and may still be writing it. A corrupt
+        earlier line raises a ``StoreCorruptError`` with its line number and byte
+        offset.
 
         Returns:
-            One record after the other.
+            An iterator over the records.
         """
-        self.path(_RESULTS)  # not a link
+        self.path(_RESULTS)  # rejects a symbolic link
         return self._results.records()
 
     def drop_line(self, number: int) -> Path:
-        """Take a damaged line out of ``results.jsonl``, so that the rest can be read.
+        """Remove a corrupt line from ``results.jsonl`` so that the rest can be read.
 
-        The file itself is not edited: a repaired copy takes its place.
+        The file is not edited in place but replaced by a repaired copy.
 
         Args:
-            number: Which line, from 1, as the error named it.
+            number: The line number from the error message, counted from 1.
 
         Returns:
             ``results.dropped-<n>``, where the line is kept.
@@ -471,11 +473,11 @@ class RunFolder:
         return self.path(_DONE).is_file()
 
     def __repr__(self) -> str:
-        """Return the folder's place."""
+        """Return the folder's path."""
         return f"RunFolder({str(self.root)!r})"
 
     def _acquire(self) -> int | None:
-        """Return a handle that holds the lock, or None if someone else does."""
+        """Acquire the lock and return its handle, or None if it is taken."""
         place = self.path(_LOCK)
         with writing(place):
             handle = open_file(place, os.O_RDWR | os.O_CREAT)
@@ -491,7 +493,7 @@ class RunFolder:
         note = f"{os.getpid()} {now}\n".encode()
         try:
             with writing(place, len(note)):
-                # In this order: ext4 flushes a file that was cut to nothing.
+                # Write before truncating: ext4 flushes a file truncated to zero.
                 os.pwrite(handle, note, 0)
                 os.ftruncate(handle, len(note))
             take_over(self.root)

@@ -1,7 +1,7 @@
-"""Arrays that a user brings: states of models, or data.
+"""Reading of user-supplied arrays: model states or data.
 
-The strict reader itself lies below all layers, since data sets use it as well; this is
-its public place.
+The reader is implemented in a lower layer, since datasets use it too; this module is
+its public location.
 """
 
 from dfl_unlearn._files.array_file import read_arrays

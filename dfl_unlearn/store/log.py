@@ -1,8 +1,8 @@
-"""The log of a run folder: one JSON object per line, in the order of events.
+"""The log of a run folder: one JSON object per line, in chronological order.
 
-Loggers below ``dfl_unlearn`` only, at the level that the program has set for them. A
-log is for reading: it has no checksums, a line that was cut short is skipped, and a
-message that cannot be written ends nothing.
+It records only loggers below ``dfl_unlearn``, at the level that the program has set.
+The log is informational: it has no checksums, truncated lines are skipped, and write
+errors are ignored.
 """
 
 import logging
@@ -23,21 +23,17 @@ _FIELDS = {"time", "level", "logger", "message"}
 
 
 class FolderLog(logging.Handler):
-    """Writes records into one file, each with one write."""
+    """Logging handler that appends each record to a file in a single write."""
 
     def __init__(self, place: Path) -> None:
-        """Write to a file, which is made with the first record.
-
-        Args:
-            place: ``log.jsonl`` of a run folder.
-        """
+        """Log to ``place``, which is created with the first record."""
         super().__init__()
         self._place = place
         self._process = os.getpid()
         self._clean = False
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write one record; a process that was forked writes nothing here."""
+        """Write one record; forked child processes write nothing."""
         if os.getpid() != self._process:
             return
         message = validate.clean(record.getMessage())
@@ -61,7 +57,7 @@ class FolderLog(logging.Handler):
         self.close()
 
     def _line_end(self) -> bytes:
-        """Return what ends a line that a crash cut short."""
+        """Return a newline if a crash left the last line unterminated."""
         if not self._place.exists() or not self._place.stat().st_size:
             return b""
         with self._place.open("rb") as file:
@@ -70,20 +66,17 @@ class FolderLog(logging.Handler):
 
 
 def attach(place: Path) -> FolderLog:
-    """Write what the package logs into a file, until ``detach``."""
+    """Write the package's log to a file until ``detach`` is called."""
     handler = FolderLog(place)
     logging.getLogger("dfl_unlearn").addHandler(handler)
     return handler
 
 
 def log_records(place: Path) -> Iterator[dict[str, str]]:
-    """Iterate over the intact records of a log.
-
-    Args:
-        place: The file; nothing where it is not there.
+    """Iterate over the intact records of a log file, if it exists.
 
     Yields:
-        ``time``, ``level``, ``logger`` and ``message`` of each.
+        Dictionaries with ``time``, ``level``, ``logger`` and ``message``.
     """
     if not place.exists():
         return

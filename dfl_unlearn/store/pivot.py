@@ -1,7 +1,7 @@
-"""Metric values over two axes, where only replicates are averaged.
+"""Pivot tables of metric values that average only over replicates.
 
-Values of one cell are replicates if they differ in nothing but the seed (and in the
-peer, over hops). What else differs in a cell becomes a level of the columns.
+Values in one cell are replicates if they differ only in the seed (and in the peer, when
+pivoting by hop). Any other difference within a cell becomes a column level.
 """
 
 from collections.abc import Sequence
@@ -15,19 +15,19 @@ if TYPE_CHECKING:
     import pandas as pd
 
 _TELLING = ("metric", "set", "world", "protocol", "settings", "request", "run", "unit")
-"""Columns that tell values apart, in the order in which they become levels."""
+"""Columns that distinguish values, in the order in which they become levels."""
 _LAST = ("case", "round")
-"""Columns that tell values of one seed apart where the others do not."""
+"""Columns that distinguish values of one seed if the others do not."""
 
 
 def pivoted(
     frame: "pd.DataFrame", down: Sequence[str], across: Sequence[str]
 ) -> "pd.DataFrame":
-    """Return means over replicates, spread over two axes.
+    """Pivot metric rows, averaging over replicates.
 
     Args:
-        frame: Metric rows with ``COLUMNS``, ``settings`` and ``run``, either all of
-            peers or all of the network.
+        frame: Metric rows with ``COLUMNS``, ``settings`` and ``run``, either all per
+            peer or all network-level.
         down: Columns whose values name the rows.
         across: Columns whose values name the columns.
 
@@ -35,7 +35,7 @@ def pivoted(
         A frame of means.
 
     Raises:
-        InvalidArgumentError: If two values of one seed differ in nothing that is known.
+        InvalidArgumentError: If two values of one seed differ in no known column.
     """
     by = [*down, *across]
     if "protocol" in by:
@@ -62,21 +62,21 @@ def pivoted(
 
 
 def _with_settings(frame: "pd.DataFrame") -> list[str]:
-    """Return the protocols, each with the settings that differ where it has several."""
+    """Label each protocol with the settings in which its variants differ."""
     pairs = list(zip(frame["protocol"], frame["settings"], strict=True))
     words = told_apart_in_groups(pairs)
     return [f"{pair[0]} {words[pair]}".rstrip() for pair in pairs]
 
 
 def _varies(frame: "pd.DataFrame", by: list[str], column: str) -> bool:
-    """Tell whether a column has several values in one cell."""
+    """Return whether a column has several values within one cell."""
     if frame[column].nunique() < 2:
         return False
     return bool((frame.groupby(by, observed=True)[column].nunique() > 1).any())
 
 
 def _unknown(rows: "pd.DataFrame") -> str:
-    """Return the refusal to average values of which nobody knows what they are of."""
+    """Return the error message for values that no column distinguishes."""
     first = rows.iloc[0]
     same = ["metric", "world", "protocol", "request", "seed", "peer", "case"]
     alike = (rows[same] == first[same]).all(axis=1)
@@ -87,6 +87,7 @@ def _unknown(rows: "pd.DataFrame") -> str:
     )
     return (
         f"rows: must differ in some column unless they are replicates, got {values} "
-        f"for {about}; these are of different settings or runs, whose mean says "
-        "nothing: name them, ResultsTable.concat({'first': table, 'second': other})"
+        f"for {about}; they come from different settings or runs and cannot be "
+        "averaged: name them, "
+        "ResultsTable.concat({'first': table, 'second': other})"
     )

@@ -1,4 +1,4 @@
-"""Metric values in one line per metric: before, after, retrained, the worst peer."""
+"""Summary of each metric: before and after unlearning, retrained, and worst peer."""
 
 import math
 from collections import Counter
@@ -20,7 +20,7 @@ _SAME = (*_GROUP, "world", "round", "peer", "settings", "run")
 
 @dataclass(frozen=True, kw_only=True)
 class Summary:
-    """One metric on one set, over all peers; None where there is no value.
+    """One metric on one set, over all peers; missing values are None.
 
     Attributes:
         case: Run or case the values come from, or "".
@@ -30,20 +30,20 @@ class Summary:
         metric: Registered name of the metric.
         set: ``test``, ``retain``, ``forget`` or "".
         unit: Unit of all values.
-        before: Value of the network before the request; the mean over peers where the
-            metric has a value per peer.
+        before: Network-level value before the request; the mean over peers for a
+            per-peer metric.
         after: The same after the request.
-        reference: The same in the retrained network.
-        worst: Value of the worst peer after the request. On the forget set it is the
-            peer farthest from its retrained self (without a reference, the one that
-            remembers most); otherwise the lowest fraction, or the highest value in any
-            other unit.
+        reference: The same for the retrained reference.
+        worst: Value of the worst peer after the request. On the forget set this is the
+            peer farthest from its retrained reference (without a reference, the one
+            with the highest value). On other sets it is the lowest fraction, or the
+            highest value in any other unit.
         worst_peer: Index of that peer.
         spread: Standard deviation over the peers after the request.
         note: Why values are withheld, or "".
-        settings: What tells the protocol and the run apart from others in the table
-            that have the same names, or "".
-        worst_name: Name of the worst peer, where the network has names of its own.
+        settings: The settings that distinguish this protocol and run from others of the
+            same name in the table, or "".
+        worst_name: Name of the worst peer, if the topology has names.
     """
 
     case: str
@@ -65,14 +65,14 @@ class Summary:
 
     @property
     def title(self) -> str:
-        """Case, protocol, request and seed, clean."""
+        """Case, protocol, request and seed as a sanitized title."""
         named = f"request {self.request}" if self.request else ""
         protocol = f"{self.protocol} {self.settings}".strip()
         parts = (self.case, protocol, named, f"seed {self.seed}")
         return validate.clean(", ".join(part for part in parts if part))
 
     def texts(self) -> tuple[str, ...]:
-        """Return the line's cells as text: name, set, five values, unit and note."""
+        """Return the formatted cells: name, set, five values, unit and note."""
         worst = _text(self.worst, self.unit)
         if self.worst is not None:
             named = f" {self.worst_name}" if self.worst_name else ""
@@ -90,16 +90,13 @@ class Summary:
 
 
 def summarized(rows: Sequence[Mapping[str, Any]]) -> tuple[Summary, ...]:
-    """Return one line per metric and set of every case, protocol and request.
+    """Summarize each metric and set of every case, protocol and request.
 
-    Rows that differ in their settings stay apart, and so do rows that say the same of
-    everything but the value: the second such table is numbered (2).
-
-    Args:
-        rows: As a ``ResultsTable`` has them.
+    Rows with different settings are kept apart. So are rows that differ only in their
+    value: the second such table is numbered (2).
 
     Returns:
-        The lines, in the order in which the rows name them.
+        The summaries, in order of first appearance.
     """
     short = {
         column: told_apart_in_groups(
@@ -158,7 +155,7 @@ def _line(key: tuple[Any, ...], rows: list[Mapping[str, Any]]) -> Summary:
 
 
 def _worst(peers: dict[str, dict[int, float]], over: str, unit: str) -> int | None:
-    """Return the worst peer after the request, the first of equals."""
+    """Return the worst peer after the request; ties go to the lowest index."""
     after, reference = peers["after"], peers["reference"]
     if not after:
         return None

@@ -1,8 +1,8 @@
-"""Rows of metric values: filtered, pivoted, printed, written as CSV and Parquet.
+"""Table of metric values, with filtering, pivoting, printing, CSV and Parquet.
 
-One row is one value of one metric, for one peer or the whole network, before a
-request, after it, or in the retrained reference. A table knows rows only; pandas is
-imported when a frame is asked for.
+A row is one value of one metric, for one peer or the whole network, before a request,
+after it, or for the retrained reference. pandas is imported only when a data frame is
+requested.
 """
 
 import csv
@@ -59,28 +59,28 @@ class ResultsTable:
     """Metric values, one per row.
 
     Attributes:
-        rows: One mapping per value with the keys ``COLUMNS``, and those of
-            ``MORE_COLUMNS`` that are not empty. ``peer`` is -1 for the whole network
-            (so is its ``hop``); ``hop`` counts from the requester; ``value`` is
-            float64, NaN (or None when given) where there is none.
+        rows: One mapping per value, with the keys ``COLUMNS`` and the non-empty ones of
+            ``MORE_COLUMNS``. ``peer`` and ``hop`` are -1 for the whole network; ``hop``
+            is the distance from the requester; ``value`` is float64, and NaN if missing
+            (None is accepted as input).
     """
 
     rows: tuple[Mapping[str, Any], ...] = ()
 
     def __post_init__(self) -> None:
-        """Check every row and bring its values to plain Python types."""
+        """Validate every row and convert its values to built-in types."""
         object.__setattr__(self, "rows", tuple(checked(row) for row in self.rows))
 
     @classmethod
     def from_columns(cls, columns: Mapping[str, Sequence[Any]]) -> "ResultsTable":
-        """Return a table of columns, which is faster than one of rows.
+        """Build a table from columns, which is faster than from rows.
 
         Args:
             columns: Equally long lists of plain Python values for all of ``COLUMNS``,
                 and any of ``MORE_COLUMNS``.
 
         Returns:
-            The same table as of the rows that they make.
+            The same table as built from the corresponding rows.
         """
         more = [c for c in MORE_COLUMNS if any(columns.get(c, ()))]
         names = (*COLUMNS, *more)
@@ -98,7 +98,7 @@ class ResultsTable:
 
     @classmethod
     def _of_checked(cls, rows: Iterable[Mapping[str, Any]]) -> "ResultsTable":
-        """Return a table of rows that are as ``__post_init__`` leaves them."""
+        """Build a table from rows that are already validated."""
         table = cls()
         object.__setattr__(table, "rows", tuple(rows))
         return table
@@ -107,10 +107,11 @@ class ResultsTable:
     def concat(
         cls, tables: "Iterable[ResultsTable] | Mapping[str, ResultsTable]"
     ) -> "ResultsTable":
-        """Return the rows of several tables, in order.
+        """Concatenate several tables, in order.
 
         Args:
-            tables: The tables; given by name, their rows have it as their ``case``.
+            tables: The tables. For a mapping, each key becomes the ``case`` of its
+                rows.
 
         Returns:
             One table.
@@ -130,10 +131,10 @@ class ResultsTable:
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The columns of frames and files.
+        """The columns of exported data frames and files.
 
-        They are ``COLUMNS``; then ``name`` where peers have one, and ``settings`` and
-        ``run`` where rows of one case, protocol and request differ in them.
+        These are ``COLUMNS``, then ``name`` if peers have names, then ``settings`` and
+        ``run`` if they vary within one case, protocol and request.
         """
         names = any(self._column("name"))
         about = list(map(itemgetter("case", "protocol", "request"), self.rows))
@@ -151,7 +152,7 @@ class ResultsTable:
         return self._frame(self.columns)
 
     def to_frame(self) -> "pd.DataFrame":
-        """Return ``frame``, under the name that a comparison has for it."""
+        """Return ``frame``; the alias matches the API of comparisons."""
         return self.frame
 
     def _cells(self, columns: tuple[str, ...]) -> dict[str, list[Any]]:
@@ -193,25 +194,25 @@ class ResultsTable:
     def pivot(
         self, index: str | Sequence[str], columns: str | Sequence[str]
     ) -> "pd.DataFrame":
-        """Return the values spread over two axes; replicates are averaged.
+        """Return a pivot table of the values, averaged over replicates.
 
-        Replicates differ in the seed alone (and in the peer, over hops). A protocol
-        that was tried with several settings is shown with those that differ, as
-        ``newton-fisher epsilon=0.01``. Whatever else differs in a cell (the world, the
-        metric, the request, the run) becomes a further level of the columns.
+        Replicates differ only in the seed (and in the peer, when pivoting by hop). A
+        protocol that was tried with several settings is labelled with those that
+        differ, as in ``newton-fisher epsilon=0.01``. Any other difference within a cell
+        (``world``, metric, request, run) becomes a further column level.
 
         Args:
             index: Column or columns whose values name the rows.
             columns: Column or columns whose values name the columns.
 
         Returns:
-            A frame of means. A pivot by ``peer``, ``name`` or ``hop`` uses the rows of
-            peers, any other one the rows of the whole network, so that no value counts
+            A frame of means. A pivot by ``peer``, ``name`` or ``hop`` uses the per-peer
+            rows and any other uses the network-level rows, so that no value counts
             twice.
 
         Raises:
             InvalidArgumentError: If a column is unknown, or values of one seed differ
-                in nothing that the table knows.
+                in no column.
         """
         from dfl_unlearn.store.pivot import pivoted
 
@@ -223,14 +224,14 @@ class ResultsTable:
         return pivoted(frame, down, across)
 
     def to_csv(self, path: str | Path) -> Path:
-        """Write the rows as CSV, whole or not at all.
+        """Write the rows as CSV, atomically.
 
-        Texts that a spreadsheet would run as a formula get a leading apostrophe, and
-        control characters are left out; a value that is not finite is written as
-        ``nan``, ``inf`` or ``-inf``.
+        Strings that a spreadsheet would evaluate as a formula get a leading apostrophe,
+        and control characters are removed. Non-finite values are written as ``nan``,
+        ``inf`` or ``-inf``.
 
         Args:
-            path: The file; its folder exists.
+            path: The file; its directory must exist.
 
         Returns:
             The path.
@@ -240,10 +241,10 @@ class ResultsTable:
         return path
 
     def to_parquet(self, path: str | Path) -> Path:
-        """Write the rows as Parquet, whole or not at all.
+        """Write the rows as Parquet, atomically.
 
         Args:
-            path: The file; its folder exists.
+            path: The file; its directory must exist.
 
         Returns:
             The path.
@@ -253,19 +254,19 @@ class ResultsTable:
         return path
 
     def _to_both(self, csv: Path, parquet: Path) -> None:
-        """Do ``to_csv`` and ``to_parquet``, looking through the rows once."""
+        """Write CSV and Parquet in a single pass over the rows."""
         cells = self._cells(self.columns)
         write_file(csv, _csv(cells))
         write_file(parquet, _parquet(cells))
 
     def summary(self) -> tuple[Summary, ...]:
-        """Return one line per metric and set of every case, protocol and request.
+        """Summarize each metric and set of every case, protocol and request.
 
-        A membership attack's values are withheld where the reference's is absent. Rows
-        of different settings or runs are never put together.
+        Values of a membership inference attack are withheld if the retrained reference
+        has none. Rows of different settings or runs are never combined.
 
         Returns:
-            The lines, in the order in which the rows name them.
+            The summaries, in order of first appearance.
         """
         return summarized(self.rows)
 
@@ -290,7 +291,7 @@ class ResultsTable:
         return "\n\n".join(blocks) or "no results"
 
     def _repr_html_(self) -> str:
-        """Return the summary as HTML tables, every text escaped."""
+        """Return the summary as escaped HTML tables."""
         parts = []
         for title, lines in self._blocks():
             head = "".join(f"<th>{c}</th>" for c in _HEADER)
@@ -314,7 +315,7 @@ class ResultsTable:
 
 
 def harmless(text: str) -> str:
-    """Return text that no spreadsheet runs as a formula, without control letters."""
+    """Escape spreadsheet formulas and remove control characters."""
     text = validate.clean(text)
     return f"'{text}" if text.startswith(_FORMULA) else text
 
@@ -339,14 +340,14 @@ def _parquet(cells: Mapping[str, list[Any]]) -> bytes:
 
 
 def _in_csv(name: str, column: list[Any]) -> Iterable[str]:
-    """Return a column's cells as they are written; equal ones are written once."""
+    """Format a column's cells for CSV; each distinct cell is formatted once."""
     if name == "value":
         return map(repr, column)
     cells = list(set(column))
     texts = [harmless(cell) if isinstance(cell, str) else cell for cell in cells]
     lines: list[str] = []
     writer = csv.writer(SimpleNamespace(write=lines.append), lineterminator="\n")
-    writer.writerows((text, "") for text in texts)  # alone, an empty one is quoted
+    writer.writerows((text, "") for text in texts)  # a lone empty cell would be quoted
     written = {cell: line[:-2] for cell, line in zip(cells, lines, strict=True)}
     return map(written.__getitem__, column)
 

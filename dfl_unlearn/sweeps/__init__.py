@@ -1,6 +1,7 @@
-"""Sweeps: one experiment many times, with fields and seeds that vary, and one table.
+"""Sweeps: one experiment repeated over settings and seeds, collected in one table.
 
-``axes`` says what varies, ``plan`` makes cases of it, ``run_sweep`` carries them out.
+``axes`` defines what varies, ``plan`` expands it into cases, and ``run_sweep`` runs
+them.
 """
 
 from dfl_unlearn.sweeps.failures import Failure, failed_cases

@@ -1,9 +1,9 @@
-"""What varies in a sweep: axes, their values, and the points that are visited.
+"""Axes of a sweep, their values, and the resulting points.
 
-An axis is a dotted field of an experiment, as ``training.rounds`` or
-``unlearning.0.epsilon``, or several fields with commas between, which all take the same
-value. Its values are scalars, lists or whole tables. In random mode they are choices,
-or a range ``{low, high}`` with ``log = true`` where magnitudes are to be even.
+An axis is a dotted field of an experiment, such as ``training.rounds`` or
+``unlearning.0.epsilon``, or several comma-separated fields that take the same value.
+Its values are scalars, lists or tables. In random mode they are a list of choices or a
+range ``{low, high}``, which is log-uniform with ``log = true``.
 """
 
 import math
@@ -21,7 +21,7 @@ MODES: tuple[Mode, ...] = ("grid", "zip", "random")
 
 MAX_CASES = 100_000
 _RANGE = {"low", "high", "log"}
-# What no case may differ in: its seed is the replicate's, the rest changes no result.
+# Fields that cannot vary: the seed belongs to the replicate, the rest affect no result.
 _NOT_AXES = {
     "seed": "give seeds instead",
     "name": "a case is named by its configuration",
@@ -31,10 +31,7 @@ _NOT_AXES = {
 
 
 def swept_fields(axis: str) -> tuple[tuple[str, ...], ...]:
-    """Return the fields that an axis sets, each as its keys.
-
-    Args:
-        axis: ``a.b.0``, or several with commas between.
+    """Parse an axis such as ``a.b.0`` or ``a.b,c.d``.
 
     Returns:
         One tuple of keys per field.
@@ -48,8 +45,8 @@ def swept_fields(axis: str) -> tuple[tuple[str, ...], ...]:
     for keys in found:
         if not all(keys):
             raise ConfigError(
-                f"axes: must be dotted fields, e.g. training.rounds, got {show(axis)}; "
-                "several that move together have commas between"
+                "axes: must be dotted fields, e.g. training.rounds, got "
+                f"{show(axis)}; separate fields that vary together by commas"
             )
         if keys[0] in _NOT_AXES:
             raise ConfigError(
@@ -61,16 +58,7 @@ def swept_fields(axis: str) -> tuple[tuple[str, ...], ...]:
 
 
 def check_axes(axes: Mapping[str, Any], mode: Mode, samples: int | None) -> None:
-    """Check names and values of the axes against the mode.
-
-    Args:
-        axes: Axis -> values, as plain JSON values.
-        mode: How they are combined.
-        samples: Number of random draws.
-
-    Raises:
-        ConfigError: If they do not make a sweep.
-    """
+    """Validate the names and values of the axes for the given mode."""
     one_of(MODES, mode=mode)
     if (mode == "random") != (samples is not None):
         raise ConfigError(
@@ -125,7 +113,7 @@ def _check_range(axis: str, bounds: Mapping[str, Any]) -> None:
         )
     low, high, log = bounds["low"], bounds["high"], bounds.get("log", False)
     for name, bound in (("low", low), ("high", high)):
-        if isinstance(bound, int):  # floats tell all integers up to there apart
+        if isinstance(bound, int):  # floats are exact for integers up to 2**53
             named: dict[str, Any] = {f"{axis}: {name}": bound}
             integer(error=ConfigError, at_least=-(2**53), at_most=2**53, **named)
     number(error=ConfigError, **{f"{axis}: low": low})
@@ -142,18 +130,7 @@ def _check_range(axis: str, bounds: Mapping[str, Any]) -> None:
 def sweep_points(
     axes: Mapping[str, Any], mode: Mode, samples: int | None, seed: int
 ) -> list[dict[str, Any]]:
-    """Return the points that a sweep visits.
-
-    Args:
-        axes: Checked axes.
-        mode: How they are combined.
-        samples: Number of random draws.
-        seed: Of the draws.
-
-    Returns:
-        Axis -> value for each point, in the order of the axes; the last axis of a grid
-        changes fastest.
-    """
+    """Return axis -> value for each point; a grid's last axis changes fastest."""
     if mode == "random":
         assert samples is not None
         return [
@@ -168,16 +145,11 @@ def sweep_points(
 
 
 def _drawn(axis: str, values: Any, seed: int, k: int) -> Any:
-    """Return the k-th draw of one axis; it depends on nothing else.
-
-    Args:
-        axis: Its name, part of the key.
-        values: Choices, or a range whose both ends may be drawn.
-        seed: Of the draws.
-        k: Which draw.
+    """Draw the k-th value of an axis, independently of all other draws.
 
     Returns:
-        The value; an integer where both ends are.
+        One of the choices, or a value of the range, both ends included; an integer if
+        both ends are.
     """
     u = float(RngTree(seed).numpy("sweep", who=axis, draw=k).random())
     if not isinstance(values, Mapping):
@@ -193,14 +165,11 @@ def _drawn(axis: str, values: Any, seed: int, k: int) -> Any:
 
 
 def plain_value(value: Any) -> Any:
-    """Return a value as JSON has it: arrays and tuples as lists, paths as text.
-
-    Args:
-        value: What Python gave.
+    """Convert to JSON types: arrays and tuples become lists, paths become strings.
 
     Returns:
-        Dictionaries, lists, texts, numbers, booleans and None; anything else as it
-        is, for the reader of experiments to refuse.
+        The converted value. Unsupported types are unchanged, so that the experiment
+        reader rejects them.
     """
     if hasattr(value, "tolist"):  # NumPy and torch
         return value.tolist()
@@ -212,14 +181,7 @@ def plain_value(value: Any) -> Any:
 
 
 def split_values(text: str) -> list[str]:
-    """Split ``a,b,c`` at the commas that lie outside brackets, braces and quotes.
-
-    Args:
-        text: What stands after ``key=`` on the command line.
-
-    Returns:
-        The parts without blanks around them, at least one.
-    """
+    """Split ``a,b,c`` at commas outside brackets, braces and quotes; strip blanks."""
     parts, depth, quote, begin = [], 0, "", 0
     for k, letter in enumerate(text):
         if quote:

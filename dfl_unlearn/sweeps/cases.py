@@ -1,4 +1,4 @@
-"""One case of a sweep: begun, resumed, or found complete."""
+"""Execution of one sweep case: start it, resume it, or find it complete."""
 
 import logging
 import shutil
@@ -28,7 +28,7 @@ from dfl_unlearn.sweeps.plan import name_of_config
 _log = logging.getLogger(__name__)
 
 FORMAT = 1
-# What a run folder has before its configuration; a case killed there began nothing.
+# Files written before config.json; a case with only these has not started.
 _BEFORE = {"lock", "log.jsonl", "config.toml"}
 
 
@@ -38,17 +38,17 @@ def run_case(
     max_graph_mb: int | None = None,
     sharing: Mapping[str, Any] | None = None,
 ) -> None:
-    """Do what is missing of a case in its folder, in this process with one thread.
+    """Run or resume a case in its folder, in this process and with one thread.
 
     Args:
-        place: Its run folder, of the case's name; need not exist.
-        config: Its experiment; or that as plain tables, which any process can be given.
-        max_graph_mb: Limit of a graph file's size in MB; None is 256.
-        sharing: Fields of a ``TrainingIndex``; with None the case trains by itself.
+        place: Its run folder, named after the case; need not exist.
+        config: Its experiment, or the same as plain tables for other processes.
+        max_graph_mb: Size limit of a graph file in MB; None means 256.
+        sharing: Fields of a ``TrainingIndex``; None disables reuse of trainings.
 
     Raises:
         ConfigMismatchError: If the folder holds another experiment.
-        InputFileError: If it holds something else than a run.
+        InputFileError: If it holds something other than a run.
     """
     began, folder = time.monotonic(), Path(place)
     if not isinstance(config, Experiment):
@@ -56,7 +56,9 @@ def run_case(
     refusals: list[Refusal] = []
     index = None if sharing is None else TrainingIndex(**sharing)
     if was_cut_off(folder) and (aside := set_aside(folder)):
-        _log.warning("case %s begins anew; what was left is in %s", folder.name, aside)
+        _log.warning(
+            "case %s restarts from scratch; its old files are in %s", folder.name, aside
+        )
     with limited_threads(1), _warnings_in_the_log(), flushed_at_end(folder):
         if (folder / "config.json").is_file():
             check_case(folder)
@@ -96,14 +98,7 @@ def run_case(
 
 
 def check_case(folder: Path) -> None:
-    """Check that a case's folder holds the experiment that it is named after.
-
-    Args:
-        folder: The run folder.
-
-    Raises:
-        ConfigMismatchError: If it holds another one, or none that can be read.
-    """
+    """Check that a case's folder holds the experiment that it is named after."""
     place = folder / "config.json"
     try:
         found = name_of_config(from_json(place.read_text("utf-8")))
@@ -121,7 +116,7 @@ def check_case(folder: Path) -> None:
 
 
 def _remove_stub(folder: Path) -> None:
-    """Remove what is left of a case that was killed before it began."""
+    """Remove the remains of a case that was killed before it started."""
     if not folder.is_dir():
         return
     more = [
@@ -139,11 +134,7 @@ def _remove_stub(folder: Path) -> None:
 
 @contextmanager
 def _warnings_in_the_log() -> Iterator[None]:
-    """Write warnings into the case's ``log.jsonl``, not once per case to the terminal.
-
-    Yields:
-        Nothing.
-    """
+    """Send warnings to the case's ``log.jsonl`` instead of the terminal."""
 
     def note(message: Any, category: type[Warning], *where: Any, **more: Any) -> None:
         _log.warning("%s: %s", category.__name__, message)

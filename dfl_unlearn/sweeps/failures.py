@@ -1,4 +1,4 @@
-"""Cases that failed, as lines of ``failures.jsonl`` in the sweep's folder."""
+"""Log of failed cases: ``failures.jsonl`` in the sweep's folder."""
 
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
@@ -16,16 +16,16 @@ from dfl_unlearn.results.sweep_cases import UNREADABLE
 
 @dataclass(frozen=True, kw_only=True)
 class Failure:
-    """What ended a case.
+    """The failure of one case.
 
     Attributes:
         case: Its name.
         point: Axis -> value.
         seed: Its seed.
-        error: Class of the error, or the signal that ended the worker.
-        message: Why.
-        exit_code: What the command line would have ended with.
-        seconds: Time until then.
+        error: Name of the exception class, or of the signal that killed the worker.
+        message: The error message.
+        exit_code: The exit code that the command line would have returned.
+        seconds: Time until the failure.
     """
 
     case: str
@@ -43,18 +43,25 @@ class Failure:
 
 
 def write_failure(lines: LineFile, failure: Failure) -> None:
-    """Add a line, durably."""
+    """Durably append a failure to the log."""
     lines.append(asdict(failure), durable=True)
 
 
 def failed_cases(folder: str | Path) -> dict[str, Failure]:
-    """Return the cases of a sweep folder that failed and were not completed since.
+    """Return the cases of a sweep that failed and have not been completed since.
 
     Args:
-        folder: E.g. ``runs/topology``.
+        folder: The sweep's folder, e.g. ``runs/topology``.
 
     Returns:
-        Case -> its last failure.
+        Case name -> its last failure.
+
+    Example:
+        >>> from dfl_unlearn import Sweep, failed_cases, run_sweep
+        >>> sweep = Sweep(base={}, axes={"training.rounds": [1]})
+        >>> table = run_sweep(sweep, "checked-sweep")
+        >>> failed_cases("checked-sweep")
+        {}
     """
     root = Path(folder)
     lines = LineFile(root / FAILURES, _reading, remedy=UNREADABLE)
@@ -68,12 +75,12 @@ def failed_cases(folder: str | Path) -> dict[str, Failure]:
 
 
 def _reading() -> AbstractContextManager[None]:
-    """Leave a line that is cut short to the program that may be writing it."""
+    """Decline the lock, so that a line still being written is not repaired."""
     raise RunLockedError("failures are read only")
 
 
 def described(error: BaseException) -> tuple[str, str, int]:
-    """Return class, message and exit code of an error, as the command line has them."""
+    """Return an error's class name, message and command-line exit code."""
     code = getattr(error, "exit_code", 1)
     if isinstance(error, MemoryError) or "can't allocate memory" in str(error):
         return ResourceError.__name__, f"out of memory ({error})", 5

@@ -1,4 +1,4 @@
-"""``sweep.json``: the plan of a sweep in its folder, and what it may be replaced by."""
+"""``sweep.json``: the stored plan of a sweep, and the rules for extending it."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -25,15 +25,11 @@ from dfl_unlearn.sweeps.plan import PlannedCase, Sweep
 
 
 def as_begun(root: Path, sweep: Sweep) -> Sweep:
-    """Return a sweep that means what its folder's earlier cases meant.
-
-    Args:
-        root: The folder; need not exist.
-        sweep: What is to be run there.
+    """Adapt a sweep to the defaults that its folder's earlier cases used.
 
     Returns:
-        The sweep. In a folder of an earlier version what its file leaves out is what
-        that version did.
+        The sweep. In a folder of an earlier version, omitted settings take that
+        version's defaults.
     """
     if not (root / PLAN).is_file():
         return sweep
@@ -45,18 +41,13 @@ def as_begun(root: Path, sweep: Sweep) -> Sweep:
 
 
 def stored_plan(sweep: Sweep, cases: Sequence[PlannedCase]) -> dict[str, Any]:
-    """Return what ``sweep.json`` says of a sweep.
-
-    Args:
-        sweep: The sweep.
-        cases: Its cases.
+    """Serialize a sweep and its cases for ``sweep.json``.
 
     Returns:
-        JSON values; ``base`` has every default filled in, where it can be read by
-        itself.
+        JSON values; ``base`` has all defaults filled in if it is valid on its own.
     """
     base = sweep.tables
-    with suppress(DflUnlearnError):  # what is missing, the axes complete
+    with suppress(DflUnlearnError):  # the axes may supply what the base lacks
         base = plain_value(to_config(read_experiment(base)))
     plan = {
         "format": PLAN_FORMAT,
@@ -69,13 +60,13 @@ def stored_plan(sweep: Sweep, cases: Sequence[PlannedCase]) -> dict[str, Any]:
         "seeds": list(sweep.seeds),
         "cases": [{"case": c.name, "point": c.point, "seed": c.seed} for c in cases],
     }
-    to_json(PLAN, plan)  # refuses what is not JSON before anything is written
+    to_json(PLAN, plan)  # rejects non-JSON values before anything is written
     return plan
 
 
 def write_plan(root: Path, plan: Mapping[str, Any]) -> None:
-    """Write ``sweep.json`` unless it says this already."""
-    # Not with sorted keys: the order of the axes is theirs.
+    """Write ``sweep.json`` unless it is already up to date."""
+    # Keys are not sorted, since the order of the axes matters.
     text = json.dumps(plan, indent=2, ensure_ascii=False, allow_nan=False).encode()
     place = root / PLAN
     if not place.is_file() or place.read_bytes() != text:
@@ -83,16 +74,12 @@ def write_plan(root: Path, plan: Mapping[str, Any]) -> None:
 
 
 def check_plan(root: Path, plan: Mapping[str, Any]) -> None:
-    """Check that a folder is free for a sweep, or holds a part of it.
-
-    Args:
-        root: The folder; need not exist.
-        plan: What is to be run there.
+    """Check that a folder is new, empty, or holds a subset of this sweep.
 
     Raises:
-        UnsafeFormatError: If it is a link.
-        InputFileError: If it holds something else than a sweep.
-        ConfigMismatchError: If it holds cases that the plan has not.
+        UnsafeFormatError: If it is a symbolic link.
+        InputFileError: If it holds something other than a sweep.
+        ConfigMismatchError: If it holds cases that are not in the plan.
     """
     if root.is_symlink():
         raise UnsafeFormatError(
@@ -105,7 +92,7 @@ def check_plan(root: Path, plan: Mapping[str, Any]) -> None:
         if more:
             raise InputFileError(
                 f"{root}: must be a sweep's folder or a new one, got {more} there and "
-                f"no {PLAN}; give another name"
+                f"no {PLAN}; choose another name"
             )
         return
     old = read_plan(root)
@@ -121,14 +108,14 @@ def check_plan(root: Path, plan: Mapping[str, Any]) -> None:
         validate.clean(
             f"{root}: must be this sweep's folder or a new one, got another sweep: "
             f"{len(gone)} of its {len(old['cases'])} cases are not in this one, the "
-            f"first is {first}; {'; '.join(_differences(old, plan))}. More values or "
-            "seeds may be added to a sweep, for anything else give another name"
+            f"first is {first}; {'; '.join(_differences(old, plan))}. Values or seeds "
+            "may be added to a sweep; for any other change choose another name"
         )
     )
 
 
 def _others(root: Path) -> str:
-    """Return the name of something in a folder that no sweep began with, or ""."""
+    """Return the name of a folder entry that no new sweep would have, or ""."""
     if root.exists() and not root.is_dir():
         return "a file"
     begun = {"lock", "log.jsonl", "cases", INDEX}
@@ -144,7 +131,7 @@ def _others(root: Path) -> str:
 
 
 def _differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
-    """Say in what two plans differ, other than by additions."""
+    """Describe how two plans differ, ignoring additions."""
     found = []
     for axis in old["axes"].keys() | new["axes"].keys():
         before, after = old["axes"].get(axis), new["axes"].get(axis)
@@ -153,7 +140,7 @@ def _differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
         if before is None:
             found.append(f"{axis} is a new axis")
         elif after is None:
-            found.append(f"{axis} is no axis any more")
+            found.append(f"{axis} is no longer an axis")
         elif not isinstance(before, list) or not isinstance(after, list):
             found.append(f"{axis} was {shown(before)}, now {shown(after)}")
         else:
@@ -172,11 +159,11 @@ def _differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
     if changed:
         more = f" and {len(changed) - 5} more" if len(changed) > 5 else ""
         found.append(f"the base differs in {', '.join(changed[:5])}{more}")
-    return found or ["the package fills in other defaults than then"]
+    return found or ["the package's defaults have changed since"]
 
 
 def _changed(old: Any, new: Any, path: str) -> list[str]:
-    """Return the dotted places in which two bases differ."""
+    """Return the dotted paths at which two bases differ."""
     if isinstance(old, Mapping) and isinstance(new, Mapping):
         return [
             place

@@ -1,6 +1,6 @@
-"""What workers find imported: only the process that they are forked from loads this.
+"""Modules that the fork server preloads for the workers; nothing else imports this.
 
-It starts no thread, and does nothing that a fork could copy half done.
+It starts no thread and leaves no state that would be unsafe to fork.
 """
 
 import gc
@@ -27,6 +27,6 @@ _DATA = (datasets, partitions, models, metrics)
 _NETWORKS = (topologies, mixing_rules, schedules, fault_models)
 for registry in (*_DATA, *_NETWORKS, trainers, protocols, baselines, methods):
     registry.names()
-TypeAdapter(int)  # the first one looks through all installed packages for plugins
+TypeAdapter(int)  # the first one scans all installed packages for plugins
 gc.freeze()  # collections would copy the pages that workers share
 gc.set_threshold(20_000)  # a case makes many objects and few cycles

@@ -1,6 +1,6 @@
-"""Cases side by side as Ray tasks, e.g. on the machines of a cluster.
+"""Parallel execution of cases as Ray tasks, e.g. on a cluster.
 
-The folder must be the same one for every machine that takes part.
+All participating machines must share the sweep's folder.
 """
 
 import json
@@ -20,15 +20,10 @@ from dfl_unlearn.sweeps.pool import LOOK_S, Ended, TaskOf, failed, to_text
 def side_by_side_on_ray(
     cases: Sequence[PlannedCase], jobs: int, task_of: TaskOf
 ) -> Iterator[Ended | None]:
-    """Run cases as Ray tasks, never more than ``jobs`` at a time.
-
-    Args:
-        cases: What to run; begun in this order.
-        jobs: Cases side by side, each on one CPU.
-        task_of: Gives the arguments of ``run_case``.
+    """Run cases in order as Ray tasks of one CPU each, at most ``jobs`` at a time.
 
     Yields:
-        Every case as it ends, and None now and then while all work.
+        Each case as it ends, and None periodically while waiting.
     """
     left = deque(cases)
     running: dict[Any, tuple[PlannedCase, float]] = {}
@@ -65,14 +60,7 @@ def _ended(ray: Any, ref: Any, case: PlannedCase, began: float) -> Ended:
 
 
 def _task(arguments: str) -> tuple[str, str, int] | None:
-    """Run a case on a worker.
-
-    Args:
-        arguments: Of ``run_case``, as ``to_text`` gives them.
-
-    Returns:
-        What ended it, or None.
-    """
+    """Run a case from JSON arguments; return its error description, or None."""
     try:
         run_case(**json.loads(arguments))
     except Exception as error:

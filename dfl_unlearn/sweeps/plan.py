@@ -1,4 +1,4 @@
-"""The plan of a sweep: which experiments it consists of, all checked beforehand."""
+"""Definition of a sweep and its expansion into validated cases."""
 
 import json
 from collections.abc import Mapping, Sequence
@@ -25,7 +25,7 @@ from dfl_unlearn.unlearning.protocol_json import as_stored
 
 MAX_ERRORS = 20
 _NOT_HASHED = ("format", "name", "execution", "report")
-"""What changes nothing in a case's results."""
+"""Keys that do not affect a case's results."""
 _NO_PAGES = ReportSection(figures=(), html=False)
 
 
@@ -36,7 +36,7 @@ class PlannedCase(NamedTuple):
         name: First 12 hex digits of its configuration's hash.
         point: Axis -> value.
         seed: Its seed.
-        experiment: What is run.
+        experiment: The experiment to run.
     """
 
     name: str
@@ -45,7 +45,7 @@ class PlannedCase(NamedTuple):
     experiment: Experiment
 
     def __str__(self) -> str:
-        """Return point and seed in one line of at most 300 letters."""
+        """Return point and seed in one line of at most 300 characters."""
         said = [f"{axis}={_told_value(value)}" for axis, value in self.point.items()]
         text = " ".join(said)
         text = text if len(text) <= 280 else f"{text[:277]}..."
@@ -54,25 +54,28 @@ class PlannedCase(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Sweep:
-    """A base experiment and what varies in it.
+    """A base experiment and the settings to vary in it.
 
-    A replicate's seed reaches every section: a section's own seed is left out where it
-    equals the base's, and stays, for all replicates, where it is another one.
+    A replicate's seed applies to every section, except to a section whose own seed
+    differs from the base's; that seed is kept for all replicates.
 
     Attributes:
         base: Tables of an experiment file, or an ``Experiment``.
-        axes: Dotted field, or several with commas between that take the same value ->
-            its values; in mode ``random`` also ``{"low": a, "high": b, "log": True}``,
-            both ends included, integers if both ends are. They are set in their order.
-        mode: All combinations, the k-th values together, or random draws.
-        samples: Number of random draws, drawn with the base's seed; the first ones stay
-            the same if there are more. A point that is drawn twice is run once.
-        seeds: Of the replicates; each point is run once per seed.
-        name: The sweep's name, and its folder's on the command line.
-        earlier_defaults: Whether a ``fine-tune`` without a ``learning_rate`` runs at
-            ``last``. ``run_sweep`` sets it in a folder whose cases began that way.
+        axes: Dotted field (or comma-separated fields that take the same value) -> its
+            values. Mode ``random`` also accepts ``{"low": a, "high": b, "log": True}``,
+            with both ends included, and draws integers if both ends are. Axes are
+            applied in order.
+        mode: ``grid`` (all combinations), ``zip`` (the k-th values together) or
+            ``random``.
+        samples: Number of random draws, made with the base's seed. Increasing it keeps
+            the earlier draws. A point that is drawn twice is run once.
+        seeds: Seeds of the replicates; each point is run once per seed.
+        name: The sweep's name, which the command line uses for its folder.
+        earlier_defaults: Whether a ``fine-tune`` without a ``learning_rate`` uses
+            ``last``. ``run_sweep`` sets it for a folder whose cases began that way.
 
     Example:
+        >>> from dfl_unlearn import Sweep
         >>> sweep = Sweep(
         ...     base={"topology": {"use": "ring", "n": 4}},
         ...     axes={"topology.n": [4, 8], "training.rounds": [10, 20]},
@@ -91,7 +94,7 @@ class Sweep:
     earlier_defaults: bool = False
 
     def __post_init__(self) -> None:
-        """Check the fields; cases are read by ``cases``."""
+        """Check the fields; the cases are validated by ``cases``."""
         validate.identifier(error=ConfigError, **{"sweep name": self.name})
         object.__setattr__(self, "axes", plain_value(dict(self.axes)))
         object.__setattr__(self, "seeds", tuple(plain_value(self.seeds)))
@@ -126,17 +129,17 @@ class Sweep:
         return sweep_points(self.axes, self.mode, self.samples, seed)
 
     def cases(self, *, pages: bool = False) -> list[PlannedCase]:
-        """Read and check the experiment of every point and seed.
+        """Build and validate the experiment of every point and seed.
 
         Args:
-            pages: Whether cases write figures and pages as the base's ``report`` says;
-                otherwise they write none.
+            pages: Whether cases write the figures and HTML reports that the base's
+                ``report`` asks for; otherwise they write none.
 
         Returns:
             The cases, all different.
 
         Raises:
-            ConfigError: With what is wrong in every case, at most 20 lines, or if two
+            ConfigError: If any case is invalid (up to 20 errors are listed), or two
                 cases are the same experiment.
         """
         base, points = self.tables, self.points()
@@ -175,12 +178,12 @@ class Sweep:
 
 
 def case_name(experiment: Experiment) -> str:
-    """Return the first 12 hex digits of the hash of what changes results."""
+    """Return the first 12 hex digits of the hash of all result-relevant settings."""
     return name_of_config(to_config(experiment))
 
 
 def name_of_config(config: Mapping[str, Any]) -> str:
-    """Return the case's name of a resolved configuration, e.g. of a ``config.json``."""
+    """Return the case name of a resolved configuration, e.g. a ``config.json``."""
     hashed = {k: v for k, v in config.items() if k not in _NOT_HASHED}
     kinds = {"topology": "GraphForm", "data": f"datasets {config['data'].get('use')}"}
     hashed |= {name: unnamed(kind, config[name]) for name, kind in kinds.items()}
@@ -200,8 +203,8 @@ def _experiment(
         refined = any(other[: len(keys)] == keys != other for other, _ in wanted)
         if not refined and _entry(table, keys) != value:
             raise ConfigError(
-                f"axes: {'.'.join(keys)} is undone by a later axis that sets what it "
-                "belongs to; put that one before it"
+                f"axes: {'.'.join(keys)} is overwritten by a later axis that sets its "
+                "parent; list that axis first"
             )
     if earlier_defaults and isinstance(forms := table.get("unlearning"), list):
         table["unlearning"] = [as_stored(f, earlier_defaults=True) for f in forms]
@@ -209,7 +212,7 @@ def _experiment(
 
 
 def _entry(table: Any, keys: Sequence[str]) -> Any:
-    """Return what nested tables hold at a place, or None."""
+    """Return the entry of nested tables at ``keys``, or None."""
     for key in keys:
         if isinstance(table, list):
             table = table[int(key)] if int(key) < len(table) else None
@@ -244,7 +247,7 @@ def _told_value(value: Any) -> str:
 
 
 def _told(errors: Mapping[str, Sequence[str]]) -> str:
-    """Return each error once, with the cases that have it."""
+    """Format each distinct error once, with the cases that it affects."""
     number = sum(map(len, errors.values()))
     lines = []
     for message, cases in errors.items():
@@ -253,5 +256,5 @@ def _told(errors: Mapping[str, Sequence[str]]) -> str:
     if len(lines) > MAX_ERRORS:
         more = f"{len(lines) - MAX_ERRORS} more errors are not shown"
         lines = [*lines[:MAX_ERRORS], more]
-    said = f"sweep: {number} of its cases cannot be run, so nothing was begun:"
+    said = f"sweep: {number} of its cases cannot be run, so nothing was started:"
     return "\n".join([said, *lines])

@@ -1,11 +1,11 @@
-"""Cases side by side on worker processes that are kept from case to case.
+"""Parallel execution of cases on a pool of persistent worker processes.
 
-A worker is an interpreter with one thread. On Linux it is forked from a process that
-has only imported what cases need (``imported``) and stays until the program ends;
-elsewhere, or without a folder for that one's socket, it is fresh. It is told a folder
-and a configuration as JSON and answers with what came of it. One that dies takes only
-its own case with it; one whose program dies ends by itself. Workers leave the
-terminal's process group, so that Ctrl-C reaches the program alone, which then stops
+Each worker is a single-threaded interpreter. On Linux it is forked from a fork server
+that has only imported what cases need (``imported``) and lives until the program ends;
+on other platforms, or without a directory for the server's socket, it is spawned. A
+worker receives a folder and a configuration as JSON and replies with the result. If it
+dies, only its own case fails; if the main program dies, it exits. Workers leave the
+terminal's process group, so Ctrl-C reaches only the main program, which then stops
 them.
 """
 
@@ -35,11 +35,11 @@ from dfl_unlearn.sweeps.failures import Failure, described
 from dfl_unlearn.sweeps.plan import PlannedCase
 
 LOOK_S = 0.5
-"""Seconds between two looks at the clock while workers work."""
+"""Polling interval in seconds while waiting for workers."""
 
 _FIRST_FOLDER = getattr(multiprocessing.process, "ORIGINAL_DIR", None) or ""
-_LISTENER = len("listener-12345678")  # the socket's name in the program's folder
-_STILLBORN = 3  # workers in a row that end before they can take a case
+_LISTENER = len("listener-12345678")  # the socket's name in the temporary directory
+_STILLBORN = 3  # consecutive workers that may die before taking a case
 _PATIENCE_S = stopping.GRACE_S + 5.0
 _THREADS = (
     "OMP_NUM_THREADS",
@@ -54,12 +54,12 @@ TaskOf = Callable[[PlannedCase], dict[str, Any]]
 
 
 class Ended(NamedTuple):
-    """A case that ended.
+    """The result of running one case.
 
     Attributes:
         case: The case.
-        seconds: What it took.
-        failure: What ended it; None if it is complete.
+        seconds: Its duration.
+        failure: Its failure, or None if it completed.
     """
 
     case: PlannedCase
@@ -69,7 +69,7 @@ class Ended(NamedTuple):
 
 @dataclass
 class _Worker:
-    """A process and what it works on."""
+    """A worker process and its current case."""
 
     process: Any
     pipe: Connection
@@ -85,7 +85,7 @@ def to_text(task: Mapping[str, Any]) -> str:
 
 
 def get_ready() -> None:
-    """Let what workers import be imported in the meantime, where they are forked."""
+    """Start the fork server early, so that its imports run in the background."""
     if _method() == "forkserver":
         forkserver.set_forkserver_preload(["dfl_unlearn.sweeps.imported"])
         with _as_worker(), _without_interrupts(), _readable_program():
@@ -94,10 +94,10 @@ def get_ready() -> None:
 
 @functools.cache
 def _method() -> str:
-    """Return how workers are started here.
+    """Return the multiprocessing start method for workers.
 
-    The process that is forked listens on a socket in the program's temporary folder,
-    which is made now, where the path is short enough.
+    The fork server listens on a socket in the program's temporary directory, which is
+    created here at a sufficiently short path.
     """
     if sys.platform != "linux":
         return "spawn"
@@ -118,18 +118,13 @@ def _method() -> str:
 def side_by_side(
     cases: Sequence[PlannedCase], jobs: int, task_of: TaskOf
 ) -> Iterator[Ended | None]:
-    """Run cases on ``jobs`` processes.
-
-    Args:
-        cases: What to run; begun in this order.
-        jobs: Number of processes, at least 1.
-        task_of: Gives the arguments of ``run_case``.
+    """Run cases in order on ``jobs`` worker processes.
 
     Yields:
-        Every case as it ends, and None now and then while all work.
+        Each case as it ends, and None periodically while waiting.
 
     Raises:
-        ResourceError: If no worker can begin at all.
+        ResourceError: If no worker can be started.
     """
     left = deque(cases)
     workers: list[_Worker] = []
@@ -146,7 +141,7 @@ def side_by_side(
                 if worker.dead:
                     workers.remove(worker)
                     worker.pipe.close()
-                elif left:  # before the caller takes its time with what has ended
+                elif left:  # before yielding, so that the worker does not idle
                     _give(worker, left.popleft(), task_of)
                 if stillborn == _STILLBORN:
                     raise ResourceError(
@@ -177,13 +172,10 @@ def _start() -> _Worker:
 
 @contextmanager
 def _as_worker() -> Iterator[None]:
-    """Give processes that start meanwhile one thread and this program's modules.
+    """Give processes started in this block one thread and this program's modules.
 
-    Left alone, Python's fork server looks into the working folder first and knows
-    nothing of ``sys.path``: cases could run on another copy of this package.
-
-    Yields:
-        Nothing.
+    By default the fork server searches the working directory first and ignores
+    ``sys.path``, so cases could run on another copy of this package.
     """
     variables = dict.fromkeys(_THREADS, "1") | {
         "PYTHONPATH": os.pathsep.join(map(os.path.abspath, sys.path)),
@@ -203,7 +195,7 @@ def _as_worker() -> Iterator[None]:
 
 @contextmanager
 def _without_interrupts() -> Iterator[None]:
-    """Hold SIGINT back here, and in a new process until it is in its own group."""
+    """Block SIGINT here, and in a new process until it has its own group."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
         yield
@@ -213,13 +205,10 @@ def _without_interrupts() -> Iterator[None]:
 
 @contextmanager
 def _readable_program() -> Iterator[None]:
-    """Hide the program's file from new processes where it is none.
+    """Hide ``__main__.__file__`` from new processes if that file does not exist.
 
-    They import it, for what it registers. One that is typed in, as in a notebook or
-    through a pipe, cannot be imported, and its file may have a name all the same.
-
-    Yields:
-        Nothing.
+    Workers import the main module for what it registers. A notebook or piped script
+    cannot be imported, although it may have a file name.
     """
     program = sys.modules["__main__"]
     path = getattr(program, "__file__", None)
@@ -235,19 +224,12 @@ def _readable_program() -> Iterator[None]:
 
 def _give(worker: _Worker, case: PlannedCase, task_of: TaskOf) -> None:
     worker.case, worker.began = case, time.monotonic()
-    with suppress(OSError):  # one that has died is noticed where it is heard
+    with suppress(OSError):  # a dead worker is detected when its pipe is read
         worker.pipe.send_bytes(to_text(task_of(case)).encode())
 
 
 def _hear(worker: _Worker) -> Ended | None:
-    """Take what a worker says, or note that it died.
-
-    Args:
-        worker: Has said something, or has died.
-
-    Returns:
-        Its case, if that has ended.
-    """
+    """Read a worker's reply or detect its death; return its case if that ended."""
     case, seconds = worker.case, time.monotonic() - worker.began
     try:
         answer = json.loads(worker.pipe.recv_bytes())
@@ -265,7 +247,7 @@ def _hear(worker: _Worker) -> Ended | None:
 def failed(
     case: PlannedCase, seconds: float, error: str, message: str, exit_code: int
 ) -> Ended:
-    """Return the end of a case that failed."""
+    """Return the result of a failed case."""
     failure = Failure(
         case=case.name,
         point=case.point,
@@ -291,11 +273,11 @@ def _death(case: PlannedCase, code: int, seconds: float) -> Ended:
 
 
 def _stop(workers: Sequence[_Worker]) -> None:
-    """End all workers; one in a case may write a checkpoint before."""
+    """Stop all workers; a busy one may write a checkpoint first."""
     for worker in workers:
         if not worker.ready or worker.case is not None:
             worker.process.terminate()
-        worker.pipe.close()  # one that waits for a case takes this as the end
+        worker.pipe.close()  # an idle worker exits when its pipe closes
     until = time.monotonic() + _PATIENCE_S
     for worker in workers:
         worker.process.join(max(0.0, until - time.monotonic()))
@@ -305,7 +287,7 @@ def _stop(workers: Sequence[_Worker]) -> None:
 
 
 def _work(pipe: Connection, environment: dict[str, str]) -> None:
-    """Be a worker: take cases until the pipe is closed."""
+    """Run the worker loop: execute cases until the pipe is closed."""
     os.environ.clear()
     os.environ.update(environment)
     os.setpgid(0, 0)

@@ -1,4 +1,4 @@
-"""How far a sweep is, and when the rest will be done."""
+"""Progress display of a sweep, with an estimate of the remaining time."""
 
 import sys
 from collections.abc import Sequence
@@ -8,18 +8,18 @@ from dfl_unlearn.engine.callbacks import duration
 
 
 class SweepProgress:
-    """A bar on a terminal, a plain line per tenth of what is to do elsewhere."""
+    """A progress bar on a terminal; otherwise one line per 10 % of the work."""
 
     def __init__(
         self, total: int, done: Sequence[float], failed: int, *, jobs: int, show: bool
     ) -> None:
-        """Begin to count.
+        """Start counting.
 
         Args:
-            total: All cases.
-            done: Seconds of those that are complete already.
-            failed: Those that failed earlier and are not tried again.
-            jobs: Cases side by side.
+            total: Number of cases.
+            done: Durations in seconds of the cases that are already complete.
+            failed: Number of cases that failed earlier and are not retried.
+            jobs: Number of cases run in parallel.
             show: Whether anything is shown.
         """
         self.done, self.failed = len(done), failed
@@ -43,12 +43,7 @@ class SweepProgress:
             self.look()
 
     def ended(self, seconds: float, *, failed: bool) -> None:
-        """Count a case.
-
-        Args:
-            seconds: What it took.
-            failed: Whether it failed.
-        """
+        """Count a case that ended after ``seconds``."""
         self._seconds.append(seconds)
         self.done += not failed
         self.failed += failed
@@ -60,7 +55,7 @@ class SweepProgress:
             sys.stderr.write(f"sweep: {self.text()}\n")
 
     def look(self) -> None:
-        """Show the estimate as it is now."""
+        """Refresh the progress bar."""
         if self._bar is not None:
             self._bar.update(
                 self._task,
@@ -69,10 +64,10 @@ class SweepProgress:
             )
 
     def remaining(self) -> float | None:
-        """Return the seconds that the rest will take, or None before a case ended.
+        """Return the estimated remaining seconds; None before any case has ended.
 
-        A case that is being run counts as not begun: the estimate errs to the long
-        side by less than one case.
+        Running cases count as not started, so the estimate is too long by less than one
+        case.
         """
         if not self._seconds:
             return None
@@ -81,7 +76,7 @@ class SweepProgress:
         return mean * self._left() / side_by_side
 
     def text(self) -> str:
-        """Return how many of how many, what failed, and what remains."""
+        """Return the counts of ended and failed cases and the remaining time."""
         said = f"{self.done + self.failed} of {self._total} cases"
         if self.failed:
             said += f", {self.failed} failed"
@@ -91,7 +86,7 @@ class SweepProgress:
         return said
 
     def close(self) -> None:
-        """Take the bar away."""
+        """Remove the progress bar."""
         if self._bar is not None:
             self._bar.stop()
 

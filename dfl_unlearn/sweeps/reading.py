@@ -1,4 +1,4 @@
-"""Sweeps from files: an experiment with a table ``[sweep]``, and ``key=a,b,c``."""
+"""Reading of sweeps from experiment files and ``key=a,b,c`` overrides."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -21,7 +21,7 @@ class SweepSection:
     Attributes:
         mode: How the axes are combined.
         samples: Number of random draws.
-        seeds: Of the replicates.
+        seeds: Seeds of the replicates.
     """
 
     mode: Mode = "grid"
@@ -50,17 +50,17 @@ def load_sweep(
 
     Args:
         path: The file.
-        overrides: ``key=a,b,c`` makes an axis, or takes the place of the file's;
-            ``key=a`` changes the base and drops the file's axis of that key. Values as
-            for ``load_experiment``; commas inside brackets and braces do not separate.
-            In mode ``random``, ``key={low=a,high=b}`` is an axis as well.
-        mode: Instead of the file's.
-        samples: Instead of the file's.
-        seeds: Instead of the file's.
-        name: Instead of the experiment's, which is the file's if it has none.
+        overrides: ``key=a,b,c`` adds an axis or replaces the file's; ``key=a`` changes
+            the base and drops the file's axis of that key. Values are as in
+            ``load_experiment``; commas inside brackets and braces do not separate. In
+            mode ``random``, ``key={low=a,high=b}`` is an axis too.
+        mode: Overrides the file's.
+        samples: Overrides the file's.
+        seeds: Overrides the file's.
+        name: Overrides the experiment's name, which defaults to the file's stem.
 
     Returns:
-        The sweep; its cases are read by ``Sweep.cases``.
+        The sweep; its cases are validated by ``Sweep.cases``.
 
     Raises:
         ConfigError: If the file or an override cannot be read.
@@ -112,16 +112,10 @@ def _flat(axes: Mapping[str, Any], before: str = "") -> dict[str, Any]:
 def _override(
     table: dict[str, Any], axes: dict[str, Any], text: str, mode: Mode
 ) -> None:
-    """Carry out one ``key=a,b,c``.
-
-    Args:
-        table: The base; is written to.
-        axes: Are written to.
-        text: As it was typed.
-        mode: How the axes are combined.
+    """Apply one ``key=a,b,c`` to ``table`` or ``axes``, in place.
 
     Raises:
-        ConfigError: If it has no key, or a value that cannot be read.
+        ConfigError: If it has no key, or an unreadable value.
     """
     key, equals, given = text.partition("=")
     axis = ",".join(field.strip() for field in key.split(","))

@@ -1,4 +1,4 @@
-"""Carry out a sweep in a folder: what is missing, side by side, and then the tables."""
+"""Execution of a sweep: run the missing cases in parallel, then write the tables."""
 
 import os
 import time
@@ -40,36 +40,44 @@ def run_sweep(
     max_graph_mb: int | None = None,
     share: bool = True,
 ) -> ResultsTable:
-    """Run every case that is not complete and return the rows of all that are.
+    """Run a sweep's incomplete cases and return the metrics of all complete ones.
 
-    Everything is checked before anything is written. Called again, also after a kill,
-    it goes on: complete cases are skipped, partial ones resumed. More values or seeds
-    may be added later, and the cases that are there count. A case that fails is noted
-    in ``failures.jsonl`` and stops no other; a protocol that refuses only has no rows.
-    The results depend neither on ``jobs`` nor on ``engine``.
+    Everything is validated before anything is written. A repeated call, also after a
+    kill, skips complete cases and resumes partial ones. Values or seeds may be added
+    later without repeating existing cases. A failed case is logged in
+    ``failures.jsonl`` and does not stop the others; a protocol that rejects a request
+    simply has no rows. The results depend on neither ``jobs`` nor ``engine``.
 
     Args:
-        sweep: What to run.
-        folder: Its folder, e.g. ``runs/topology``; made if it is not there.
-        jobs: Cases side by side, each with one thread; 1 runs them in this process.
-            Those whose own training asks for Ray run one by one after the others.
-        retry_failed: Whether cases that failed in an earlier call are tried again.
-        progress: Whether to show how far it is and what remains: a bar on a terminal,
-            elsewhere a line per tenth.
-        engine: Who runs cases side by side, processes of this machine or Ray.
-        pages: Whether every case writes figures and its page as the base's ``report``
-            says; otherwise none does.
-        max_graph_mb: Limit of a graph file's size in MB; None is 256.
-        share: Whether a case takes its training, and its retraining, from another case
-            that has the same, in this sweep or in one beside it. The results are the
-            same; without it every case measures its own times.
+        sweep: The sweep.
+        folder: Its folder, e.g. ``runs/topology``; created if missing.
+        jobs: Number of cases run in parallel, each with one thread; 1 runs them in this
+            process. Cases whose training uses Ray run sequentially after the others.
+        retry_failed: Whether to retry cases that failed in an earlier call.
+        progress: Whether to show progress and remaining time: a bar on a terminal,
+            otherwise one line per 10 %.
+        engine: Runs the parallel cases: local processes or Ray.
+        pages: Whether each case writes the figures and HTML report that the base's
+            ``report`` asks for; otherwise none does.
+        max_graph_mb: Size limit of a graph file in MB; None means 256.
+        share: Whether a case reuses an identical training or retraining from another
+            case, of this sweep or a sibling one. The results are the same; without it
+            every case measures its own times.
 
     Returns:
-        The metric rows of all complete cases; ``case`` names the case.
+        The metric rows of all complete cases; the column ``case`` names the case.
 
     Raises:
-        ConfigError: If a case cannot be read, or the folder holds another sweep.
-        RunLockedError: If another process runs a sweep there.
+        ConfigError: If a case is invalid, or the folder holds another sweep.
+        RunLockedError: If another process is running a sweep in the folder.
+
+    Example:
+        >>> from dfl_unlearn import Sweep, run_sweep
+        >>> base = {"forget": [{"kind": "peer", "peer": 0}]}
+        >>> base["unlearning"] = [{"use": "retrain"}]
+        >>> sweep = Sweep(base=base, axes={"training.rounds": [1, 2]})
+        >>> len({row["case"] for row in run_sweep(sweep, "rounds-sweep").rows})
+        2
     """
     validate.integer(jobs=jobs, at_least=1, at_most=1024)
     validate.one_of(("processes", "ray"), engine=engine)
@@ -128,7 +136,7 @@ def run_sweep(
                         continue
                     if ended.failure is not None:
                         write_failure(failures, ended.failure)
-                    else:  # while workers are at the next ones
+                    else:  # while the workers run the next cases
                         _read_ahead(before[ended.case.name], ahead)
                     bar.ended(ended.seconds, failed=ended.failure is not None)
         finally:
@@ -139,13 +147,13 @@ def run_sweep(
 
 
 def _read_ahead(case: Case, ahead: dict[str, CaseRows]) -> None:
-    """Read a case for the tables; damage stops no other case, and is met at the end."""
+    """Prefetch a case's rows; corruption is reported at the end, not here."""
     with suppress(DflUnlearnError):
         ahead[case.name] = CaseRows.read(case, read_attempts(case))
 
 
 def _trainings_first(cases: Sequence[PlannedCase]) -> list[PlannedCase]:
-    """Put one case of every training in front, so that few workers wait for another."""
+    """Put one case of each distinct training first, so that few workers must wait."""
     first: dict[str, PlannedCase] = {}
     later = []
     for case in cases:
@@ -157,12 +165,9 @@ def _trainings_first(cases: Sequence[PlannedCase]) -> list[PlannedCase]:
 
 
 def _make_lock(place: Path) -> None:
-    """Make the file that is locked, unless it is there.
+    """Create the lock file unless it exists.
 
-    It is never replaced: another program may have made and locked it meanwhile.
-
-    Args:
-        place: The file.
+    It is never replaced, since another process may have created and locked it.
     """
     with writing(place):
         os.close(open_file(place, os.O_RDWR | os.O_CREAT))
@@ -171,16 +176,10 @@ def _make_lock(place: Path) -> None:
 def _all(
     cases: Sequence[PlannedCase], jobs: int, engine: str, task_of: TaskOf
 ) -> Generator[Ended | None, None, None]:
-    """Run cases, those that use Ray themselves one by one at the end.
-
-    Args:
-        cases: What to run.
-        jobs: Cases side by side.
-        engine: Who runs them side by side.
-        task_of: Gives the arguments of ``run_case``.
+    """Run cases; those that use Ray themselves run sequentially at the end.
 
     Yields:
-        Every case as it ends, and None now and then in between.
+        Each case as it ends, and None periodically while waiting.
     """
     alone = [c for c in cases if c.experiment.execution.engine != "inline"]
     together = [c for c in cases if c.experiment.execution.engine == "inline"]

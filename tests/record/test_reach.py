@@ -18,20 +18,20 @@ from dfl_unlearn.record.influence import mixing_power
 SHARES = np.array(
     [[0.6, 0.4, 0], [0.6, 0.39, 0.01], [0.6, 0.36, 0.04], [0.5, 0.3, 0.2]]
 )
-TENTH = "with a tenth of an even share"
+TENTH = "with 10 % of a uniform share"
 
 
 @pytest.mark.parametrize(
     ("count", "words"),
     [
-        (1, "2 of 3 peers by round 1, the last"),
-        (2, f"everybody after round 4, but not {TENTH} by round 4, the last"),
+        (1, "2 of 3 peers by the last round (1)"),
+        (2, f"all peers by round 4, but not {TENTH} by the last round (4)"),
         (
             3,
-            f"everybody after round 4, {TENTH} after 7, but not half by round 7, "
-            "the last",
+            f"all peers by round 4, {TENTH} by round 7, but not 50 % by the last "
+            "round (7)",
         ),
-        (4, f"everybody after round 4, {TENTH} after 7, half after 21"),
+        (4, f"all peers by round 4, {TENTH} by round 7, 50 % by round 21"),
     ],
 )
 def test_reach_names_the_rounds_or_says_that_training_ended_first(count, words):

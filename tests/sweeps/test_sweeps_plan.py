@@ -69,7 +69,9 @@ def test_a_table_is_one_value_and_a_later_axis_refines_it():
 
 def test_an_axis_that_a_later_one_undoes_is_refused():
     axes = {"topology.n": [4, 5], "topology": [{"use": "ring", "n": 6}]}
-    with pytest.raises(ConfigError, match=r"topology\.n is undone by a later axis"):
+    with pytest.raises(
+        ConfigError, match=r"topology\.n is overwritten by a later axis"
+    ):
         Sweep(base=tiny(), axes=axes).cases()
 
 

@@ -128,7 +128,7 @@ def test_another_plan_is_refused_and_nothing_changes(tmp_path, clean, fields, wo
     before = (folder / "sweep.json").read_bytes()
     with pytest.raises(ConfigMismatchError, match=words) as caught:
         run_sweep(sweep(**fields), folder)
-    assert "give another name" in str(caught.value)
+    assert "choose another name" in str(caught.value)
     assert (folder / "sweep.json").read_bytes() == before
     assert len(list((folder / "cases").iterdir())) == 4
 
@@ -179,7 +179,7 @@ def test_a_folder_that_is_no_sweep_is_left_alone(tmp_path):
 
 
 def test_a_bad_case_leaves_no_folder_behind(tmp_path):
-    with pytest.raises(ConfigError, match="cannot be run, so nothing was begun"):
+    with pytest.raises(ConfigError, match="cannot be run, so nothing was started"):
         run_sweep(sweep(axes={"unlearning.0.epsilon": [1, -1]}), tmp_path / "a")
     assert list(tmp_path.iterdir()) == []
 

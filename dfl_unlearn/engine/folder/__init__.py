@@ -1,1 +1,1 @@
-"""A run on disk: written while it trains, read back whole."""
+"""Storage of a run in a run folder, during and after training."""

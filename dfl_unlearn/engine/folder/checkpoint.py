@@ -1,14 +1,14 @@
-"""Checkpoints: a training between two rounds on disk, whole or not at all.
+"""Atomic checkpoints of the training state between two rounds.
 
-``ckpt/round-000120/`` holds ``state.safetensors`` (parameters, slots, gradient norms,
-figures so far) and ``manifest.json``, which says what the state belongs to and has
-type, shape and SHA-256 of every array. States that the training record keeps are too
-large to be written again each time: they lie under ``record/`` from the first
-checkpoint after they were taken, and the manifest lists their hashes.
+``ckpt/round-000120/`` holds ``state.safetensors`` (parameters, optimizer state,
+gradient norms, metrics so far) and ``manifest.json``, which identifies the run and
+lists the dtype, shape and SHA-256 of every array. The snapshots of the training record
+are too large to rewrite each time: each is written to ``record/`` once, by the first
+checkpoint after it was taken, and the manifest lists their hashes.
 
-A checkpoint is written beside its place, made durable, moved there, made durable again
-and read back; only then are older ones removed. One that does not verify is renamed to
-``*.bad`` and the next older one is taken. Why:
+A checkpoint is written to a temporary directory, synced, renamed, synced again and read
+back; only then are older checkpoints removed. One that fails verification is renamed to
+``*.bad`` and the next older one is used. For the reasons see
 ``docs/decisions/0008-what-goes-on-after-a-kill.md``.
 """
 
@@ -64,20 +64,19 @@ _LEFTOVER = re.compile(r"round-\d{6,}\.tmp-.*")
 
 
 Written: TypeAlias = dict[str, tuple[torch.Tensor, str]]
-"""Place of a state in the record's folder -> the state and its hash."""
+"""Relative path of a snapshot of the training record -> the snapshot and its hash."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Identity:
-    """What a checkpoint must agree with to be resumed.
+    """Properties of a run that a checkpoint must match in order to be resumed.
 
     Attributes:
         training: The configuration as JSON values; ``rounds`` may differ.
         data: Fingerprint of the data.
-        graph: Fingerprint of the network.
-        requests: Ids of the forget requests that the state carries, oldest first.
-        noted: What else is written down for readers: versions, noise self-check,
-            arithmetic.
+        graph: Fingerprint of the topology.
+        requests: Ids of the forget requests applied to the state, oldest first.
+        noted: Informational entries: versions, noise self-check, arithmetic.
     """
 
     training: Mapping[str, Any]
@@ -96,11 +95,13 @@ def write_checkpoint(
     keep: int,
     written: Written | None = None,
 ) -> Path:
-    """Write a checkpoint, verify it and remove all but the newest.
+    """Write a checkpoint, verify it and remove all but the ``keep`` newest.
 
-    - written: States of the record that earlier calls wrote, which are not looked at
-      again; takes those that this one writes.
-    - raises StoreWriteError: If it cannot be written; says which round is safe.
+    ``written`` caches the record snapshots that earlier calls wrote, so that they are
+    not checked again; it is updated in place.
+
+    Raises:
+        StoreWriteError: If writing fails; the message names the last round saved.
     """
     done = progress.state.round
     try:
@@ -122,10 +123,10 @@ def write_checkpoint(
 
 
 def newest_checkpoint(folder: RunFolder, identity: Identity) -> Progress | None:
-    """Return the newest checkpoint that verifies.
+    """Load the newest valid checkpoint.
 
-    - returns: What it holds; None where there never was one, so that the first round
-      may be started again from its keys.
+    Returns None if no checkpoint was ever written; training may then restart from the
+    first round with the same random keys.
     """
     clear_leftovers(folder)
     failures, older = _earlier_failures(folder), []
@@ -150,29 +151,29 @@ def newest_checkpoint(folder: RunFolder, identity: Identity) -> Progress | None:
         if tuple(known["requests"]) != identity.requests:
             older.append(done)
             continue
-        # A ledger that is shorter than it was is no fault of the checkpoint: an older
-        # one would only hide that charges are gone.
+        # A truncated ledger is not the checkpoint's fault: falling back to an older
+        # checkpoint would only hide that ledger entries are missing.
         PrivacyLedger.load(folder.path(LEDGER), expected_head=head)
         return progress
     if older:
         raise ResumeWouldUndoUnlearningError(
-            f"{folder.root}: the newest checkpoint must carry the committed requests "
-            f"{', '.join(identity.requests)}, got one of round {max(older)} from "
-            "before; going on from it would bring back what was forgotten. With "
-            "--replay the requests are carried out again"
+            f"{folder.root}: the newest checkpoint must include the committed "
+            f"requests {', '.join(identity.requests)}, got an earlier one of round "
+            f"{max(older)}; resuming from it would undo the unlearning. Use --replay "
+            "to apply the requests again"
         )
     if failures:
         listed = "; ".join(failures)
         raise NoValidCheckpointError(
-            f"{folder.root}/{CHECKPOINTS}: must hold a checkpoint that verifies, got "
-            f"{len(failures)} that do not: {listed}. To train from the first round "
-            f"again, remove {CHECKPOINTS}/ and resume"
+            f"{folder.root}/{CHECKPOINTS}: must hold a valid checkpoint, got "
+            f"{len(failures)} invalid: {listed}. To train from the first round again, "
+            f"remove {CHECKPOINTS}/ and resume"
         )
     return None
 
 
 def clear_leftovers(folder: RunFolder) -> None:
-    """Remove what writers that died left half-written; the folder must be locked."""
+    """Remove half-written checkpoints of killed writers; the folder must be locked."""
     home = folder.path(CHECKPOINTS)
     for place in sorted(home.iterdir()) if home.is_dir() else ():
         if _LEFTOVER.fullmatch(place.name) and not place.is_symlink():
@@ -180,10 +181,7 @@ def clear_leftovers(folder: RunFolder) -> None:
 
 
 def check_same_training(here: Mapping[str, Any], there: Mapping[str, Any]) -> None:
-    """Refuse to go on under other settings than a run began with.
-
-    - there: The one that was written down; ``rounds`` is not compared.
-    """
+    """Raise if the settings differ from the stored ones (``there``), except rounds."""
     for path, a, b in _differences(here, there, "training"):
         if path != "training.rounds":
             raise ConfigMismatchError(
@@ -219,8 +217,8 @@ def _write(
         "data": identity.data,
         "graph": identity.graph,
         "requests": list(identity.requests),
-        # What is written is the state that carries all committed requests, and a
-        # record that was begun after them.
+        # The state written here includes all committed requests, and its record was
+        # started after them.
         "contains_pre_request_state": False,
         "ledger": list(ledger),
         "arrays": {name: _described(value) for name, value in arrays.items()},
@@ -245,7 +243,9 @@ def _write(
                 die_if_asked("checkpoint", done, "write")
             sync_folder(temporary)
             die_if_asked("checkpoint", done, "fsync")
-            if place.is_dir():  # of a state that a request has replaced since
+            if (
+                place.is_dir()
+            ):  # a checkpoint of a state that a request has since replaced
                 os.rename(place, home / f"{place.name}.tmp-old")
             os.rename(temporary, place)
             die_if_asked("checkpoint", done, "rename")
@@ -261,7 +261,7 @@ def _write(
 def _keep_record_states(
     folder: RunFolder, progress: Progress, written: Written
 ) -> dict[str, str]:
-    """Write the record's states that are not on disk yet; return the hashes of all."""
+    """Write the record snapshots that are not on disk yet; return all hashes."""
     if progress.recorded is None:
         return {}
     found = {}
@@ -290,7 +290,7 @@ def _hash_on_disk(folder: RunFolder, rel: str) -> str | None:
 
 
 def _candidates(folder: RunFolder) -> list[tuple[int, Path]]:
-    """Return round and place of what has a checkpoint's name, newest first."""
+    """Return the round and path of every checkpoint directory, newest first."""
     home = folder.path(CHECKPOINTS)
     found = [
         (int(name[1]), folder.path(f"{CHECKPOINTS}/{place.name}"))
@@ -303,7 +303,7 @@ def _candidates(folder: RunFolder) -> list[tuple[int, Path]]:
 def _earlier_failures(folder: RunFolder) -> list[str]:
     home = folder.path(CHECKPOINTS)
     places = sorted(home.glob("*.bad*")) if home.is_dir() else []
-    return [f"{place.name}: set aside earlier" for place in places]
+    return [f"{place.name}: marked invalid earlier" for place in places]
 
 
 def _set_aside(place: Path, error: Exception) -> None:
@@ -315,13 +315,13 @@ def _set_aside(place: Path, error: Exception) -> None:
     with writing(bad):
         os.rename(place, bad)
         sync_folder(place.parent)
-    _log.warning("%s does not verify and is now %s: %s", place, bad.name, error)
+    _log.warning("%s is invalid and was renamed to %s: %s", place, bad.name, error)
 
 
 def _read(
     folder: RunFolder, place: Path, identity: Identity
 ) -> tuple[dict[str, Any], dict[str, Tensor]]:
-    """Return a checkpoint's manifest and arrays, all verified."""
+    """Read and verify a checkpoint's manifest and arrays."""
     rel = f"{CHECKPOINTS}/{place.name}"
     with _as_corrupt(place):
         known = folder.read_json(f"{rel}/{_MANIFEST}")
@@ -330,12 +330,14 @@ def _read(
         if known.pop("check", None) != _text_hash(known):
             raise StoreCorruptError(f"{_MANIFEST} does not match its hash")
         if f"round-{known['round']:06d}" != place.name:
-            raise StoreCorruptError(f"round must be as named, got {known['round']}")
+            raise StoreCorruptError(
+                f"round must match the directory name, got {known['round']}"
+            )
         if known["graph"] != identity.graph:
-            raise StoreCorruptError("the network must be the run's, got another one")
+            raise StoreCorruptError("the topology must be the run's, got another one")
         requests = tuple(known["requests"])
         if requests != identity.requests[: len(requests)]:
-            raise StoreCorruptError("the requests it carries are not the run's")
+            raise StoreCorruptError("its forget requests do not match the run's")
         described = known["arrays"]
         arrays = folder.read_tensors(
             f"{rel}/{_STATE}",
@@ -353,14 +355,14 @@ def _read(
     check_same_training(identity.training, training)
     if requests == identity.requests and data != identity.data:
         raise DataMismatchError(
-            f"{folder.root}: data hash {identity.data[:16]}... differs from checkpoint "
-            f"{data[:16]}...; give the data that the run was trained on"
+            f"{folder.root}: data hash {identity.data[:16]}... differs from "
+            f"checkpoint {data[:16]}...; pass the data that the run was trained on"
         )
     return known, arrays
 
 
 def _record_states(folder: RunFolder, known: Mapping[str, Any]) -> dict[int, Tensor]:
-    """Return the record's states that a checkpoint lists."""
+    """Read and verify the record snapshots that a checkpoint lists."""
     states = {}
     with _as_corrupt(folder.path("record")):
         for rel, digest in known["record"].items():
@@ -373,7 +375,7 @@ def _record_states(folder: RunFolder, known: Mapping[str, Any]) -> dict[int, Ten
 
 @contextmanager
 def _as_corrupt(place: Path) -> Iterator[None]:
-    """Say of what is missing or malformed that the checkpoint is damaged."""
+    """Convert errors about missing or malformed content to ``StoreCorruptError``."""
     try:
         yield
     except UnsafeFormatError:

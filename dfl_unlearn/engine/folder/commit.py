@@ -1,10 +1,11 @@
-"""Committing a forget request to a run folder: an intent, carried out to the end.
+"""Crash-safe commit of a forget request to a run folder, by a write-ahead intent.
 
-The manifest first gets the coming one under ``next``, in one step: before it, the run
-is the one before; from it on, whoever opens the folder carries the commit out to its
-end. Charge, state and certificate of the attempt are copied, the copy is read again,
-and only then everything that was made with the forgotten data is removed. Every step
-may be done twice. Why: ``docs/decisions/0008-what-goes-on-after-a-kill.md``.
+First, the new manifest is written atomically into the current one, under ``next``.
+Before that write the run is unchanged; after it, any process that opens the folder
+completes the commit. The attempt's ledger, state and certificate are copied, the copy
+is read back, and only then are the files derived from the forget set removed. Every
+step is idempotent. For the reasons see
+``docs/decisions/0008-what-goes-on-after-a-kill.md``.
 """
 
 import logging
@@ -51,18 +52,18 @@ def begin_commit(
     detail: str,
     keep_checkpoints: bool,
 ) -> None:
-    """Write down that an attempt becomes the run's state; ``finish_commit`` does it."""
-    pre_request_files(folder)  # refuses links before anything is changed
+    """Record the intent to commit an attempt; ``finish_commit`` executes it."""
+    pre_request_files(folder)  # rejects symbolic links before anything is changed
     plan = {"at": at, "keep": keep_checkpoints, "detail": detail}
     write_manifest(folder, {**manifest, NEXT: {**after, _PLAN: plan}})
 
 
 def finish_commit(folder: RunFolder) -> bool:
-    """Carry out a commit that was begun; nothing where none was.
+    """Complete a pending commit and return whether there was one.
 
-    - returns: Whether there was one.
-    - raises StoreCorruptError: If the manifest is damaged, or the attempt's state is
-      not what is to be committed; nothing was removed then.
+    Raises:
+        StoreCorruptError: If the manifest is corrupt, or the attempt's state is not the
+            one to be committed. Nothing has been removed in that case.
     """
     with understood(f"{folder.root}/{_MANIFEST}"):
         coming = folder.read_json(_MANIFEST).get(NEXT)
@@ -73,10 +74,10 @@ def finish_commit(folder: RunFolder) -> bool:
 
 
 def _finish(folder: RunFolder, coming: Mapping[str, Any]) -> None:
-    """Carry out what a manifest says under ``next``; see ``finish_commit``."""
+    """Execute the commit stored under ``next``; see ``finish_commit``."""
     after = {key: value for key, value in coming.items() if key != _PLAN}
     at, keep, detail = (coming[_PLAN][key] for key in ("at", "keep", "detail"))
-    # The charge first: a crash from here on never refunds it.
+    # The ledger comes first, so that no later crash can refund spent privacy budget.
     _copy_ledger(folder, at, after)
     if _digest(folder, FINAL) != after["state"]:
         source = f"{at}/state.safetensors"
@@ -89,8 +90,8 @@ def _finish(folder: RunFolder, coming: Mapping[str, Any]) -> None:
         folder.write_tensors(FINAL, folder.read_tensors(source))
         if _digest(folder, FINAL) != after["state"]:
             raise StoreCorruptError(
-                f"{folder.root}/{FINAL}: must read as it was written, got other bytes; "
-                "the disk is damaged, nothing was removed"
+                f"{folder.root}/{FINAL}: must read back as written, got different "
+                "bytes; the disk is faulty, nothing was removed"
             )
     _copy_personal(folder, f"{at}/personal.safetensors", after.get("personal"))
     folder.write_json("done.json", {"digest": after["state"], "format": 1})
@@ -100,7 +101,7 @@ def _finish(folder: RunFolder, coming: Mapping[str, Any]) -> None:
     _settle(folder, at, len(before) if keep else 0)
     if not keep:
         _remove(folder, before)
-        for name in ("state", "personal"):  # the run's own now
+        for name in ("state", "personal"):  # these have been copied to the run
             _remove(folder, [folder.path(f"{at}/{name}.safetensors")])
     event = {
         "type": "event",
@@ -114,7 +115,7 @@ def _finish(folder: RunFolder, coming: Mapping[str, Any]) -> None:
 
 
 def settle_commit(folder: RunFolder) -> None:
-    """Carry out a commit that was interrupted, unless another process is at it."""
+    """Complete an interrupted commit, unless another process holds the lock."""
     manifest = folder.read_json(_MANIFEST)
     if not isinstance(manifest, dict) or not isinstance(manifest.get(NEXT), dict):
         return
@@ -122,12 +123,12 @@ def settle_commit(folder: RunFolder) -> None:
         with folder.locked():
             if finish_commit(folder):
                 _log.warning(
-                    "%s: a commit was interrupted; it is carried out now", folder.root
+                    "%s: completed a commit that had been interrupted", folder.root
                 )
     except RunLockedError:
         return
     except StoreWriteError as error:
-        _log.warning("a commit was interrupted and cannot go on now: %s", error)
+        _log.warning("an interrupted commit could not be completed: %s", error)
 
 
 def pre_request_files(
@@ -137,10 +138,11 @@ def pre_request_files(
     attempts: bool = True,
     kept: list[str] | None = None,
 ) -> list[Path]:
-    """Return files that hold states made with data that is, or will be, forgotten.
+    """Return the files derived from data that is, or will be, forgotten.
 
-    - returns: Checkpoints, the record, influence, and what was asked for. A symbolic
-      link on the way is refused: what it points to is not the run's to remove.
+    These are checkpoints, the training record and influence traces, plus the final
+    state (``final``) and the states of attempts (``attempts``) outside ``kept``. Paths
+    through a symbolic link are rejected: the run must not remove a link's target.
     """
     patterns = ["ckpt/**/*", "record/*", "influence/*"]
     if final:
@@ -165,10 +167,10 @@ def _copy_ledger(folder: RunFolder, at: str, after: Mapping[str, Any]) -> None:
 
 
 def _copy_personal(folder: RunFolder, source: str, digest: str | None) -> None:
-    """Make the attempt's personal state the run's; remove the run's where it has none.
+    """Copy the attempt's personal state to the run, or remove the run's if none.
 
     Raises:
-        StoreCorruptError: If the attempt's is not what is to be committed.
+        StoreCorruptError: If the attempt's personal state has the wrong digest.
     """
     if digest is None:
         _unlink(folder, [folder.path(PERSONAL)])
@@ -189,7 +191,7 @@ def _copy_personal(folder: RunFolder, source: str, digest: str | None) -> None:
 
 
 def _digest(folder: RunFolder, rel: str) -> str | None:
-    """Return the digest of a stored state, None where none can be read."""
+    """Return the digest of a stored state, or None if it cannot be read."""
     try:
         return state_digest(PeerState(params=folder.read_tensors(rel)["params"]))
     except (InputFileError, CorruptStateError, KeyError):
@@ -197,13 +199,13 @@ def _digest(folder: RunFolder, rel: str) -> str | None:
 
 
 def _settle(folder: RunFolder, at: str, files: int) -> None:
-    """Write down that the outcome is no trial any more, and what state was kept."""
+    """Update the committed certificate with the number of pre-request files kept."""
     rel = f"{at}/certificate.json"
     if not folder.path(rel).is_file():
         return
     text = folder.read_text(rel)
     known, evidence = Certificate.from_json(text), Evidence.in_certificate(text)
-    if evidence is not None:  # of version 0.1.0, which kept both in one file
+    if evidence is not None:  # version 0.1.0 stored both in one file
         folder.write_text(f"{at}/evidence.json", evidence.to_json(), private=True)
     lines = [line for line in known.exposure if not line.startswith(KEPT)]
     if files:
@@ -220,7 +222,7 @@ def _settle(folder: RunFolder, at: str, files: int) -> None:
 
 
 def _remove(folder: RunFolder, files: list[Path]) -> None:
-    """Remove files for good, and the checkpoints' folders with them."""
+    """Durably remove files, together with the checkpoint directory."""
     checkpoints = folder.path("ckpt")
     if files and checkpoints.is_dir():
         with writing(checkpoints):
@@ -229,7 +231,7 @@ def _remove(folder: RunFolder, files: list[Path]) -> None:
 
 
 def _unlink(folder: RunFolder, files: list[Path]) -> None:
-    """Remove files for good."""
+    """Durably remove files."""
     for file in files:
         with writing(file):
             file.unlink(missing_ok=True)

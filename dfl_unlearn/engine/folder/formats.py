@@ -1,8 +1,7 @@
-"""The number of a manifest's format: the lowest one that no version can misread.
+"""Format version of a manifest: the lowest that no released version can misread.
 
-Version 0.1.0 reads format 1 and passes over entries that it does not know. Format 2 has
-the same entries, and says that some of them must not be passed over: see
-``docs/run-folder.md``.
+Version 0.1.0 reads format 1 and ignores unknown entries. Format 2 has the same entries
+but signals that some of them must not be ignored; see ``docs/run-folder.md``.
 """
 
 from collections.abc import Mapping
@@ -15,12 +14,12 @@ NEXT = "next"
 
 
 def write_manifest(folder: RunFolder, manifest: Mapping[str, Any]) -> None:
-    """Write a run's manifest with the number that its entries need."""
+    """Write a run's manifest with the format version that its entries require."""
     folder.write_json("manifest.json", _numbered(manifest))
 
 
 def _numbered(manifest: Mapping[str, Any]) -> dict[str, Any]:
-    if manifest.get(NEXT):  # whoever opens the folder would carry that commit out
+    if manifest.get(NEXT):  # any reader of the folder would complete this commit
         coming = _numbered(manifest[NEXT])
         return {**manifest, NEXT: coming, "format": coming["format"]}
     later = (

@@ -1,8 +1,9 @@
-"""Personal state: tensors that stay with one peer beside the models, never mixed.
+"""Personal state: tensors that a peer stores locally and that are never mixed.
 
-A method may keep some for the next request of its peer. One name has a meaning of its
-own: ``PINNED`` is a change that a peer adds to the shared model wherever it uses it.
-Names that begin with ``STATISTICS`` are those of ``engine.training.statistics``.
+An unlearning method may store such tensors for the peer's next request. Two names are
+reserved: ``PINNED`` is an update that the peer adds to the shared model whenever it
+uses it, and names starting with ``STATISTICS`` belong to
+``engine.training.statistics``.
 """
 
 import hashlib
@@ -23,10 +24,9 @@ _PLACE = re.compile(r"(0|[1-9][0-9]{0,6})/(.+)", re.DOTALL)
 
 
 def used_params(params: Tensor, personal: Personal) -> Tensor:
-    """Return the models that peers use: shared ones, with the pinned changes added.
+    """Return the shared models ``(N, P)`` with each peer's pinned update added.
 
-    - params: Shared models, one row per peer, shape ``(N, P)``.
-    - returns: Shape ``(N, P)``; ``params`` itself where nothing is pinned.
+    Returns ``params`` itself, not a copy, if nothing is pinned.
     """
     pinned = {peer: own[PINNED] for peer, own in personal.items() if PINNED in own}
     if not pinned:
@@ -47,7 +47,7 @@ def without_statistics(personal: Personal) -> Personal:
 
 
 def personal_to(personal: Personal) -> dict[str, Tensor]:
-    """Return personal state as named tensors for a file, ``<peer>/<name>`` each."""
+    """Flatten personal state to tensors named ``<peer>/<name>``, for storage."""
     return {
         f"{peer}/{name}": value
         for peer in sorted(personal)
@@ -58,7 +58,7 @@ def personal_to(personal: Personal) -> dict[str, Tensor]:
 def personal_from(
     tensors: Mapping[str, Tensor], peers: int, size: int
 ) -> dict[int, dict[str, Tensor]]:
-    """Return the personal state that ``personal_to`` named."""
+    """Parse and validate the tensors that ``personal_to`` returned."""
     found: dict[int, dict[str, Tensor]] = {}
     for key, value in tensors.items():
         place = _PLACE.fullmatch(key)
@@ -82,12 +82,12 @@ def personal_from(
 
 
 def personal_digest(personal: Personal) -> str | None:
-    """Return the SHA-256 of personal state; None where there is none."""
+    """Return the SHA-256 of personal state, or None if it is empty."""
     return tensors_digest(personal_to(personal))
 
 
 def tensors_digest(tensors: Mapping[str, Tensor]) -> str | None:
-    """Return the SHA-256 of named tensors; None where there is none."""
+    """Return the SHA-256 of named tensors, or None if there are none."""
     if not tensors:
         return None
     total = hashlib.sha256()

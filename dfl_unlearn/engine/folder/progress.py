@@ -1,4 +1,4 @@
-"""How far a training has come: all that its next round depends on, as named arrays."""
+"""Snapshot of everything that the next training round depends on."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -19,14 +19,14 @@ _SLOT = "slot."
 
 @dataclass(frozen=True, kw_only=True)
 class Progress:
-    """A training between two rounds.
+    """The state of training between two rounds.
 
     Attributes:
-        state: Every peer's parameters and slots.
-        recorded: What the rounds so far wrote down; None where nothing is kept.
-        rows: Figures taken so far.
-        seconds: Time spent so far, for readers only.
-        faults: What went wrong so far, as JSON values, for readers only.
+        state: Every peer's parameters and optimizer state.
+        recorded: The training record so far, or None if nothing is recorded.
+        rows: Metrics of the rounds evaluated so far.
+        seconds: Elapsed time; informational only.
+        faults: Faults so far, as JSON values; informational only.
     """
 
     state: PeerState
@@ -36,7 +36,7 @@ class Progress:
     faults: Mapping[str, Any] = field(default_factory=dict)
 
     def arrays(self) -> dict[str, Array]:
-        """Return everything but the record's states, by name."""
+        """Return everything except the record's snapshots as named arrays."""
         history = rows_to_history(self.rows)
         n = self.state.n
         found: dict[str, Array] = {"params": self.state.params}
@@ -65,9 +65,9 @@ class Progress:
         faults: Mapping[str, Any],
         states: Mapping[int, Tensor],
     ) -> "Progress":
-        """Return what ``arrays`` gave.
+        """Rebuild a snapshot from the result of ``arrays``.
 
-        - states: The record's states: round -> ``(N, P)``.
+        ``states`` holds the record's snapshots: round -> ``(N, P)``.
         """
         recorded = None
         if "record.rates" in arrays:

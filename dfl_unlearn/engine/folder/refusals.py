@@ -1,9 +1,10 @@
-"""What a run remembers of attempts that the forgotten rows themselves turned down.
+"""Log of unlearning attempts that were rejected because of the forget set's contents.
 
-Whether a model comes within its cap depends on the rows that are to go. Whoever then
-asks again with another cap, or by another protocol, chooses by those rows, and the
-noise or the name of the protocol tells of them. So a run notes such refusals, in its
-folder too where it has one, and later claims on any of the same rows say so.
+Whether a model stays within a public bound depends on the forget set. A user who then
+retries with another bound or protocol makes a data-dependent choice, so the noise scale
+or the protocol's name leaks information about the forget set. A run therefore logs such
+rejections, also in its folder if it has one, and later certificates that cover any of
+the same samples list this as an assumption.
 """
 
 import logging
@@ -20,50 +21,46 @@ from dfl_unlearn.errors import StoreWriteError
 FILE = "refusals.jsonl"
 ASKED_AGAIN = Assumption(
     name="settings that do not follow from a refusal",
-    value="an attempt on these rows was refused before",
+    value="an earlier attempt on these samples was rejected",
     source="assumed",
-    note="whether a cap is kept depends on the forgotten rows, and so may what was "
-    "asked for after it was not; fix caps before any attempt",
+    note="whether a bound holds depends on the forget set, so settings chosen after a "
+    "rejection may depend on it too; fix all bounds before the first attempt",
 )
-"""What a claim takes on trust after a refusal on the same rows."""
+"""Assumption added to a certificate after a rejection on the same samples."""
 
 HINDSIGHT = (
-    "whether it holds depends on the forgotten rows, so that a claim on them is "
-    "conditional from now on"
+    "whether it holds depends on the forget set, so any later guarantee for these "
+    "samples is conditional"
 )
-"""End of the message of such a refusal."""
+"""Suffix of the error message of such a rejection."""
 
 _log = logging.getLogger(__name__)
 
-_Rows = frozenset[int] | None  # None: nobody can tell which, so it may be any
+_Rows = frozenset[int] | None  # None: unknown, so it may be any samples
 _DAMAGED: tuple[_Rows, str] = (None, "a damaged line")
 
 
 class Refusals:
-    """Attempts that were refused because of the rows they were about.
+    """Attempts that were rejected because of the contents of their forget set.
 
-    All copies of a run share them, and all who opened the same folder.
+    The log is shared by all copies of a run and all readers of the same folder.
 
     Attributes:
-        path: The file that they are also written to, or None.
+        path: The file that the log is also written to, or None.
     """
 
     def __init__(self, path: Path | None = None) -> None:
-        """Read what was noted before.
-
-        - path: The file; None keeps them in memory.
-        """
+        """Load the log from ``path``; None keeps it in memory only."""
         self.path = path
         self._noted: list[tuple[_Rows, str]] = list(_read(path))
         self._planned: frozenset[str] = frozenset()
         if _DAMAGED in self._noted:
-            _log.warning("%s: has a damaged line, which counts for all rows", path)
+            _log.warning(
+                "%s: has a corrupt line, which is treated as covering all samples", path
+            )
 
     def kept_in(self, path: Path) -> "Refusals":
-        """Return the same refusals, written to a run's own file from now on.
-
-        - path: The file; what it holds already stays.
-        """
+        """Return this log merged into the file ``path`` and bound to that file."""
         found = Refusals(path)
         for known in self._known():
             if known not in found._noted:
@@ -71,29 +68,25 @@ class Refusals:
         return found
 
     def planned(self, attempts: Iterable[str]) -> "Refusals":
-        """Return the same refusals for attempts that were all fixed in advance."""
+        """Return a view of the log that ignores attempts fixed in advance."""
         found = Refusals()
         found.path, found._noted = self.path, self._noted
         found._planned = frozenset(attempts)
         return found
 
     def note(self, rows: NDArray[np.int64], attempt: str) -> None:
-        """Write down that an attempt was refused."""
+        """Log that an attempt was rejected."""
         self._add(frozenset(rows.tolist()), attempt)
 
     def conditions(self, rows: NDArray[np.int64]) -> list[Assumption]:
-        """Return what a claim on some rows takes on trust.
-
-        - returns: ``ASKED_AGAIN`` where an attempt on one of them was refused; else
-          nothing.
-        """
+        """Return ``[ASKED_AGAIN]`` if an attempt on any of ``rows`` was rejected."""
         counted = (gone for gone, what in self._known() if what not in self._planned)
         asked = rows.tolist()
         again = any(gone is None or not gone.isdisjoint(asked) for gone in counted)
         return [ASKED_AGAIN] if again else []
 
     def _known(self) -> list[tuple[_Rows, str]]:
-        """Return all that was noted, by others who opened the same folder too."""
+        """Return all entries, including those logged by other readers of the folder."""
         self._noted += [new for new in _read(self.path) if new not in self._noted]
         return self._noted
 
@@ -105,15 +98,15 @@ class Refusals:
         line = encode_line(FILE, {"rows": named, "attempt": attempt})
         before = self.path.read_bytes() if self.path.is_file() else b""
         if before and not before.endswith(b"\n"):
-            line = b"\n" + line  # the last one was cut short
+            line = b"\n" + line  # the last line was truncated
         try:
             append_line(self.path, line, durable=True, private=True)
         except StoreWriteError as error:
-            _log.warning("a refusal could not be noted: %s", error)
+            _log.warning("could not log a rejected attempt: %s", error)
 
 
 def _read(path: Path | None) -> Iterator[tuple[_Rows, str]]:
-    """Yield what a file holds; nobody can tell what a damaged line was about."""
+    """Yield the entries of a log file; a corrupt line covers unknown samples."""
     if path is None or not path.is_file():
         return
     for line in path.read_bytes().splitlines(keepends=True):

@@ -1,4 +1,4 @@
-"""Configurations and requests as JSON values, in manifests and beside outcomes."""
+"""JSON serialization of configurations and forget requests."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -23,17 +23,17 @@ from dfl_unlearn.topology.schedules import schedules
 
 
 def config_to(config: SimulationConfig) -> dict[str, Any]:
-    """Return a configuration as JSON values; ``config_from`` reads it.
+    """Serialize a configuration to JSON values; the inverse of ``config_from``.
 
-    - returns: Field name -> value; trainer and schedule stand under ``use``.
+    The registered names of trainer and schedule are stored under the key ``use``.
     """
     if config.schedule is not None:
         config = replace(config, schedule=as_data(config.schedule))
     _check_names(config)
     values: dict[str, Any] = to_tables(config, (trainers, fault_models, schedules))
-    if config.schedule is None:  # as in folders from before it could be written
+    if config.schedule is None:  # omitted, as in older folders
         del values["schedule"]
-    if config.device == "cpu":  # as in folders from before there was another one
+    if config.device == "cpu":  # omitted, as in older folders
         del values["device"]
     if not config.local.known:
         values["local"]["use"] = foreign.name_of(config.local)
@@ -43,7 +43,7 @@ def config_to(config: SimulationConfig) -> dict[str, Any]:
 
 
 def config_from(values: Mapping[str, Any]) -> SimulationConfig:
-    """Return the configuration that ``config_to`` wrote."""
+    """Deserialize the result of ``config_to``."""
     record = dict(values["record"])
     return SimulationConfig(
         **{
@@ -52,16 +52,16 @@ def config_from(values: Mapping[str, Any]) -> SimulationConfig:
             "schedule": _schedule_from(values.get("schedule")),
             "local": _local_from(values["local"]),
             "local_layers": _tuples(values.get("local_layers", ())),
-            "faults": _faults_from(values.get("faults", {})),  # none in older folders
+            "faults": _faults_from(values.get("faults", {})),  # absent in older folders
             "record": RecordPlan(**{**record, "parts": frozenset(record["parts"])}),
             "privacy_budget": PrivacyBudget(**values["privacy_budget"]),
-            "clock": NetworkClock(**values.get("clock", {})),  # none in older folders
+            "clock": NetworkClock(**values.get("clock", {})),  # absent in older folders
         }
     )
 
 
 def _check_names(config: SimulationConfig) -> None:
-    """Refuse a configuration with parts that no file can name."""
+    """Reject a configuration with unregistered parts, which cannot be stored."""
     if not _is_foreign(config.trainer):
         trainers.name_of(config.trainer)
     for model in config.faults.models:
@@ -71,9 +71,9 @@ def _check_names(config: SimulationConfig) -> None:
         schedules.find(schedule) and getattr(schedule, "in_files", True)
     ):
         raise InvalidArgumentError(
-            f"config.schedule: must be one that a file can name, to store a run, got "
-            f"{type(schedule).__name__}; register its class with schedules, or write "
-            "its rounds down with ListedNetworks.of(schedule.at, rounds)"
+            "config.schedule: must be registered and serializable to store a run, "
+            f"got {type(schedule).__name__}; register its class with schedules, or "
+            "list its rounds with ListedNetworks.of(schedule.at, rounds)"
         )
 
 
@@ -82,7 +82,7 @@ def _is_foreign(trainer: object) -> bool:
 
 
 def _foreign_from(given: dict[str, Any]) -> Any:
-    """Return steps or a trainer of others' code, none of which is imported or run."""
+    """Rebuild third-party local steps or a trainer without importing their code."""
     kind: Any = foreign.get(given.pop("use"))
     return kind.stored(**given)
 
@@ -116,26 +116,26 @@ def _faults_from(values: Mapping[str, Any]) -> FaultPlan:
 
 
 def _tuples(value: Any) -> Any:
-    """Return JSON lists as tuples."""
+    """Convert JSON lists to tuples, recursively."""
     return tuple(map(_tuples, value)) if isinstance(value, list | tuple) else value
 
 
-_OF_GRAPHS = frozenset({"edges", "feature_dims"})  # what runs keep is about rows
+_OF_GRAPHS = frozenset({"edges", "feature_dims"})  # runs store requests on samples only
 
 
 def request_to(request: ForgetRequest) -> dict[str, Any]:
-    """Return a request as JSON values; ``request_from`` reads it."""
+    """Serialize a request to JSON values; the inverse of ``request_from``."""
     values = stored_fields(request)
     return {name: values[name] for name in values if name not in _OF_GRAPHS}
 
 
 def request_from(values: Mapping[str, Any]) -> ForgetRequest:
-    """Return the request that ``request_to`` wrote; a file's ``format`` is skipped."""
+    """Deserialize the result of ``request_to``, ignoring the key ``format``."""
     return ForgetRequest(
         **{
             **{name: value for name, value in values.items() if name != "format"},
             "items": tuple(tuple(rows) for rows in values["items"]),
             "peers": tuple(values["peers"]),
-            "coalesced": tuple(values.get("coalesced", ())),  # none in older folders
+            "coalesced": tuple(values.get("coalesced", ())),  # absent in older folders
         }
     )

@@ -1,14 +1,14 @@
-"""Runs on disk: written file by file, each whole or not at all.
+"""Saving and loading of runs; each file is written atomically.
 
-``manifest.json`` says how data and model are made again, which rows are forgotten and
-which state belongs to it; all are checked by their fingerprints, so a changed file or
-generator is noticed before anything is computed. It also notes the ledger's last line:
-a ledger that is shorter has lost charges; a longer one was charged since.
+``manifest.json`` records how to rebuild data and model, which samples are forgotten and
+which state belongs to the run. All are verified by fingerprint, so a changed file or
+generator is detected before anything is computed. It also records the head of the
+ledger: a shorter ledger has lost entries, a longer one has spent more budget since.
 
-While a forget request is committed the manifest also holds the one to come, under
-``next``. A commit that was interrupted is carried out to its end when the folder is
-opened next (``engine.folder.commit``); while another process is at it, the state file
-says which of the two is in force.
+While a forget request is being committed, the manifest also holds its successor under
+``next``. An interrupted commit is completed when the folder is next opened
+(``engine.folder.commit``). While another process is committing, the state file
+determines which of the two manifests is current.
 """
 
 import re
@@ -120,14 +120,11 @@ FORMATS: Mapping[str, int] = {
     "*.parquet": 1,
     "*.safetensors": 1,
 }
-"""Formats of files that have no place for a number; the manifest has them."""
+"""Format versions of files that cannot hold one; they are stored in the manifest."""
 
 
 def save_run(run: TrainedRun, path: str | Path) -> TrainedRun:
-    """Write a run into a folder.
-
-    - returns: The run, bound to the folder and with a ledger that is durable there.
-    """
+    """Save a run and return it bound to the folder, with a durable ledger."""
     check_storable(run.config, path)
     folder = open_folder(path)
     with folder.locked():
@@ -146,10 +143,7 @@ def save_run(run: TrainedRun, path: str | Path) -> TrainedRun:
 
 
 def open_folder(path: str | Path) -> RunFolder:
-    """Return an existing run folder, or a new one where there is none.
-
-    - path: The folder; an empty one becomes a run folder.
-    """
+    """Open a run folder, creating it if ``path`` is missing or empty."""
     path = Path(path)
     if _is_empty(path):
         write_file(path / "lock", b"")
@@ -159,7 +153,7 @@ def open_folder(path: str | Path) -> RunFolder:
 
 
 def _is_empty(path: Path) -> bool:
-    """Return whether a folder holds nothing, as a kill while it is made leaves it."""
+    """Return whether a folder is empty, apart from leftovers of a killed creation."""
     return (
         path.is_dir()
         and not path.is_symlink()
@@ -168,7 +162,7 @@ def _is_empty(path: Path) -> bool:
 
 
 def remove_unused_ledger(folder: RunFolder) -> None:
-    """Remove the ledger of a run that was killed before it could begin."""
+    """Remove the empty ledger of a run that was killed before training began."""
     place = folder.path(LEDGER)
     if place.exists():
         if place.stat().st_size:
@@ -182,11 +176,10 @@ def remove_unused_ledger(folder: RunFolder) -> None:
 def finish_run(
     folder: RunFolder, manifest: Mapping[str, Any], run: TrainedRun
 ) -> TrainedRun:
-    """Write what only a finished run has, ``done.json`` last; may be done again.
+    """Write the final state and manifest, then ``done.json``; idempotent.
 
-    - folder: The run's folder, locked; network, ledger and rows are there.
-    - run: The finished run; its ledger is the folder's.
-    - returns: The run, bound to the folder.
+    The folder must be locked and hold the topology, history and ledger of ``run``.
+    Returns the run bound to the folder.
     """
     with together():
         folder.write_tensors(FINAL, {"params": run.state.params, **run.state.slots})
@@ -221,7 +214,7 @@ def finish_run(
 
 
 def _write_fault_event(folder: RunFolder, run: TrainedRun) -> None:
-    """Write one row that says in how many rounds the peers' mean was not kept."""
+    """Log one event that counts the rounds that did not preserve the peers' mean."""
     moved = run.info.get("faults", {}).get(MEAN_MOVED, ())
     known = (row.get("what") for row in folder.records() if row.get("type") == "event")
     if moved and MEAN_MOVED not in known:
@@ -231,14 +224,15 @@ def _write_fault_event(folder: RunFolder, run: TrainedRun) -> None:
                 "round": moved[0],
                 "what": MEAN_MOVED,
                 "peer": -1,
-                "detail": f"{len(moved)} of {run.state.round} rounds did not keep the "
-                "peers' mean, this one first; manifest.json, info.faults, has all",
+                "detail": f"{len(moved)} of {run.state.round} rounds did not "
+                "preserve the peers' mean, starting with this one; see info.faults in "
+                "manifest.json for all",
             }
         )
 
 
 def check_storable(config: SimulationConfig, path: str | Path) -> None:
-    """Refuse a run that could not be kept, before it is trained."""
+    """Check, before training, that the run can be stored at ``path``."""
     config_to(config)
     if not Path(path).exists() or _is_empty(Path(path)):
         return
@@ -249,8 +243,8 @@ def check_storable(config: SimulationConfig, path: str | Path) -> None:
         )
     if folder.path("manifest.json").exists():
         raise InvalidArgumentError(
-            f"folder: must not hold a run that was interrupted, got {path}; go on with "
-            f"it by resume({str(path)!r}), or choose another name"
+            f"folder: must not hold a run that was interrupted, got {path}; continue "
+            f"it with resume({str(path)!r}), or choose another name"
         )
 
 
@@ -265,7 +259,7 @@ def read_run(
     if not folder.is_done:
         raise StoreCorruptError(
             f"{folder.root}: must hold a finished run, got no done.json; the run was "
-            f"interrupted, go on with: dfl-unlearn resume {folder.root}"
+            f"interrupted, continue it with: dfl-unlearn resume {folder.root}"
         )
     with understood(f"{folder.root}/manifest.json"):
         return _read(folder, data, model)
@@ -305,7 +299,7 @@ def _read(
         folder=folder.root,
         info=manifest["info"],
         carried_out=carried_out_from(manifest),
-        ahead=int(manifest.get("ahead", 0)),  # none in older folders
+        ahead=int(manifest.get("ahead", 0)),  # absent in older folders
         personal=load_personal(folder, manifest, peers=data.n, size=model.size),
         refusals=Refusals(folder.path(REFUSALS)),
         keyed=keyed_in(manifest),
@@ -313,25 +307,24 @@ def _read(
 
 
 def keyed_in(manifest: Mapping[str, Any]) -> bool:
-    """Tell whether a run's attempts have noise of their own; see ``TrainedRun``."""
-    return bool(manifest.get("keyed", False))  # none in folders of version 0.1.0
+    """Return whether each attempt draws independent noise; see ``TrainedRun``."""
+    return bool(manifest.get("keyed", False))  # absent in folders of version 0.1.0
 
 
 def load_personal(
     folder: RunFolder, manifest: Mapping[str, Any], *, peers: int, size: int
 ) -> Personal:
-    """Return the personal state that a run's folder keeps."""
-    known = manifest.get("personal")  # none in older folders
+    """Load the personal state stored in a run folder."""
+    known = manifest.get("personal")  # absent in older folders
     return read_personal(folder, PERSONAL, known, peers=peers, size=size)
 
 
 def read_personal(
     folder: RunFolder, rel: str, digest: object, *, peers: int, size: int
 ) -> Personal:
-    """Read personal state that was written with a digest.
+    """Read personal state and verify it against ``digest``.
 
-    - digest: As noted elsewhere; None where there is none, whatever the file.
-    - returns: Tensors by peer and name.
+    A digest of None means that there is no personal state, even if the file exists.
     """
     if digest is None:
         return {}
@@ -346,7 +339,7 @@ def read_personal(
 
 
 def check_noise(folder: RunFolder, manifest: Mapping[str, Any]) -> None:
-    """Refuse to go on where keyed draws are not what they were."""
+    """Raise if the keyed random stream differs from the one the run was made with."""
     then, now = tuple(manifest["noise_self_check"]), noise_self_check()
     if then != now:
         raise NoiseStreamChangedError(
@@ -361,9 +354,9 @@ def data_and_model(
     data: PeerData | None,
     model: FlatModel | nn.Module | None,
 ) -> tuple[PeerData, FlatModel]:
-    """Return a run's data, forgotten rows marked, and its model.
+    """Return a run's data, with forgotten samples marked, and its model.
 
-    - returns: Both; the caller compares the fingerprint.
+    The caller must verify the data's fingerprint.
     """
     data = build_data(folder, manifest) if data is None else data
     data = as_trained(data, manifest)
@@ -373,16 +366,7 @@ def data_and_model(
 def read_ledger(
     folder: RunFolder, manifest: Mapping[str, Any], config: SimulationConfig
 ) -> PrivacyLedger:
-    """Return a run's ledger, bound to its file; it may have grown since it was noted.
-
-    Args:
-        folder: The run's folder.
-        manifest: Notes the head.
-        config: Gives the budget.
-
-    Returns:
-        The ledger.
-    """
+    """Load a run's ledger, bound to its file; it may have grown past the manifest."""
     return PrivacyLedger.load(
         folder.path(LEDGER),
         budget=config.privacy_budget,
@@ -391,8 +375,8 @@ def read_ledger(
 
 
 def _digest(folder: RunFolder, manifest: Mapping[str, Any]) -> str:
-    """Return the digest of the state in force; a committed state's is its own."""
-    final = manifest.get("final")  # none in older folders
+    """Return the current run digest; after a commit it is the state's digest."""
+    final = manifest.get("final")  # absent in older folders
     if final is not None and final["state"] == manifest["state"]:
         text = final["digest"]
     elif manifest["forgotten"]:
@@ -405,7 +389,7 @@ def _digest(folder: RunFolder, manifest: Mapping[str, Any]) -> str:
 
 
 def carried_out_from(manifest: Mapping[str, Any]) -> tuple[CarriedOut, ...]:
-    """Return the requests that a run's state carries, oldest first."""
+    """Return the requests applied to a run's state, oldest first."""
     return tuple(
         CarriedOut(
             request_id=past["request"],
@@ -414,12 +398,12 @@ def carried_out_from(manifest: Mapping[str, Any]) -> tuple[CarriedOut, ...]:
             pending={int(i): s for i, s in past.get("pending", {}).items()},
             attempt=str(past.get("attempt", "")),
         )
-        for past in manifest.get("carried_out", ())  # none in older folders
+        for past in manifest.get("carried_out", ())  # absent in older folders
     )
 
 
 def carried_out_to(past: CarriedOut) -> dict[str, Any]:
-    """Return what the manifest says of a request that a state carries."""
+    """Return the manifest entry of an applied request."""
     rows = {str(owner): number for owner, number in past.rows.items()}
     told: dict[str, Any] = {
         "request": past.request_id,
@@ -434,9 +418,9 @@ def carried_out_to(past: CarriedOut) -> dict[str, Any]:
 
 
 def read_manifest(folder: RunFolder) -> dict[str, Any]:
-    """Return a manifest as it was written, after a commit that was interrupted is done.
+    """Read the manifest, first completing any interrupted commit.
 
-    ``next`` is there only while another process commits.
+    The key ``next`` is present only while another process is committing.
     """
     settle_commit(folder)
     manifest: dict[str, Any] = folder.read_json("manifest.json")
@@ -447,7 +431,7 @@ def read_manifest(folder: RunFolder) -> dict[str, Any]:
                 f"{validate.show(manifest.get('format'))}; read it with the version "
                 "that wrote it"
             )
-        for name, number in manifest.get("formats", {}).items():  # none in 0.1.0
+        for name, number in manifest.get("formats", {}).items():  # absent in 0.1.0
             if number > FORMATS.get(name, 0):
                 raise StoreCorruptError(
                     f"{folder.root}/{validate.clean(name)}: format must be at most "
@@ -458,7 +442,7 @@ def read_manifest(folder: RunFolder) -> dict[str, Any]:
 
 
 def read_state(folder: RunFolder) -> tuple[dict[str, Any], PeerState]:
-    """Return the manifest in force and the state; see the module's docstring."""
+    """Return the current manifest and state; see the module docstring."""
     manifest = read_manifest(folder)
     tensors = folder.read_tensors(FINAL)
     with understood(f"{folder.root}/manifest.json"):
@@ -472,10 +456,7 @@ def read_state(folder: RunFolder) -> tuple[dict[str, Any], PeerState]:
 
 
 def read_network(path: str | Path) -> tuple[Topology, SimulationConfig, int]:
-    """Read how a run was trained, without its data, model and record.
-
-    - returns: The network, the configuration, and the round of the present state.
-    """
+    """Read a run's topology, configuration and current round, but not its data."""
     folder = RunFolder(path)
     manifest, state = read_state(folder)
     with understood(f"{folder.root}/manifest.json"):
@@ -484,9 +465,9 @@ def read_network(path: str | Path) -> tuple[Topology, SimulationConfig, int]:
 
 
 def read_parts(path: str | Path) -> tuple[Topology, PeerData, FlatModel]:
-    """Read what a run is made of, finished or not: network, data and model.
+    """Read the topology, data and model of a finished or unfinished run.
 
-    - returns: The three; rows of committed requests are marked.
+    The samples of committed requests are marked as forgotten.
     """
     folder = RunFolder(path)
     manifest = read_manifest(folder)
@@ -497,7 +478,7 @@ def read_parts(path: str | Path) -> tuple[Topology, PeerData, FlatModel]:
 
 
 def noted_head(known: Mapping[str, Any]) -> tuple[int, str] | None:
-    """Return the ledger's head that a manifest or outcome noted, None in old ones."""
+    """Return the ledger head stored in a manifest or outcome; None in old files."""
     if known.get("ledger") is None:
         return None
     seq, digest = known["ledger"]
@@ -513,7 +494,7 @@ def begun_manifest(
     model: FlatModel,
     config: SimulationConfig,
 ) -> dict[str, Any]:
-    """Return the manifest of a run that has trained no round yet."""
+    """Return the manifest of a run before its first round."""
     return {
         "formats": dict(FORMATS),
         "run": name,

@@ -1,8 +1,9 @@
-"""What a run folder says of its data: how they are made again, and that they are these.
+"""The data entry of a manifest: how to rebuild a run's data and verify them.
 
-The data themselves are not stored. A recipe names data set, split and files; the place
-of each file is noted as well, so that a run can be opened from any working folder. The
-fingerprint tells whether what was found is what the run was trained on.
+The data themselves are not stored. A recipe names the dataset, partition and files;
+absolute file paths are stored too, so that a run can be opened from any working
+directory. A fingerprint verifies that the rebuilt data are those the run was trained
+on.
 """
 
 from collections.abc import Iterator, Mapping
@@ -29,10 +30,7 @@ from dfl_unlearn.store.folder import RunFolder
 
 
 def data_entry(data: PeerData) -> dict[str, Any]:
-    """Return what the manifest says of the data.
-
-    - returns: JSON values; rows are numbered as in the store.
-    """
+    """Return the manifest's data entry; samples are indexed as in ``data.store``."""
     recipe = None if data.recipe is None else dict(data.recipe)
     return {
         "recipe": recipe,
@@ -60,19 +58,19 @@ def data_marks(data: PeerData) -> dict[str, Any]:
 
 
 def marked(data: PeerData, known: Mapping[str, Any]) -> PeerData:
-    """Return the data with exactly the stored rows marked as forgotten."""
+    """Return the data with exactly the manifest's samples marked as forgotten."""
 
     def mask(name: str) -> NDArray[np.bool_] | None:
         rows = np.array(known[name], dtype=np.int64)
         marks = np.zeros(len(data.store), dtype=np.bool_)
-        marks[rows[rows < len(marks)]] = True  # other data: the fingerprint tells
+        marks[rows[rows < len(marks)]] = True  # wrong data fail the fingerprint check
         return marks if len(rows) else None
 
     return replace(data, dropped=mask("dropped"), vacated=mask("vacated"))
 
 
 def as_trained(data: PeerData, manifest: Mapping[str, Any]) -> PeerData:
-    """Return data with the order of peers and the classes that the run gave them."""
+    """Return the data with the peer order and class labels that the run used."""
     labels = manifest["topology"]["labels"]
     if shared_names(data, labels) == data.n == len(labels):
         data = data.arranged(labels)
@@ -82,23 +80,19 @@ def as_trained(data: PeerData, manifest: Mapping[str, Any]) -> PeerData:
 
 
 def build_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData:
-    """Make a run's data again by their recipe.
-
-    - returns: The data, no row marked; whether they are the same, the fingerprint
-      tells.
-    """
+    """Rebuild a run's data from the recipe, unverified and with no sample marked."""
     known = manifest["data"]
     recipe = known["recipe"]
     if recipe is None:
         raise MissingInputError(
-            "data: must be given for this run, got none; it was made from "
+            "data: must be given for this run, got none; it was trained on "
             f"{_told(known)}, which are not stored: load_run(path, "
             "data=PeerData.from_tensors(...))"
         )
     recipe = dict(recipe)
     planted, features = recipe.pop("backdoor", None), recipe.pop("features", None)
     options = dict(recipe["dataset_options"])
-    if not manifest.get("keyed", False):  # of version 0.1.0, which had other defaults
+    if not manifest.get("keyed", False):  # version 0.1.0 had other defaults
         options = {**MEANT.get(f"datasets {recipe['dataset']}", {}), **options}
     options |= _found_files(folder, known)
     takes = declared_settings(datasets.get(recipe["dataset"]))
@@ -110,7 +104,7 @@ def build_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData:
             asked = read_strict(FeatureOptions, features, "manifest.json")
             data = on_features(data, _found_extractor(folder, asked))
         return data
-    # Version 0.1.0 counted classes up to the highest label, whatever the labels.
+    # Version 0.1.0 always derived the number of classes from the largest label.
     options["num_classes"] = (manifest["model"] or {}).get("num_classes")
     data = PeerData.load(**{**recipe, "dataset_options": options})
     return replace(data, labels_counted=bool(data.num_classes))
@@ -122,22 +116,22 @@ def check_same_data(
     data: PeerData,
     error: type[DflUnlearnError],
 ) -> None:
-    """Refuse data that are not those that a run was trained on."""
+    """Raise ``error`` if the data differ from those that the run was trained on."""
     known = manifest["data"]
     found = data.fingerprint()
     if found == known["fingerprint"]:
         return
     files = ", ".join(_found_files(folder, known).values())
     remedy = (
-        f"{validate.clean(files)} was changed since then: put the old file back"
+        f"{validate.clean(files)} has changed since training: restore the old file"
         if files
-        else f"give the data that the run was trained on, {_told(known)}"
+        else f"pass the data that the run was trained on, {_told(known)}"
     )
     if "features" in (known["recipe"] or {}):
         remedy += (
-            "; if rows and extractor are the same, another device or batch size has "
-            "rounded the features otherwise: copy those that the run was trained on "
-            f"into {validate.clean(str(features_folder()))}"
+            "; if samples and extractor are unchanged, another device or batch size "
+            "has rounded the features differently: copy the features that the run "
+            f"was trained on into {validate.clean(str(features_folder()))}"
         )
     raise error(
         f"{folder.root}/manifest.json: data must have the fingerprint "
@@ -146,11 +140,11 @@ def check_same_data(
 
 
 def _told(known: Mapping[str, Any]) -> str:
-    """Return in words what the data were, as far as a folder says so."""
-    about = known.get("about")  # none in folders of version 0.1.0
+    """Describe the training data, as far as the manifest records them."""
+    about = known.get("about")  # absent in folders of version 0.1.0
     if about is None:
         return "arrays"
-    size = f"{about['rows']} rows of shape {tuple(about['shape'])}"
+    size = f"{about['rows']} samples of shape {tuple(about['shape'])}"
     return validate.clean(f"{about['name']!r}, {size} at {about['peers']} peers")
 
 
@@ -176,7 +170,7 @@ def _places(recipe: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _found_extractor(folder: RunFolder, asked: FeatureOptions) -> FeatureOptions:
-    """Return the options with the extractor's folder where it was, or above the run."""
+    """Locate the extractor's folder at its stored path or in a parent of the run."""
     path = Path(asked.use)
     if not path.is_absolute() or path.is_dir():
         return asked
@@ -185,8 +179,8 @@ def _found_extractor(folder: RunFolder, asked: FeatureOptions) -> FeatureOptions
 
 
 def _found_files(folder: RunFolder, known: Mapping[str, Any]) -> dict[str, str]:
-    """Return where the files of a recipe are by now: where they were, or nearby."""
-    places = known.get("places", {})  # none in folders of version 0.1.0
+    """Locate the recipe's files at their stored paths or in a parent of the run."""
+    places = known.get("places", {})  # absent in folders of version 0.1.0
 
     def candidates(name: str, path: Path) -> Iterator[Path]:
         if name in places:

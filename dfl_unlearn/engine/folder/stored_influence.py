@@ -1,8 +1,8 @@
-"""Influence traces of whole peers in a run folder: ``influence/peer-<i>.<mode>``.
+"""Cache of per-peer influence traces in a run folder: ``influence/peer-<i>.<mode>``.
 
-A file has ``rounds`` (T',), ``norms`` (T', N), ``vacuous`` (N,), ``digest`` (32 bytes
-of the run that it belongs to) and, where they were kept, ``vectors`` (T', N, P). Hop
-distances follow from the network.
+A file holds ``rounds`` (T',), ``norms`` (T', N), ``vacuous`` (N,), ``digest`` (the
+run's, 32 bytes) and optionally ``vectors`` (T', N, P). Hop distances are recomputed
+from the topology.
 """
 
 from pathlib import Path
@@ -18,14 +18,13 @@ _PLACE = "influence/peer-{}.{}.safetensors"
 
 
 def keep_influence(run: TrainedRun, trace: InfluenceTrace) -> Path:
-    """Write the trace of a whole peer's data into the run's folder.
+    """Write an influence trace to the run's folder and return its path.
 
-    - trace: Its trace; one of part of a peer's data must not be kept here.
-    - returns: Where it was written.
+    The trace must cover all of a peer's data, not a subset.
     """
     if run.folder is None:
         raise InvalidArgumentError(
-            "run: must have a folder to keep influence in, got a run in memory; "
+            "run: must have a folder to store influence in, got a run in memory; "
             "call run.save(path) first"
         )
     folder = RunFolder(run.folder)
@@ -44,10 +43,7 @@ def keep_influence(run: TrainedRun, trace: InfluenceTrace) -> Path:
 def kept_influence(
     run: TrainedRun, source: int, mode: InfluenceMode = "exact"
 ) -> InfluenceTrace | None:
-    """Return the trace of a whole peer's data that was kept for this very run.
-
-    - returns: The trace; None where nothing was kept, or it was for another state.
-    """
+    """Load a peer's cached trace; None if absent or computed for another state."""
     if run.folder is None:
         return None
     folder, rel = RunFolder(run.folder), _PLACE.format(source, mode)
@@ -62,7 +58,7 @@ def kept_influence(
     ):
         raise StoreCorruptError(
             f"{folder.path(rel)}: must hold rounds, norms of {n} peers, vacuous and "
-            f"digest, got {', '.join(sorted(names))}; delete it, it is made again"
+            f"digest, got {', '.join(sorted(names))}; delete it, it will be recomputed"
         )
     if not np.array_equal(arrays["digest"], _digest(run)):
         return None

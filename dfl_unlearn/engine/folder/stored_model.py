@@ -1,8 +1,8 @@
-"""What a run folder says of its model: how it is made again, and where it started.
+"""Storage of a run's model: its recipe and its initial parameters.
 
-Models of the zoo are built from a recipe. A module of the user's own is given again;
-the weights that training started from are kept, as nobody could draw them again. So is
-the point at which a network was linearized.
+Built-in models are rebuilt from a recipe; a custom module must be passed again. Initial
+parameters that cannot be redrawn from the seed are stored, as is the linearization
+point of a linearized model.
 """
 
 from collections.abc import Mapping
@@ -28,10 +28,7 @@ START = "start.safetensors"
 
 
 def write_start(folder: RunFolder, model: FlatModel) -> str | None:
-    """Write the weights that a module came with.
-
-    - returns: Their digest, for the manifest; None where the start is drawn.
-    """
+    """Write user-supplied initial parameters, if any, and return their digest."""
     start = start_tensors(model)
     if start:
         folder.write_tensors(START, start)
@@ -39,12 +36,14 @@ def write_start(folder: RunFolder, model: FlatModel) -> str | None:
 
 
 def start_tensors(model: FlatModel) -> dict[str, Tensor]:
-    """Return what a model has beside its recipe; nothing where the start is drawn."""
+    """Return the tensors that a recipe lacks; empty for a random initialization."""
     start: dict[str, Tensor] = {}
     if type(model) in (FlatModel, LinearizedModel) and model.start is not None:
         start["params"] = model.start
         origin = said(model.condition)
-        if not _is_own(model) or origin == "these_data":  # else the module says it
+        if (
+            not _is_own(model) or origin == "these_data"
+        ):  # otherwise the module states it
             start["origin"] = _code(origin)
     if isinstance(model, LinearizedModel):
         start |= {"point": model.point, "linearized": _settings(model)}
@@ -57,13 +56,13 @@ def read_model(
     model: FlatModel | nn.Module | None,
     data: PeerData,
 ) -> FlatModel:
-    """Return a run's model, with the start that it had."""
+    """Rebuild a run's model with its original initial parameters."""
     recipe, start = manifest["model"], _read_start(folder, manifest)
     if recipe is not None and recipe["use"] == NAME:
         found: FlatModel = _linearized(recipe, model, start, data)
     else:
         found = _ordinary(recipe, model, data)
-    if "params" not in start:  # in folders of version 0.1.0 all starts were drawn
+    if "params" not in start:  # version 0.1.0 always initialized at random
         return found.starting_from(None) if _is_own(found) else found
     if "origin" not in start:
         return found.starting_from(start["params"], saw=found.saw)
@@ -109,7 +108,7 @@ def _linearized(
     start: Mapping[str, Tensor],
     data: PeerData,
 ) -> LinearizedModel:
-    """Return the network, given or built, linearized as it was for the run."""
+    """Linearize the supplied or rebuilt neural network as it was for the run."""
     inner = {"use": recipe["network"]} | {
         name.removeprefix("network_"): value
         for name, value in recipe.items()
@@ -120,7 +119,7 @@ def _linearized(
     if network.size != len(start["point"]) or network.loss_name == "custom":
         raise InvalidArgumentError(
             f"model: must have {len(start['point']):,} parameters and a named loss, "
-            f"got {network!r}; give the network that was linearized"
+            f"got {network!r}; pass the neural network that was linearized"
         )
     l2, bound, origin = start["linearized"].tolist()
     origin = get_args(Origin)[int(origin)]
@@ -128,7 +127,7 @@ def _linearized(
 
 
 def _settings(model: LinearizedModel) -> Tensor:
-    """Return what claims rest on as numbers, which the start's digest covers."""
+    """Encode the constants that certificates assume, so that the digest covers them."""
     numbers = torch.tensor([model.l2, model.jacobian_bound], dtype=torch.float64)
     return torch.cat([numbers, _code(model.origin)])
 
@@ -144,8 +143,8 @@ def _is_own(model: FlatModel) -> bool:
 def _built(recipe: Mapping[str, Any] | None) -> FlatModel:
     if recipe is None:
         raise MissingInputError(
-            "model: must be given for this run, got none; it is not one of the zoo's: "
-            "load_run(path, model=FlatModel.from_module(...))"
+            "model: must be given for this run, got none; it is not a built-in "
+            "model: load_run(path, model=FlatModel.from_module(...))"
         )
     recipe = dict(recipe)
     recipe["input_shape"] = tuple(recipe["input_shape"])

@@ -1,4 +1,4 @@
-"""Network, training record and history of a run, in its folder."""
+"""Storage of a run's topology, training record and history."""
 
 from collections.abc import Mapping
 from hashlib import sha256
@@ -33,7 +33,7 @@ ROUND = "record/round-{:06d}.safetensors"
 
 
 def topology_entry(topology: Topology) -> dict[str, Any]:
-    """Return what a manifest says of a network."""
+    """Return the manifest entry of a topology."""
     places = topology.positions
     return {
         "name": topology.name,
@@ -49,7 +49,7 @@ def topology_entry(topology: Topology) -> dict[str, Any]:
 
 
 def write_topology(folder: RunFolder, topology: Topology) -> None:
-    """Write a network: the graph to look at, its matrix in CSR parts."""
+    """Write the graph as GraphML, for inspection, and the mixing matrix as CSR."""
     from dfl_unlearn.topology.files import save_graph
 
     weights = topology.weights
@@ -64,14 +64,14 @@ def write_topology(folder: RunFolder, topology: Topology) -> None:
 
 
 def read_topology(folder: RunFolder, manifest: Mapping[str, Any]) -> Topology:
-    """Build the network from edges and matrix, without peers that have left since."""
+    """Rebuild the topology from edges and mixing matrix, without departed peers."""
     known = manifest["topology"]
     parts = folder.read_tensors("weights.safetensors")
     n = len(known["labels"])
     columns = (parts[name].numpy() for name in ("values", "indices", "indptr"))
     try:
         weights = sp.csr_array(tuple(columns), shape=(n, n))
-        # Places outside the matrix would be written to without a further look.
+        # Unchecked, out-of-range indices would cause out-of-bounds writes.
         weights.check_format(full_check=True)
     except ValueError as error:
         raise StoreCorruptError(
@@ -92,7 +92,7 @@ def read_topology(folder: RunFolder, manifest: Mapping[str, Any]) -> Topology:
     )
     if topology.fingerprint() != known["fingerprint"]:
         raise StoreCorruptError(
-            f"{folder.root}/weights.safetensors: network must have the fingerprint "
+            f"{folder.root}/weights.safetensors: topology must have the fingerprint "
             f"{known['fingerprint'][:16]}..., got {topology.fingerprint()[:16]}...; "
             "the file was changed"
         )
@@ -105,7 +105,7 @@ def read_topology(folder: RunFolder, manifest: Mapping[str, Any]) -> Topology:
 
 
 def record_entry(record: TrainingRecord) -> dict[str, Any]:
-    """Return what the manifest says of a training record."""
+    """Return the manifest entry of a training record."""
     dynamics = stored_fields(record.dynamics)
     return {
         "parts": sorted(record.plan.parts),
@@ -129,7 +129,7 @@ def record_entry(record: TrainingRecord) -> dict[str, Any]:
 
 
 def _record_digest(record: TrainingRecord) -> str:
-    """Return the SHA-256 of a record's arrays: claims rest on them."""
+    """Return the SHA-256 of a record's arrays, on which certificates depend."""
     initial = record.initial
     if initial is not None and initial.stride(0) == 0:
         initial = initial[:1]
@@ -145,7 +145,7 @@ def _record_digest(record: TrainingRecord) -> str:
 
 
 def write_record(folder: RunFolder, record: TrainingRecord) -> dict[str, Any]:
-    """Write a training record: plan, norms, one file per state; return its entry."""
+    """Write a record's plan, norms and snapshots; return its manifest entry."""
     entry = record_entry(record)
     folder.write_json("record/plan.json", {"format": 1, **entry})
     arrays: dict[str, Any] = {"step_sizes": record.step_sizes}
@@ -164,9 +164,9 @@ def write_record(folder: RunFolder, record: TrainingRecord) -> dict[str, Any]:
 def read_record(
     folder: RunFolder, known: Mapping[str, Any] | None
 ) -> TrainingRecord | None:
-    """Read what ``write_record`` wrote; None where nothing was kept.
+    """Read the training record, or return None if none was stored.
 
-    - known: What the manifest says of the record; without ``digest`` in older ones.
+    ``known`` is its manifest entry, which has no ``digest`` in older folders.
     """
     if known is None:
         return None
@@ -208,7 +208,7 @@ def read_record(
         },
     )
     digest = _record_digest(record)
-    if known.get("digest", digest) != digest:  # none in older folders
+    if known.get("digest", digest) != digest:  # absent in older folders
         raise StoreCorruptError(
             f"{folder.root}/record: arrays must have the digest "
             f"{validate.show(known['digest'])[:20]}, got {digest[:16]}...; a file was "
@@ -225,7 +225,7 @@ def round_row(
     seconds: float,
     simulated: float,
 ) -> dict[str, Any]:
-    """Return the figures after ``done`` rounds as a record of ``results.jsonl``."""
+    """Return the metrics after ``done`` rounds as a record of ``results.jsonl``."""
     return {
         "type": "round",
         "round": int(done),
@@ -238,7 +238,7 @@ def round_row(
 
 
 def write_history(folder: RunFolder, history: History) -> None:
-    """Append the evaluated rounds to the results, those that are not there yet."""
+    """Append the evaluated rounds that ``results.jsonl`` does not hold yet."""
     known = {r["round"] for r in folder.records() if r.get("type") == "round"}
     new = [round_row(*row) for row in history_to_rows(history) if row[0] not in known]
     if new:
@@ -246,11 +246,10 @@ def write_history(folder: RunFolder, history: History) -> None:
 
 
 def read_history(folder: RunFolder, config: SimulationConfig) -> History | None:
-    """Read the figures of a run's evaluated rounds.
+    """Read the metrics of a run's evaluated rounds, or None if there are none.
 
-    - config: Says which rounds they are: the last round of a run that went on since
-      then is none of them.
-    - returns: The figures; None where there are none.
+    ``config`` selects the rounds, which excludes the former last round of a run that
+    has been extended since.
     """
     with understood(f"{folder.root}/results.jsonl"):
         rows = {
@@ -268,7 +267,7 @@ def read_history(folder: RunFolder, config: SimulationConfig) -> History | None:
                     np.array(r["accuracy"], dtype=np.float64),
                     float(r["consensus"]),
                     float(r["seconds"]),
-                    # none in older folders
+                    # absent in older folders
                     float(r.get("simulated_seconds", np.nan)),
                 )
                 for done, r in rows.items()
@@ -276,7 +275,7 @@ def read_history(folder: RunFolder, config: SimulationConfig) -> History | None:
         )
         if history.loss.ndim != 2 or history.loss.shape != history.accuracy.shape:
             raise StoreCorruptError(
-                f"{folder.root}/results.jsonl: rows of rounds must have one loss and "
-                "accuracy for each peer, got other numbers; make the run again"
+                f"{folder.root}/results.jsonl: each round must have one loss and one "
+                "accuracy per peer, got other lengths; train the run again"
             )
     return history

@@ -1,1 +1,1 @@
-"""Training once: what one run folder holds is not computed again for another."""
+"""Reuse of identical trainings across run folders."""

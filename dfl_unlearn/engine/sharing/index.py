@@ -1,7 +1,7 @@
-"""Which cases of a sweep hold which training: ``trained/<key>/<case>.json``.
+"""Index of the sweep cases that hold each training: ``trained/<key>/<case>.json``.
 
-The index holds no results. A note is a hint that its reader checks against the case, so
-notes and cases may be removed at any time; at worst something is trained again.
+The index holds no results. Readers verify each entry against its case, so entries and
+cases may be deleted at any time; at worst a training is repeated.
 """
 
 import os
@@ -23,7 +23,7 @@ _WAIT_S = 0.02
 
 
 class _Visited(RunFolder):
-    """A folder that is read and never locked or mended: its owner may be at work."""
+    """A run folder that is never locked or repaired, as its owner may be running."""
 
     def _acquire(self) -> None:
         return None
@@ -31,11 +31,11 @@ class _Visited(RunFolder):
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingIndex:
-    """Where a case looks for trainings, and notes its own.
+    """The index in which a case looks up trainings and registers its own.
 
     Attributes:
-        cases: The folder of its sweep's cases; the index lies beside it.
-        others: The same of further sweeps, which are only read.
+        cases: The sweep's folder of cases; the index is stored next to it.
+        others: The folders of cases of other sweeps, which are only read.
         occasion: See ``engine.sharing.key``.
     """
 
@@ -45,9 +45,9 @@ class TrainingIndex:
 
     @contextmanager
     def turn(self, key: str) -> Iterator[None]:
-        """Wait while another worker of the sweep is at this training, or until it dies.
+        """Lock a training, waiting until any other worker on it finishes or dies.
 
-        Where the file system has no locks both train, with the same result.
+        On a file system without locks both workers train, with the same result.
         """
         place = self._sweep.path(f"{INDEX}/{key}/lock")
         with writing(place):
@@ -65,7 +65,7 @@ class TrainingIndex:
             os.close(handle)
 
     def holders(self, key: str) -> Iterator[tuple[RunFolder, str]]:
-        """Yield cases that had a training, each with the digest that it had there."""
+        """Yield the cases registered for a training, each with its run digest."""
         for cases in map(Path, (self.cases, *self.others)):
             for place in sorted((cases.parent / INDEX / key).glob("*.json")):
                 try:
@@ -78,16 +78,16 @@ class TrainingIndex:
                 yield found
 
     def note(self, key: str, case: RunFolder, digest: str | None) -> None:
-        """Write down that a case holds a training; without a digest, begins it."""
+        """Register that a case holds a training, or has begun it (no digest)."""
         place = self._note_of(key, case)
         text = to_json(place.name, {"format": FORMAT, "digest": digest})
-        with writing(place):  # a hint is not worth waiting for the disk
+        with writing(place):  # only a hint, so not worth an fsync
             place.parent.mkdir(parents=True, exist_ok=True)
             place.unlink(missing_ok=True)
             new_file(place, text.encode(), durable=False)
 
     def began(self, key: str, case: RunFolder) -> bool:
-        """Tell whether a case began its training under this key."""
+        """Return whether a case began its training under this key."""
         return self._note_of(key, case).is_file()
 
     def _note_of(self, key: str, case: RunFolder) -> Path:
@@ -99,9 +99,9 @@ class TrainingIndex:
 
 
 def cases_nearby(cases: Path) -> list[str]:
-    """Return the folders of cases of this user's sweeps that lie beside a sweep.
+    """Return the case folders of the current user's sibling sweeps.
 
-    Other users' are left out: digests show damage, not forgery.
+    Other users' sweeps are excluded: digests detect corruption, not forgery.
     """
     found = []
     for sweep in sorted(cases.parents[1].glob("*")):

@@ -1,9 +1,9 @@
-"""What makes two trainings the same one, as a digest that is known before either runs.
+"""Cache key that identifies a training before it runs.
 
-It covers what a manifest identifies a run by (settings, fingerprints of data and
-network, model, arithmetic, versions) and the source of this package. It cannot cover a
-user's code, or a file that a setting names: a training that rests on either has a key
-that holds for one occasion only, such as one call of ``run_sweep``.
+The key covers everything that identifies a run in its manifest (settings, fingerprints
+of data and topology, model, arithmetic, versions) and the source of this package. It
+cannot cover user code or files named by a setting. A training that depends on either
+gets a key that is valid for one *occasion* only, such as one call of ``run_sweep``.
 """
 
 import functools
@@ -36,16 +36,16 @@ from dfl_unlearn.topology.graph import Topology
 
 _IDENTITY = ("training", "model", "topology", "noise_self_check", "versions")
 _ROWS = ("store", "test", "own_tests", "triggered", "backdoor", "recipe")
-"""Fields of data for which their fingerprint stands, as far as training reads them."""
+"""Fields of the data that the fingerprint covers, as far as training reads them."""
 _SELF_CONTAINED = tuple(
     f"dfl_unlearn.{part}."
     for part in ("accounting", "engine", "models", "record", "topology")
 )
-"""Parts of the package whose classes neither wrap a program nor fetch weights."""
+"""Subpackages whose classes neither wrap external programs nor download weights."""
 
 
 def new_occasion() -> str:
-    """Return the name of a stretch of work in which code and files stay the same."""
+    """Return a unique id for a period in which code and files do not change."""
     return uuid.uuid4().hex
 
 
@@ -58,11 +58,11 @@ def training_key(
     occasion: str,
     kernel: str | None = None,
 ) -> str | None:
-    """Return 32 hex digits that are equal only where training gives equal bits.
+    """Return 32 hex digits that are equal only for bitwise identical trainings.
 
-    - kernel: Is used whatever the configuration says.
-    - returns: None for what is never shared: a model or settings that no file can name,
-      and private training by a user's code, whose noise need not follow the seed.
+    ``kernel`` overrides the configuration's. Returns None for trainings that are never
+    shared: those whose model or settings cannot be serialized, and private training
+    with user code, whose noise need not follow the seed.
     """
     if model.recipe is None or model.recipe.get("network") == OWN:
         return None
@@ -88,7 +88,7 @@ def training_key(
 
 
 def _stated(data: PeerData) -> dict[str, Any]:
-    """Return what data say beside their rows, such as bounds that a record quotes."""
+    """Return the data's metadata, such as public bounds that a record quotes."""
     named = {f.name: getattr(data, f.name) for f in fields(data) if f.name not in _ROWS}
     return {
         name: value
@@ -98,7 +98,7 @@ def _stated(data: PeerData) -> dict[str, Any]:
 
 
 def _is_covered(value: object) -> bool:
-    """Tell whether a setting means the same as long as the package's source does."""
+    """Return whether the package's source alone determines a setting's meaning."""
     if value is None or isinstance(value, int | float):
         return True
     if isinstance(value, str):
@@ -116,7 +116,7 @@ def _is_covered(value: object) -> bool:
 
 @functools.cache
 def _source_digest() -> str:
-    """Return the SHA-256 of the package's code: a checkout changes in one version."""
+    """Return the SHA-256 of the package's source, which can change within a version."""
     digest = sha256()
     for folder, _, names in sorted(os.walk(Path(dfl_unlearn.__file__).parent)):
         for name in sorted(names):

@@ -1,9 +1,9 @@
-"""Networks retrained without a request's rows: ``reference/<request>`` of a run folder.
+"""Cache of retrained references in a run folder: ``reference/<request>``.
 
-Format 1 has the models alone. Format 2 adds all else that retraining returns and the
-key of that training, so that it can stand in for retraining: as the yardstick of
-further attempts, as the result of the protocol ``retrain``, and in other cases of a
-sweep. A reader of format 1 finds in format 2 what it looks for.
+Format 1 holds only the models. Format 2 adds the rest of the retraining result and its
+training key, so that it can replace retraining: as the reference for further attempts,
+as the result of the protocol ``retrain``, and in other cases of a sweep. Readers of
+format 1 can read format 2.
 """
 
 import logging
@@ -38,15 +38,17 @@ _log = logging.getLogger(__name__)
 
 FORMAT = 2
 _KEY = "training_key"  # in a retrained run's info
-_SECONDS = "history.seconds"  # in the manifest, so that equal runs have equal tensors
+_SECONDS = (
+    "history.seconds"  # kept in the manifest, so that equal runs have equal tensors
+)
 _OCCASION: ContextVar[str | None] = ContextVar("_OCCASION", default=None)
 
 
 @contextmanager
 def reusing_references(occasion: str | None = None) -> Iterator[None]:
-    """Let ``retrain_once`` read what a run's folder has; elsewhere it computes.
+    """Allow ``retrain_once`` to use cached references within this context.
 
-    Carrying an attempt out again in order to check it is therefore a real check.
+    Outside it, retraining is always computed, so replaying an attempt is a real check.
     """
     token = _OCCASION.set(_OCCASION.get() or occasion or new_occasion())
     try:
@@ -62,9 +64,9 @@ def retrain_once(
     seed_offset: int = 0,
     execution: ExecutionConfig | None = None,
 ) -> TrainedRun:
-    """Return what ``retrain`` does, from the run's folder where that has it.
+    """Call ``retrain``, or load its result from the run's folder if cached.
 
-    On ``work_clock`` a retraining that was read takes as long as it did when it ran.
+    A cache hit advances ``work_clock`` by the duration of the original retraining.
     """
     key = None if seed_offset else _key(run, data)
     if key is None or run.folder is None:
@@ -85,10 +87,10 @@ def reference_of(
     keep: bool,
     index: TrainingIndex | None = None,
 ) -> TrainedRun:
-    """Return the network that never had the rows of a resolved request.
+    """Return the run retrained without the forget set of a resolved request.
 
-    - keep: Whether it is written into the run's folder at once.
-    - index: Names other cases that may have it.
+    With ``keep`` it is written to the run's folder immediately. ``index`` lists other
+    cases that may have cached it.
     """
     data = run.data.without(request)
     run = run.replaced(topology=run.network_after(request))
@@ -113,11 +115,10 @@ def reference_of(
 def write_reference(
     folder: RunFolder, request: ForgetRequest, reference: TrainedRun
 ) -> str:
-    """Keep a retrained run once; another one of the same request id gets a suffix.
+    """Store a retrained run once and return its relative path in the folder.
 
-    The same one in format 1, or under an outdated key, is brought up to date.
-
-    - returns: Its place in the folder.
+    A different run for the same request id gets a suffix. The same run stored in format
+    1, or under an outdated key, is updated.
     """
     info = dict(reference.info)
     key = info.pop(_KEY, None)
@@ -140,18 +141,18 @@ def write_reference(
         entry |= {"format": FORMAT, "seconds": arrays.pop(_SECONDS).tolist()}
         tensors = {name: torch.as_tensor(array) for name, array in arrays.items()}
         entry |= {"key": key, "tensors": tensors_digest(tensors)}
-    with together():  # with its new folders
+    with together():  # also syncs the new directories
         folder.write_tensors(f"{at}/state.safetensors", tensors)
     folder.write_json(f"{at}/manifest.json", {**entry, "info": info})
     return at
 
 
 def _key(run: TrainedRun, data: PeerData) -> str | None:
-    """Return the key of retraining; None where nothing is to be reused."""
+    """Return the training key of retraining, or None if caching does not apply."""
     occasion = _OCCASION.get()
     if occasion is None or run.folder is None or run.rng != RngTree(run.config.seed):
         return None
-    kernel = run.info.get("arithmetic", {}).get("kernel")  # which retraining takes too
+    kernel = run.info.get("arithmetic", {}).get("kernel")  # retraining uses it too
     return training_key(
         run.topology,
         data,
@@ -172,7 +173,7 @@ def _retrained(
 
 
 def _found(root: Path, key: str, run: TrainedRun, data: PeerData) -> TrainedRun | None:
-    """Return a folder's reference of this key, if it has one that is intact."""
+    """Load a folder's reference with this key, if it has an intact one."""
     for place in sorted(root.glob("reference/*/manifest.json")):
         try:
             with understood(place):
@@ -180,7 +181,7 @@ def _found(root: Path, key: str, run: TrainedRun, data: PeerData) -> TrainedRun 
                 if reference := _read(RunFolder(root), at, key, run, data):
                     return reference
         except DflUnlearnError as error:
-            _log.info("retraining is not taken from %s: %s", place.parent, error)
+            _log.info("cannot reuse the retraining in %s: %s", place.parent, error)
     return None
 
 

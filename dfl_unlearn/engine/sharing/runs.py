@@ -1,8 +1,9 @@
-"""A run folder that takes its training from another one.
+"""Reuse of a finished training from another run folder.
 
-It is begun, charged and finished by the steps of a folder that trains, so that a kill
-anywhere leaves a run that ``resume`` finishes by itself. Its manifest, results and
-ledger are its own; files of tensors are second names of the other folder's.
+The new folder goes through the same steps as one that trains (begin, spend budget,
+finish), so a kill at any point leaves a run that ``resume`` can finish on its own. It
+has its own manifest, results and ledger; its tensor files are hard links to the other
+folder's.
 """
 
 import logging
@@ -43,16 +44,16 @@ def train_once(
     index: TrainingIndex,
     train: Callable[[], TrainedRun],
 ) -> TrainedRun:
-    """Return the trained run of a case: another case's where one has it.
+    """Return the trained run of a case, reusing another case's if possible.
 
-    - train: Trains in the folder, or goes on with what was begun there.
+    ``train`` trains in the folder, or resumes the training begun there.
     """
     key = training_key(*parts, config, occasion=index.occasion)
     if key is None:
         return train()
     with index.turn(key):
         if folder.path("manifest.json").is_file():
-            # What was begun under another key, e.g. by other code, is not offered.
+            # A training begun under another key, e.g. by other code, is not shared.
             run = train()
             if index.began(key, folder) and "goes_on" not in read_manifest(folder):
                 index.note(key, folder, run.digest)
@@ -66,14 +67,14 @@ def train_once(
 
 
 def charged_ledger(config: SimulationConfig) -> PrivacyLedger:
-    """Return a ledger in memory that has the charge of training and nothing else."""
+    """Return an in-memory ledger that holds only the privacy cost of training."""
     ledger = PrivacyLedger(config.privacy_budget)
     charge_rounds(ledger, config.private, config.rounds)
     return ledger
 
 
 def has_digest(run: TrainedRun, digest: str) -> bool:
-    """Tell whether a run that was read is what a training of this digest ended with."""
+    """Return whether a loaded run is the result of the training with this digest."""
     used = dict(run.info["arithmetic"])
     used["blas"] = [{name: row[name] for name in BLAS_FIELDS} for row in used["blas"]]
     return run.history is not None and digest == run_digest(
@@ -84,24 +85,24 @@ def has_digest(run: TrainedRun, digest: str) -> bool:
 def _held(
     holder: RunFolder, digest: str, parts: tuple[Topology, PeerData, FlatModel]
 ) -> TrainedRun | None:
-    """Read a case's run, unless it was damaged, made longer or committed to since."""
+    """Load a case's run, unless it is corrupt, extended or has a committed request."""
     topology, data, model = parts
     try:
         run = read_run(holder, data=data, model=model)
         if not run.requests and has_digest(run, digest):
             return replace(run, topology=topology, data=data, model=model)
     except (DflUnlearnError, OSError, KeyError, TypeError) as error:
-        _log.info("training is not taken from %s: %s", holder.root, error)
+        _log.info("cannot reuse the training in %s: %s", holder.root, error)
     return None
 
 
 def _kept_in(folder: RunFolder, run: TrainedRun) -> TrainedRun:
-    """Write another folder's run as if it had been trained in this one."""
+    """Store another folder's run as if it had been trained in this one."""
     assert run.folder is not None
     assert run.history is not None
     config = run.config
     with folder.locked(), folder.sharing_with(run.folder):
-        _log.info("training is taken from %s", run.folder)
+        _log.info("reusing the training in %s", run.folder)
         manifest = begin(folder, run.topology, run.data, run.model, config).manifest
         ledger = read_ledger(folder, manifest, config)
         charge_rounds(ledger, config.private, config.rounds)

@@ -1,1 +1,1 @@
-"""Who influenced whom: training replayed and differentiated."""
+"""Influence between peers, computed by replaying and differentiating training."""

@@ -1,6 +1,6 @@
-r"""The derivative of a round of CHOCO-SGD with drawn entries, which is linear.
+r"""Derivative of a round of CHOCO-SGD with random-k compression, which is linear.
 
-With the round's masks M, which no data change, the local steps' result y gives
+With the round's data-independent masks M, the result y of the local steps gives
 
 .. math:: \hat x^+ = M y + (1 - M) \hat x, \qquad x^+ = y + \gamma (W - I) \hat x^+.
 """
@@ -17,7 +17,7 @@ from dfl_unlearn.engine.trainers.choco_sgd import ChocoSgd
 
 
 class RandomKRound:
-    """One round of CHOCO-SGD with ``random-k``."""
+    """Derivative of one round of CHOCO-SGD with ``random-k``."""
 
     def __init__(self, replay: Replay, chosen: Chosen | None) -> None:
         """Prepare the round; see ``LocalDerivative``."""
@@ -27,7 +27,7 @@ class RandomKRound:
         self._local = LocalDerivative(replay, chosen)
 
     def start(self, state: PeerState) -> Change:
-        """Return the change of the initial state: none."""
+        """Return the tangent of the initial state, which is zero."""
         none = self._local.start(state)
         slots = {**none.slots, "public": none.params.clone()}
         return Change(params=none.params, slots=slots)
@@ -35,7 +35,7 @@ class RandomKRound:
     def forward(
         self, t: int, before: PeerState, after: PeerState, change: Change
     ) -> Change:
-        """Carry a change through round t."""
+        """Propagate a tangent through round t."""
         slots = dict(change.slots)
         public = slots.pop("public")
         own = self._local.forward(t, before, Change(params=change.params, slots=slots))
@@ -51,7 +51,7 @@ class RandomKRound:
         change: Change,
         credit: NDArray[np.float64],
     ) -> Change:
-        """Carry a derivative back through round t; W and M are their own transposes."""
+        """Backpropagate an adjoint through round t; W and M are symmetric."""
         slots = dict(change.slots)
         public = slots.pop("public") + self._pull(t, change.params)
         sent = self._sent(t, public)
@@ -62,7 +62,7 @@ class RandomKRound:
     def finish(
         self, state: PeerState, change: Change, credit: NDArray[np.float64]
     ) -> None:
-        """Add what the initial state's making contributes: nothing."""
+        """Do nothing: the initial state does not depend on the data."""
 
     def _sent(self, t: int, rows: Tensor) -> Tensor:
         rng = self._replay.run.rng

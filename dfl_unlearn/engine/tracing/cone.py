@@ -1,7 +1,8 @@
-"""The light cone, and what else the messages of a training say without its data.
+"""The light cone and other data-independent measures of influence.
 
-The cone holds for any data and any way to average, so it is the one bound on influence
-that every trainer has: outside it a peer has not a bit of the data in its model.
+The light cone is the set of peers that a chain of messages can have reached. It holds
+for any data and aggregation rule, so it is the one bound on influence that applies to
+every trainer: a model outside it is entirely independent of the data.
 """
 
 from collections.abc import Iterator, Sequence
@@ -20,9 +21,9 @@ from dfl_unlearn.engine.trainers.push_sum import FLOOR
 from dfl_unlearn.engine.trainers.theory import Gap, uncovered
 from dfl_unlearn.record.influence import InfluenceTrace
 
-_MOST_SHARES = 2**24  # that are held at once
+_MOST_SHARES = 2**24  # maximum held in memory at once
 
-# With these a peer hears exactly those who have weight in the round's matrix.
+# With these, a peer receives from exactly those with weight in the round's matrix.
 _ALONG_W: tuple[Gap, ...] = (
     "tracker",
     "noise",
@@ -34,16 +35,16 @@ _ALONG_W: tuple[Gap, ...] = (
 
 
 def one_hop_a_round(config: SimulationConfig) -> bool:
-    """Tell whether a round carries data over one link of the run's network at most."""
+    """Return whether data travel at most one edge of the run's topology per round."""
     return config.schedule is None and _in_rounds(config)
 
 
 def light_cone(run: TrainedRun, owners: Sequence[int]) -> NDArray[np.bool_]:
-    """Return which peers the owners' data can have reached in training, ``(N,)``.
+    """Return a mask ``(N,)`` of the peers that the owners' data can have reached.
 
-    Under D-SGD it follows the messages that arrived, and counts late ones as if they
-    were new. Other trainers may keep what they once heard, or send without having
-    worked: there it follows every link of every round, or the chains of events.
+    For D-SGD it follows the delivered messages and treats delayed ones as fresh. Other
+    trainers may retain old messages or send without a local step, so for them it
+    follows every edge of every round, or the chains of events.
     """
     reached = np.zeros(run.topology.n, dtype=np.bool_)
     own = np.isin(np.arange(run.topology.n), owners)
@@ -57,7 +58,7 @@ def light_cone(run: TrainedRun, owners: Sequence[int]) -> NDArray[np.bool_]:
     networks = mixing_networks(run.config.trainer, run.schedule)
     later = (
         plain and run.config.trainer.form == "cta"
-    )  # a step leaves in the next round
+    )  # a local step is sent in the next round
     for t in range(run.state.round):
         fresh = own & draws.at(t).works if plain and draws is not None else own
         sent = reached if later else reached | fresh
@@ -74,7 +75,7 @@ def _in_rounds(config: SimulationConfig) -> bool:
 def by_events(
     run: TrainedRun, sources: Sequence[int], rounds: int
 ) -> Iterator[InfluenceTrace]:
-    """Yield the ``mixing_power`` of some peers in an event-driven run."""
+    """Yield the ``mixing_power`` traces of some peers in an event-driven run."""
     done, n = np.arange(1, rounds + 1), run.topology.n
     together = max(1, _MOST_SHARES // (rounds * n))
     for first in range(0, len(sources), together):
@@ -92,7 +93,7 @@ def by_events(
 
 
 def pushed_masses(run: TrainedRun, rounds: int) -> NDArray[np.float64]:
-    """Return what push-sum divides by after each round, shape ``(T, N)``."""
+    """Return the push-sum weights (divisors) after each round, shape ``(T, N)``."""
     weights = pushed_weights(run.config, run.schedule, run.rng)
     found = [np.ones(run.topology.n)]
     for t in range(rounds):

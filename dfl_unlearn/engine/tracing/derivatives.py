@@ -1,6 +1,6 @@
-r"""Gradients, and their derivatives along a direction, of many peers' batch losses.
+r"""Batched gradients and Hessian-vector products of the peers' batch losses.
 
-For k peers with rows :math:`x_i`, directions :math:`v_i` and sample weights
+For k peers with parameters :math:`x_i`, directions :math:`v_i` and sample weights
 :math:`w`, :math:`\kappa` (sums over a batch, float64):
 
 .. math::
@@ -29,12 +29,12 @@ from dfl_unlearn.models.modules.jacobian_products import plain_operations
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Derivatives:
-    """What one batch of k peers gives; the data term only, float64, ``(k, P)`` each.
+    """Derivatives of the data term for one batch of k peers; float64, ``(k, P)``.
 
     Attributes:
-        gradient: Of the batch loss.
+        gradient: Gradient of the batch loss.
         product: Hessian of the batch loss times the direction.
-        chosen: Gradient of the chosen rows' part.
+        chosen: Gradient of the traced samples' part of the loss.
     """
 
     gradient: Tensor
@@ -43,14 +43,14 @@ class Derivatives:
 
 
 class BatchLoss:
-    """The data term of a model on rows of one store."""
+    """The data term of a model's loss on the samples of one store."""
 
     def __init__(self, model: FlatModel, store: TensorBatch) -> None:
         """Prepare the derivatives."""
         if model.random:
             raise UnsupportedModelError(
-                "model: must have no dropout where training is differentiated, got one "
-                "whose steps left numbers out; train with a rate of 0"
+                "model: must have no dropout when training is differentiated, got a "
+                "model that was trained with dropout; train with a dropout rate of 0"
             )
         self._model = model
         self._store = store
@@ -66,13 +66,14 @@ class BatchLoss:
         weights: NDArray[np.float64],
         chosen: NDArray[np.float64],
     ) -> Derivatives:
-        """Return gradient, Hessian product and the chosen rows' gradient.
+        """Return the gradient, Hessian-vector product and traced samples' gradient.
 
-        - params: Where, shape ``(k, P)`` float64.
-        - direction: What the Hessians are multiplied by, shape ``(k, P)`` float64.
-        - index: Row numbers in the store, shape ``(k, B)``.
-        - weights: What each row counts in the loss, shape ``(k, B)``.
-        - chosen: What each row counts in the chosen part, shape ``(k, B)``.
+        Args:
+            params: Evaluation points, shape ``(k, P)``, float64.
+            direction: Vectors to multiply the Hessians by, shape ``(k, P)``, float64.
+            index: Sample indices in the store, shape ``(k, B)``.
+            weights: Sample weights in the loss, shape ``(k, B)``.
+            chosen: Sample weights in the traced part, shape ``(k, B)``.
         """
         k, slots = index.shape
         rows = torch.from_numpy(index.reshape(-1))

@@ -1,11 +1,11 @@
-"""A peer's influence as it is measured: training with it, and beside that without it.
+"""Leave-out influence: the difference between training with and without the data.
 
-This needs no derivative, so it serves medians, compressed messages and peers that lie.
-In the second training the peer has no rows and only passes models on; every draw, and
-the size of everybody else's steps, is the same. So the difference is exactly 0 where no
-message can have carried the data. It is also 0 where what arrived was below the
-rounding of the run's type, or was thrown away: that holds for these data and draws, and
-is no guarantee.
+This needs no derivative, so it supports robust aggregation, compressed messages and
+Byzantine peers. In the second training the peer has no samples and only relays models;
+all randomness and the other peers' step sizes are unchanged. The difference is
+therefore exactly 0 wherever no message can have carried the data. It is also 0 where
+the contribution was below the rounding error of the run's dtype or was discarded; that
+holds only for these data and this seed and is no guarantee.
 """
 
 from dataclasses import replace
@@ -20,7 +20,7 @@ from dfl_unlearn.record.influence import InfluenceTrace
 def measured_difference(
     replay: Replay, chosen: Chosen, every: int, vectors: bool
 ) -> InfluenceTrace:
-    """Return every model's distance to that of a training without the chosen rows."""
+    """Return each model's distance to a training without the traced samples."""
     other = Replay(_without(replay.run, chosen))
     both = (one.states(replay.initial, replay.rounds) for one in (replay, other))
     changes = (

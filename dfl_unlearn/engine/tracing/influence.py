@@ -1,23 +1,24 @@
-r"""The exact influence of a peer's data on every peer: training, differentiated.
+r"""Exact influence of a peer's data on every peer, by differentiating training.
 
-With the weight :math:`\omega` on what may be forgotten (1 present, 0 absent),
-:math:`S_i = \partial x_i / \partial\omega` at :math:`\omega = 1` is carried through a
-replay of the run (``engine.tracing.tangents`` has the recursion): from the recorded
-initial state, with the same batches, through every local step, momentum and mixing.
+Give the traced samples the weight :math:`\omega` (1 present, 0 absent). The tangent
+:math:`S_i = \partial x_i / \partial\omega` at :math:`\omega = 1` is propagated through
+a replay of the run (see ``engine.tracing.tangents`` for the recursion): from the
+recorded initial state, with the same batches, through every local step, momentum update
+and mixing step.
 
-What :math:`\omega` means:
+The meaning of :math:`\omega` depends on the request:
 
-* ``fixed`` requests: a batch keeps its divisor, so :math:`\omega` multiplies the rows'
+* ``fixed`` requests: a batch keeps its divisor, so :math:`\omega` scales the samples'
   losses and :math:`\dot\nabla` is their part of the batch gradient;
 * ``local_mean`` requests: the batch loss is :math:`\sum \omega_r \ell_r / \sum
-  \omega_r`, so what is left gains what the rows lose;
+  \omega_r`, so the retained samples gain the weight that the traced ones lose;
 * a whole peer (an index, or a request of kind ``peer``): its data term is multiplied,
-  its divisor, its l2 term and its share in the network stay. ``leave_out`` of a whole
+  its divisor, its l2 term and its network weight stay. ``leave_out`` of a whole
   peer is the retraining of ``ForgetRequest.whole_peer``, which also drops the l2 term
-  and gives the share to the others: a larger change than :math:`\omega = 0`.
+  and redistributes that weight: a larger change than :math:`\omega = 0`.
 
-:math:`S` is a derivative: the state without the data is :math:`X - S` to first order
-only. ``leave_out`` trains without them.
+:math:`S` is a derivative, so the state without the data equals :math:`X - S` only to
+first order. ``leave_out`` actually trains without the data.
 """
 
 import logging
@@ -78,10 +79,10 @@ from dfl_unlearn.record.round_weights import Mixing, RoundWeights
 
 _LOG = logging.getLogger(__name__)
 
-# Per-sample gradients of the run times parameters up to which a replay is made unasked.
+# Largest cost (per-sample gradients times parameters) of an automatic exact replay.
 _AFFORDABLE = 5e8
-_MEASURABLE = 2e10  # the same for two plain trainings, where nothing else tells
-_AUTOGRAD = 10  # a model without closed forms takes about so many times longer
+_MEASURABLE = 2e10  # the same for leave_out, used where no other mode applies
+_AUTOGRAD = 10  # approximate slowdown of a model without closed forms
 
 
 def track_influence(
@@ -92,27 +93,28 @@ def track_influence(
     every: int = 1,
     vectors: bool = False,
 ) -> InfluenceTrace:
-    """Return how the influence of some data spread while the network was trained.
+    """Trace how the influence of some data spread during training.
 
-    Costs about two to three gradients per peer and step, for the peers that the data
-    have reached.
+    The cost is about two to three gradients per step for each peer that the data have
+    reached.
 
     Args:
         run: The trained run; its record must hold ``initial_state``.
         what: A forget request, or a peer for all of its data.
-        mode: ``exact`` differentiates a replay of training; ``leave_out`` trains beside
-            it without the data, which serves every trainer; the others are those of
-            ``influence_trace`` (``norm_bound`` for a peer only).
-        every: Rounds between the rows of these two; the last round is always one.
-        vectors: Whether these two keep the changes and not only their norms.
+        mode: ``exact`` differentiates a replay of training; ``leave_out`` also trains
+            without the data, and supports every trainer. For the other modes see
+            ``influence_trace`` (``norm_bound`` applies to entire peers only).
+        every: Rounds between trace entries for ``exact`` and ``leave_out``; the last
+            round is always included.
+        vectors: Whether these two modes store the vectors as well as their norms.
 
     Returns:
         The trace; exactly 0 where no message can have carried the data.
 
     Raises:
-        MissingRecordError: If training kept no initial state.
-        UnsupportedRequestError: If training clipped per sample, or is no iteration
-            whose derivative is known.
+        MissingRecordError: If the initial state was not recorded.
+        UnsupportedRequestError: If training used per-sample clipping, or an iteration
+            with no known derivative.
         ReplayDivergedError: If the replay does not end in the run's state.
         ResourceError: If it would not fit into memory.
 
@@ -150,13 +152,13 @@ def _cheap(
     if run.record is None:
         raise MissingRecordError(
             f"run: must hold a record for mode={mode!r}, got none; use the run that "
-            "training gave"
+            "training returned"
         )
     if mode == "norm_bound" and isinstance(what, ForgetRequest) and what.kind != "peer":
         raise UnsupportedRequestError(
-            f"mode: must be 'exact' or 'mixing_power' for a request of kind "
-            f"{what.kind!r}, got 'norm_bound'; training recorded the norms of whole "
-            "peers' gradients only: give the peer, or influence_trace gradient_norms"
+            "mode: must be 'exact' or 'mixing_power' for a request of kind "
+            f"{what.kind!r}, got 'norm_bound'; training recorded gradient norms per "
+            "peer only: pass the peer, or pass gradient_norms to influence_trace"
         )
     if mode == "mixing_power":
         return next(by_mixing(run, [chosen.source], run.record.rounds))
@@ -168,11 +170,13 @@ def _cheap(
 def by_mixing(
     run: TrainedRun, sources: Sequence[int], rounds: int
 ) -> Iterator[InfluenceTrace]:
-    """Yield where averaging alone carried what some peers added: ``mixing_power``."""
+    """Yield ``mixing_power`` traces: how averaging alone spreads a peer's updates."""
     if isinstance(run.config.trainer, EventTrainer):
         yield from by_events(run, sources, rounds)
         return
-    if is_closed_form(run.config, 0):  # one sum gives every peer the same share
+    if is_closed_form(
+        run.config, 0
+    ):  # one all-reduce gives every peer the same fraction
         for source in sources:
             trace = mixing_power(run.topology, source, rounds)
             share = 1 / len(run.topology.members)
@@ -192,24 +196,25 @@ def by_mixing(
 def mixing_of(
     run: TrainedRun, mode: Literal["norm_bound", "mixing_power"] = "norm_bound"
 ) -> Mixing | None:
-    """Return what mixed in each round of training, None where that is always W.
+    """Return the mixing matrices of each round, or None if they always equal W.
 
     Args:
         run: The trained run.
-        mode: What it is for.
+        mode: The influence mode that will use them.
 
     Returns:
-        For ``influence_trace``.
+        The ``mixing`` argument of ``influence_trace``.
 
     Raises:
-        UnsupportedRequestError: If peers restarted from their own checkpoints, whose
-            influence no bound follows, or training was not of the kind of D-SGD.
+        UnsupportedRequestError: If peers restarted from local checkpoints, whose
+            influence no bound tracks, or the trainer is not of the D-SGD type.
     """
     why = uncovered(run, despite=("tracker", "noise", "weights"))
     if mode == "norm_bound" and why:
         raise UnsupportedRequestError(
             f"mode: must be 'mixing_power' for {why}, got 'norm_bound', which holds "
-            "for gradient steps and products with W only; or measure by 'leave_out'"
+            "only for gradient steps and products with W; or measure it with "
+            "'leave_out'"
         )
     draws = run.faults()
     if draws is None:
@@ -221,7 +226,8 @@ def mixing_of(
     if mode == "norm_bound" and run.config.faults.own_checkpoints is not None:
         raise UnsupportedRequestError(
             "mode: must be 'mixing_power' for a run in which peers restarted from "
-            "their own checkpoints, got 'norm_bound'; no bound follows what was in them"
+            "local checkpoints, got 'norm_bound'; no bound tracks the contents of "
+            "those checkpoints"
         )
     return RoundsOfFaults(draws, 0).weights
 
@@ -244,20 +250,20 @@ def _from(replay: Replay, start: PeerState, rounds: int) -> Iterator[PeerState]:
 
 
 def best_influence(run: TrainedRun, source: int) -> InfluenceTrace:
-    """Return the most exact trace of a peer's influence that is worth its time.
+    """Return the most accurate affordable trace of a peer's influence.
 
-    What the run's folder keeps; else the derivative where a replay takes a second or
-    two at most (counted in multiplications, never by a clock) and can be made; else
-    what was recorded: the norm bound where it says something, else the mixing power.
-    Where peers lie or do not average linearly, the weights say little: there it is the
-    difference to training without the peer, unless that takes more than some seconds.
+    In order of preference: a trace cached in the run's folder; the exact derivative, if
+    a replay is possible and takes at most a second or two (estimated from operation
+    counts, never from a clock); the norm bound, if it is not vacuous; the mixing power.
+    With Byzantine peers or nonlinear aggregation the mixing weights say little, so
+    ``leave_out`` is used unless it takes more than a few seconds.
 
     Args:
         run: The trained run.
         source: The peer.
 
     Returns:
-        The trace of all rounds; its ``mode`` says which it is.
+        The trace over all rounds; its ``mode`` tells which method was used.
     """
     kept = kept_influence(run, source)
     if kept is not None:
@@ -279,7 +285,7 @@ def best_influence(run: TrainedRun, source: int) -> InfluenceTrace:
 
 
 def replayed_mode(run: TrainedRun, sources: int = 1) -> InfluenceMode | None:
-    """Return which replay is made unasked for so many peers; none runs Flower."""
+    """Return the replay mode that is affordable by default; never runs Flower."""
     if not undifferentiable(run):
         return "exact" if influence_is_cheap(run, sources) else None
     found, trainer = gaps(run.config), run.config.trainer
@@ -291,21 +297,21 @@ def replayed_mode(run: TrainedRun, sources: int = 1) -> InfluenceMode | None:
 
 
 def influence_is_cheap(run: TrainedRun, sources: int = 1) -> bool:
-    """Return whether exact traces of so many peers take a second or two at most.
+    """Return whether ``sources`` exact traces take at most a second or two.
 
     Args:
         run: The trained run.
-        sources: How many traces.
+        sources: Number of traces.
 
     Returns:
-        By multiplications, never by a clock; False without a record.
+        An estimate from operation counts, never from a clock; False without a record.
     """
     linear = run.model.convex and run.model.structure is not None
     return sources * _work(run) * (1 if linear else _AUTOGRAD) <= _AFFORDABLE
 
 
 def _work(run: TrainedRun) -> float:
-    """Return per-sample gradients times parameters; inf where there is no replay."""
+    """Return per-sample gradients times parameters; inf if there is no record."""
     if run.record is None:
         return math.inf
     return run.record.rounds * samples_per_round(run.data, run.config) * run.model.size
@@ -313,14 +319,14 @@ def _work(run: TrainedRun) -> float:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class SourceInfluence:
-    r"""What every peer's data contributed to one number about one peer's model.
+    r"""Contribution of every peer's data to a linear functional of one peer's model.
 
     Attributes:
-        peer: Whose model.
+        peer: The peer whose model is examined.
         direction: v, shape ``(P,)`` float64.
         values: :math:`\langle v, \partial x_{peer} / \partial \omega_u \rangle` for
             every peer u, shape ``(N,)`` float64.
-        functional: What v is: ``movement``, ``test_loss`` or ``given``.
+        functional: The kind of v: ``movement``, ``test_loss`` or ``given``.
     """
 
     peer: int
@@ -334,26 +340,26 @@ def who_influenced(
     peer: int,
     direction: Tensor | Literal["movement", "test_loss"] = "movement",
 ) -> SourceInfluence:
-    r"""Return whose data made one peer's model what it is: all sources at once.
+    r"""Attribute one peer's model to the data of all peers at once.
 
-    The adjoint of ``track_influence``: one replay, then one pass backwards, whatever
-    the number of peers. The value of source u is the derivative in the weight of all
-    of u's data of the number :math:`\langle v, x_{peer} \rangle`.
+    This is the adjoint of ``track_influence``: one replay and one backward pass,
+    regardless of the number of peers. The value for source u is the derivative of
+    :math:`\langle v, x_{peer} \rangle` with respect to the weight of all of u's data.
 
     Args:
         run: The trained run; its record must hold ``initial_state``.
-        peer: Whose model.
-        direction: v. ``movement``: the unit vector from the peer's initial to its final
-            parameters, so that a value is the part of the distance covered which u's
-            data are due, to first order. ``test_loss``: the gradient of the mean test
-            loss (data term) at the peer's model, so that a **negative** value is help.
-            Or any vector of shape ``(P,)``.
+        peer: The peer whose model is examined.
+        direction: The vector v. ``movement`` is the unit vector from the peer's initial
+            to its final parameters, so a value is the part of that distance due to u's
+            data, to first order. ``test_loss`` is the gradient of the mean test loss
+            (data term) at the peer's model, so a **negative** value means that the data
+            helped. Any vector of shape ``(P,)`` is also accepted.
 
     Returns:
         One value per source.
 
     Raises:
-        MissingRecordError: If training kept no initial state.
+        MissingRecordError: If the initial state was not recorded.
         UnsupportedRequestError: If the iteration has no known derivative.
         ReplayDivergedError: If the replay does not end in the run's state.
 
@@ -369,8 +375,8 @@ def who_influenced(
     refuse_undifferentiable(run)
     replay = Replay(run)
     with limited_threads(run.config.threads):
-        # States every so often, and between two of them once more: memory of two
-        # times the square root of the rounds.
+        # Gradient checkpointing: store every span-th state and recompute those in
+        # between, which holds twice the square root of the number of rounds in memory.
         span = max(1, math.isqrt(replay.rounds))
         marks = [replay.initial]
         for state in replay.states(replay.initial, replay.rounds):
@@ -391,7 +397,7 @@ def who_influenced(
 def _backwards(
     replay: Replay, recursion: Reversible, marks: list[PeerState], peer: int, v: Tensor
 ) -> NDArray[np.float64]:
-    """Return every source's value by one pass from the last state to the first."""
+    """Return every source's value from one backward pass over all rounds."""
     change = recursion.start(replay.initial)
     change.params[peer] = v
     credit = np.zeros(replay.run.data.n)
@@ -404,7 +410,7 @@ def _backwards(
 
 
 def _one_by_one(replay: Replay, peer: int, v: Tensor) -> NDArray[np.float64]:
-    """Return every source's value by a replay for each."""
+    """Return every source's value from one forward replay per source."""
     credit = np.zeros(replay.run.data.n)
     for source in replay.run.topology.members.tolist():
         trace = _exact(replay, Chosen(replay.run, source), replay.rounds, True)
@@ -419,12 +425,12 @@ def _functional(
     direction: Tensor | Literal["movement", "test_loss"],
     final: PeerState,
 ) -> tuple[Tensor, str]:
-    """Return v as float64 and its name."""
+    """Return the direction v as float64, and its name."""
     if isinstance(direction, Tensor):
         if tuple(direction.shape) != (run.model.size,):
             raise InvalidArgumentError(
                 f"direction: must have shape ({run.model.size},), got "
-                f"{tuple(direction.shape)}; give one number per parameter"
+                f"{tuple(direction.shape)}; pass one number per parameter"
             )
         return direction.detach().double().clone(), "given"
     validate.one_of(("movement", "test_loss"), direction=direction)
@@ -436,8 +442,8 @@ def _functional(
         return moved / moved.norm().clamp_min(1e-300), "movement"
     if len(run.data.test) == 0:
         raise InvalidArgumentError(
-            "direction: must be 'movement' or a vector for data without test rows, "
-            "got 'test_loss'; give test rows to PeerData"
+            "direction: must be 'movement' or a vector for data without a test set, "
+            "got 'test_loss'; pass a test set to PeerData"
         )
     leaf = row.requires_grad_()
     loss = run.model.sample_losses(leaf, run.data.test).mean()
@@ -448,15 +454,16 @@ def _functional(
 def leave_out(
     run: TrainedRun, request: ForgetRequest, *, execution: ExecutionConfig | None = None
 ) -> TrainedRun:
-    """Train the network again without what a request names, all seeds the same.
+    """Retrain without a request's forget set, using the same seeds.
 
-    What ``track_influence`` gives to first order, in full: the counterfactual.
+    This is the counterfactual that ``track_influence`` approximates to first order.
 
     Args:
         run: The trained run.
-        request: What was never there; its ``normalization`` says what a mean over the
-            rest is. A peer that leaves with it was never in the network.
-        execution: What changes speed and display only.
+        request: The data to leave out; its ``normalization`` defines the mean over the
+            retain set. A peer that leaves is treated as never having been in the
+            network.
+        execution: Settings that affect only speed and display.
 
     Returns:
         The counterfactual run, without a folder.

@@ -1,4 +1,4 @@
-"""The trainers whose rounds have a known derivative, and the runs that have none."""
+"""Lookup of round derivatives by trainer, and checks for differentiability."""
 
 from collections.abc import Callable
 
@@ -32,21 +32,22 @@ DERIVATIVES: dict[type, Derivative] = {
     GradientTracking: GradientTrackingRound,
     PushSum: PushSumRound,
 }
-"""The exact class of a trainer -> the derivative of its round."""
+"""Exact trainer class -> the derivative of its round."""
 
 
 def derivative_of(trainer: object) -> Derivative | None:
-    """Return the derivative of a trainer's round; None where none is known.
+    """Return the derivative of a trainer's round, or None if none is known.
 
-    A trainer that is linear with some settings only says which by ``linear``.
+    A trainer that is linear only for some settings reports this in its attribute
+    ``linear``.
     """
-    if isinstance(trainer, EventTrainer):  # it can ask for nothing but linear merges
+    if isinstance(trainer, EventTrainer):  # event trainers can only merge linearly
         return EventRound
     return DERIVATIVES.get(type(trainer)) if getattr(trainer, "linear", True) else None
 
 
 def influence_modes(config: SimulationConfig) -> list[InfluenceMode]:
-    """Return the modes of influence that a trainer has, given a model that suits."""
+    """Return the influence modes that a trainer supports, given a suitable model."""
     has: dict[InfluenceMode, bool] = {
         "exact": derivative_of(config.trainer) is not None
         and set(gaps(config)) <= set(_LINEAR),
@@ -58,38 +59,40 @@ def influence_modes(config: SimulationConfig) -> list[InfluenceMode]:
 
 
 def trainer_round(replay: Replay, chosen: Chosen | None) -> RoundDerivative:
-    """Return the derivative of the round that a run's trainer takes."""
+    """Build the round derivative for the trainer of a replayed run."""
     derivative = derivative_of(replay.config.trainer)
     assert derivative is not None
     return derivative(replay, chosen)
 
 
 def undifferentiable(run: TrainedRun) -> str:
-    """Return what a run was trained with that has no derivative here, or ""."""
+    """Return the reason why a run cannot be differentiated, or "" if it can."""
     config = run.config
     if config.clip_norm is not None:
         return (
-            f"clip_norm={config.clip_norm:g}: clipped gradients have no derivative "
-            "where they are cut"
+            f"clip_norm={config.clip_norm:g}: clipped gradients are not "
+            "differentiable at the threshold"
         )
     if why := uncovered(run, despite=_LINEAR):
         return why
     if config.local.optimizer != "sgd":
-        return f"optimizer={config.local.optimizer!r}: it adapts its steps"
+        return f"optimizer={config.local.optimizer!r}: its step sizes are adaptive"
     if derivative_of(config.trainer) is None:
         return f"{gaps(config)['trainer']}: no derivative is known"
     in_rounds = not isinstance(config.trainer, EventTrainer)
     if in_rounds and config.faults.oldest > 0:
-        return "delay: old rows are mixed in"
+        return "delay: stale models are mixed in"
     if in_rounds and config.faults.own_checkpoints is not None:
-        return "restarts from own checkpoints"
+        return "restarts from local checkpoints"
     if run.model.reads_texts:
-        return "a language model, which torch cannot differentiate for many at once"
+        return (
+            "a language model, which torch cannot differentiate for many peers at once"
+        )
     return ""
 
 
 def refuse_undifferentiable(run: TrainedRun) -> None:
-    """Refuse training iterations whose derivative is not known here."""
+    """Raise if the run's training iteration has no known derivative."""
     if reason := undifferentiable(run):
         others = [repr(m) for m in influence_modes(run.config) if m != "exact"]
         raise UnsupportedRequestError(

@@ -1,4 +1,4 @@
-"""One peer's own past, read from a run and its record."""
+"""One peer's local training history, extracted from a run and its record."""
 
 from dataclasses import replace
 
@@ -17,12 +17,11 @@ from dfl_unlearn.record.local import LocalHistory
 def peer_history(
     run: TrainedRun, peer: int, gone: NDArray[np.bool_] | None = None
 ) -> LocalHistory | None:
-    """Return what one peer's training left, or None where it was trained elsewhere.
+    """Return one peer's training history, or None if it was trained elsewhere.
 
-    - peer: Whose; only its own states and rows are looked at.
-    - gone: Rows that are to be forgotten, shape ``(R,)``; None is none.
-    - returns: The history, its checkpoints counted in the peer's own optimizer steps.
-      After a request the record has stayed behind, and there are no checkpoints.
+    Only that peer's states and samples are read. ``gone`` is a mask ``(R,)`` of the
+    forget set. Checkpoints are indexed by the peer's optimizer steps; after a request
+    the record has been dropped, so there are none.
     """
     record, local = run.record, run.config.local
     data = run.data
@@ -85,16 +84,18 @@ def peer_history(
 def known_constants(
     run: TrainedRun, peer: int, gone: NDArray[np.bool_] | None = None
 ) -> dict[str, Assumption]:
-    """Return the constants of a peer's own objective, as far as they are known.
+    """Return the known constants of a peer's local objective.
 
-    Clipping keeps a sample's gradient Lipschitz, since the projection to a ball is
-    nonexpansive, also where clipped gradients are none of a convex function.
+    Clipping keeps a per-sample gradient Lipschitz, since projection onto a ball is
+    nonexpansive, even if the clipped gradients are not those of a convex function.
 
-    - gone: Rows that are to be forgotten, shape ``(R,)``: no constant is read off them,
-      but whether they keep to those of the others is looked at. Where all of the peer's
-      go, the rows of the other peers are looked at.
-    - returns: ``smoothness`` (l2 and weight decay included), ``gradient_bound`` (data
-      term) and, of a convex objective, ``strong_convexity``.
+    ``gone`` is a mask ``(R,)`` of the forget set. No constant is derived from these
+    samples, but they are checked against the constants of the others. If all of the
+    peer's samples are forgotten, those of the other peers are used.
+
+    Returns:
+        ``smoothness`` (including l2 and weight decay), ``gradient_bound`` (data term)
+        and, for a convex objective, ``strong_convexity``.
     """
     model, clip_norm = run.model, run.config.clip_norm
     if not model.convex:
@@ -125,7 +126,7 @@ def known_constants(
             name: _looked_up(constant, kept=longest <= radius)
             for name, constant in found.items()
         }
-    if "smoothness" in known:  # what is descended on is the gradient of a convex loss
+    if "smoothness" in known:  # the steps follow the gradient of a convex loss
         found["strong_convexity"] = Assumption(
             name="strong convexity (lambda)",
             value=model.l2 + decay,
@@ -136,13 +137,13 @@ def known_constants(
 
 
 def _looked_up(constant: Assumption, *, kept: bool) -> Assumption:
-    """Return a constant that rests on the largest norm among the rows that stay."""
+    """Mark a constant as assumed if it uses the largest norm in the retain set."""
     if constant.source == "clipped":
         return constant
     return replace(
         constant,
         source="assumed",
         state="held" if kept else "violated",
-        note=f"{constant.note}, the largest norm among the rows that stay, taken as "
-        "public; state norm_bound or feature_bound for the data",
+        note=f"{constant.note}, the largest norm in the retain set, treated as public; "
+        "set norm_bound or feature_bound for the data",
     )

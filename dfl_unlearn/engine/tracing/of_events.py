@@ -1,8 +1,9 @@
-"""How a round of events carries a small change, forwards and backwards.
+"""Forward and reverse derivative of a round of an event-driven trainer.
 
-Its program does not depend on parameters, and blends are linear: a change goes through
-the same blends as the models do, also while it is on its way. Local steps are
-differentiated as in ``tangents``. Weights of merges are constants, those by size too.
+The round's program does not depend on the parameters and its blends are linear, so a
+tangent passes through the same blends as the models, including messages in flight.
+Local steps are differentiated as in ``tangents``. Merge weights are treated as
+constants, even those that depend on dataset sizes.
 """
 
 from collections.abc import Iterator
@@ -27,7 +28,7 @@ Floats = NDArray[np.float64]
 
 
 class _Step(NamedTuple):
-    """One local step of k peers; ``factor`` is on their objectives' gradients."""
+    """One local step of k peers; ``factor`` scales their objectives' gradients."""
 
     rows: list[int]
     peers: NDArray[np.int64]
@@ -38,7 +39,7 @@ class _Step(NamedTuple):
 
 @dataclass
 class _Values:
-    """All rows of a round and the peers' momentum, or changes of them; float64."""
+    """All rows of a round and the peers' momentum, or their tangents; float64."""
 
     rows: list[Row]
     velocity: Floats
@@ -52,7 +53,7 @@ class _Values:
 
 
 class EventRound:
-    """One round of any event-driven trainer."""
+    """Derivative of one round of any event-driven trainer."""
 
     def __init__(self, replay: Replay, chosen: Chosen | None) -> None:
         """Prepare the round; see ``LocalDerivative``."""
@@ -64,13 +65,13 @@ class EventRound:
         self._local, self._l2 = run.config.local, run.model.l2
 
     def start(self, state: PeerState) -> Change:
-        """Return the change of the initial state: none."""
+        """Return the tangent of the initial state, which is zero."""
         return Change(params=torch.zeros(state.params.shape, dtype=torch.float64))
 
     def forward(
         self, t: int, before: PeerState, after: PeerState, change: Change
     ) -> Change:
-        """Carry a change through round t."""
+        """Propagate a tangent through round t."""
         program, brought = self._plan(before)
         state = self._values(before, program, brought)
         moved = self._values(change, program, brought)
@@ -93,7 +94,7 @@ class EventRound:
         change: Change,
         credit: Floats,
     ) -> Change:
-        """Carry a derivative back through round t, and add to every peer's credit."""
+        """Backpropagate an adjoint through round t, accumulating into ``credit``."""
         program, brought = self._plan(before)
         points = self._points(t, program, self._values(before, program, brought))
         back = self._values(change, program, program.carried)
@@ -112,10 +113,10 @@ class EventRound:
         return self._change(back, brought)
 
     def finish(self, state: PeerState, change: Change, credit: Floats) -> None:
-        """Add what the initial state's making contributes: nothing."""
+        """Do nothing: the initial state does not depend on the data."""
 
     def _plan(self, before: PeerState) -> tuple[Program, list[int]]:
-        """Return the next round's program, and the rows that are carried into it."""
+        """Return the next round's program and the rows carried over into it."""
         if self._planner.round != before.round:
             self._planner = Planner(self._setup, before.slots, before.round)
         brought = list(range(before.n, before.n + self._planner.agenda.carried))
@@ -124,7 +125,7 @@ class EventRound:
     def _values(
         self, given: PeerState | Change, program: Program, carried: list[int]
     ) -> _Values:
-        """Return copies; what the slots lack is 0."""
+        """Copy a state or tangent into buffers; missing slots are 0."""
         own = given.params.double().numpy().copy()
         values = _Values(program.rows(own, ()), np.zeros_like(own))
         members, size = self._planner.members, own.shape[1]
@@ -144,7 +145,7 @@ class EventRound:
     def _points(
         self, t: int, program: Program, state: _Values
     ) -> list[list[tuple[_Step, Floats]]]:
-        """Return the steps of every stage with the points that they start from."""
+        """Return the local steps of every stage with their starting points."""
         state.velocity[program.crashed] = 0.0
         points: list[list[tuple[_Step, Floats]]] = []
         for stage in program.stages:
@@ -167,7 +168,7 @@ class EventRound:
                 yield _Step(chunk.rows[:k], chunk.peers[:k], batch, factor[:k], rate)
 
     def _at(self, step: _Step, point: Floats, along: Floats) -> tuple[Floats, Floats]:
-        """Return the data term's gradient, and its change along a direction."""
+        """Return the data term's gradient and its directional derivative."""
         batch, chosen = step.batch, self._chosen
         weights = 0 * batch.weights if chosen is None else chosen.weights(batch)
         x = torch.from_numpy(point)
@@ -177,7 +178,7 @@ class EventRound:
         return found.gradient.numpy(), (found.product + found.chosen).numpy()
 
     def _descend_(self, values: _Values, step: _Step, gradient: Floats) -> None:
-        """Take a step; it is linear in the values and the data term's gradient."""
+        """Take a step in place; it is linear in ``values`` and ``gradient``."""
         rows, local = values.of(step), self._local
         rise = step.factor * (gradient + self._l2 * rows) + local.weight_decay * rows
         velocity = local.momentum * values.velocity[step.peers] + rise

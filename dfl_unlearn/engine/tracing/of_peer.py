@@ -1,4 +1,4 @@
-"""The influence of one peer, asked for by its number or its name."""
+"""The top-level function ``influence``: the trace of one peer, by index or name."""
 
 from dataclasses import replace
 
@@ -15,17 +15,20 @@ def influence(
 
     Args:
         run: The trained run.
-        peer: Its number, or its name in the graph.
-        mode: ``exact`` differentiates training, ``leave_out`` trains without the peer,
-            ``norm_bound`` and ``mixing_power`` estimate.
-            None takes the most exact one that costs little, as figures do.
+        peer: The peer's index, or its name in the graph.
+        mode: ``exact`` differentiates training, ``leave_out`` trains without the peer's
+            data, ``norm_bound`` and ``mixing_power`` are estimates. None selects the
+            most accurate mode that is cheap, as the plots do.
 
     Returns:
-        The influence on every peer in every round; ``reach()`` sums it up.
+        The influence on every peer in every round; ``reach()`` summarizes it.
 
     Example:
-        >>> print(influence(run, 7).reach())  # doctest: +SKIP
-        peer 7 has reached everybody after round 4, with a tenth of an even share ...
+        >>> from dfl_unlearn import PeerData, influence, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> trace = influence(simulate("ring", data, "logistic", rounds=2), 0)
+        >>> trace.mode, trace.norms.shape
+        ('exact', (2, 4))
     """
     validate.of_type(TrainedRun, why="e.g. simulate(...) or load_run(folder)", run=run)
     labels = run.topology.labels

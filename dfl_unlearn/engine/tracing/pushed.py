@@ -1,8 +1,8 @@
 r"""The derivative of a round of push-sum.
 
-Masses do not depend on data, so a change S of the models moves like the models:
-:math:`S^+ = A (w S + c (\dot L - S)) / w^+`, with :math:`\dot L` the change after the
-local steps and c the trainer's ``step_share``.
+The masses do not depend on the data, so a tangent S evolves like the models: :math:`S^+
+= A (w S + c (\dot L - S)) / w^+`, where :math:`\dot L` is the tangent after the local
+steps and c is the trainer's ``step_share``.
 """
 
 from dataclasses import replace
@@ -20,7 +20,7 @@ from dfl_unlearn.engine.trainers.push_sum import FLOOR, MASS, PushSum
 
 
 class PushSumRound:
-    """One round of push-sum; a ``Reversible``."""
+    """Derivative of one round of push-sum; implements ``Reversible``."""
 
     def __init__(self, replay: Replay, chosen: Chosen | None) -> None:
         """Prepare the round; see ``LocalDerivative``."""
@@ -30,13 +30,13 @@ class PushSumRound:
         self._weights = pushed_weights(replay.config, replay.schedule, replay.run.rng)
 
     def start(self, state: PeerState) -> Change:
-        """Return the change of the initial state: none."""
+        """Return the tangent of the initial state, which is zero."""
         return self._local.start(state)
 
     def forward(
         self, t: int, before: PeerState, after: PeerState, change: Change
     ) -> Change:
-        """Carry a change through round t."""
+        """Propagate a tangent through round t."""
         local, mass = self._local.forward(t, before, change), _mass(before)
         step = self._trainer.step_share(mass) * (local.params - change.params)
         arrived = self._weights(t) @ (mass * change.params + step).numpy()
@@ -50,7 +50,7 @@ class PushSumRound:
         change: Change,
         credit: NDArray[np.float64],
     ) -> Change:
-        """Carry a derivative back through round t."""
+        """Backpropagate an adjoint through round t."""
         arrived, mass = change.params / after.slots[MASS], _mass(before)
         sent = torch.from_numpy(self._weights(t).T @ arrived.numpy())
         step = self._trainer.step_share(mass) * sent
@@ -60,10 +60,10 @@ class PushSumRound:
     def finish(
         self, state: PeerState, change: Change, credit: NDArray[np.float64]
     ) -> None:
-        """Add what the initial state's making contributes: nothing."""
+        """Do nothing: the initial state does not depend on the data."""
 
 
 def _mass(state: PeerState) -> Tensor:
-    """Return the masses that a round begins with, shape ``(N, 1)``, float64."""
+    """Return the masses at the start of a round, shape ``(N, 1)``, float64."""
     mass = state.slots.get(MASS, torch.ones(len(state.params), 1))
     return mass.double().clamp(min=FLOOR)

@@ -1,8 +1,7 @@
-"""Running a finished training again, to look at what was not kept.
+"""Replay of a finished training, to recover states that were not recorded.
 
-Batches come from the same keys and states from the same block functions, so a replay
-passes through the states of the run bit for bit; that it ends in the run's own state is
-checked.
+Batches use the same random keys and states the same block functions, so a replay is
+bitwise identical to the run. This is verified on the final state.
 """
 
 from collections.abc import Iterable, Iterator
@@ -29,16 +28,16 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.record.influence import InfluenceMode, InfluenceTrace
 from dfl_unlearn.topology.graph import TopologySchedule
 
-_CHUNK_PEERS = 16  # as in the local work
+_CHUNK_PEERS = 16  # as in local training
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class LocalStep:
-    """One local step of some peers of a block, all that its derivative needs.
+    """Everything needed to differentiate one local step of some peers of a block.
 
     Attributes:
         peers: The peers, shape ``(k,)``.
-        batch: Their rows.
+        batch: Their minibatches.
         rates: Learning rates; 0 for a peer that takes no step, shape ``(k,)``.
         scale: Factors on the objectives, shape ``(k,)``.
         decay: Factor on the parameters in each gradient: l2 (scaled) and weight decay.
@@ -52,7 +51,7 @@ class LocalStep:
 
 
 class Replay:
-    """The rounds of a run, one after the other, from its initial state."""
+    """Re-execution of a run's rounds from its initial state."""
 
     def __init__(self, run: TrainedRun) -> None:
         """Check that the run can be replayed; nothing is computed."""
@@ -68,13 +67,13 @@ class Replay:
         self.rounds = record.rounds
         self.rates = record.step_sizes
         self.scale = peer_scale(run.data, run.config.peer_weighting, run.schedule)
-        self.gains = None  # factors on each peer's change, where they replace the scale
+        self.gains = None  # factors on each peer's update, used instead of scale
         if "updates" in (found := gaps(run.config)) and "tracker" not in found:
             self.gains = torch.from_numpy(self.scale)[:, None]
             self.scale = np.sign(self.scale)
         self.steps = run.config.local.per_round(run.data.sizes)
         self.initial = PeerState(params=record.initial)
-        # Training began with the network's clock, whatever came after it.
+        # Training started at round 0 of the network's clock, whatever happened later.
         draws = run.faults()
         self.faults = None if draws is None else RoundsOfFaults(draws, 0)
         self._plan = BatchPlan(
@@ -87,11 +86,7 @@ class Replay:
         )
 
     def states(self, start: PeerState, rounds: int) -> Iterator[PeerState]:
-        """Train on from a state and yield it after every round.
-
-        - start: Where to start; ``start.round`` rounds are behind it.
-        - yields: Copies, of the run's type.
-        """
+        """Train from ``start`` and yield a copy of the state after every round."""
         backend = in_process(self.config)
         backend.start(
             EngineSetup(
@@ -109,7 +104,7 @@ class Replay:
 
     @property
     def schedule(self) -> TopologySchedule:
-        """The networks of the rounds."""
+        """The topology of every round."""
         schedule = self.config.schedule
         return self.run.topology if schedule is None else schedule
 
@@ -122,9 +117,9 @@ class Replay:
         every: int,
         vectors: bool,
     ) -> InfluenceTrace:
-        """Return the trace of a change that went along with all rounds of the replay.
+        """Build the trace of a perturbation over all rounds of the replay.
 
-        - changes: The state after each round, and its change, ``(N, P)`` float64.
+        ``changes`` yields each round's state and perturbation, ``(N, P)`` float64.
         """
         kept, norms, rows = [], [], []
         for state, change in changes:
@@ -146,28 +141,28 @@ class Replay:
         )
 
     def check_end(self, state: PeerState) -> None:
-        """Compare a state with the run's own, where it is of the same round."""
+        """Verify a state against the run's own, if both are of the same round."""
         run = self.run
         if state.round != run.state.round:
-            return  # the run went on elsewhere
+            return  # the run was trained further elsewhere
         if not torch.equal(state.params, run.state.params):
             wrong = (state.params != run.state.params).any(dim=1)
             peer = int(wrong.nonzero()[0])
             off = float((state.params - run.state.params).abs().max())
             raise ReplayDivergedError(
-                f"run: a replay must end in the run's state after round {state.round}, "
-                f"got another one at {int(wrong.sum())} peers (first {peer}, by up to "
-                f"{off:.3g}); use the versions, threads, machine type and, for a "
-                "kernel in C, the compiler that trained it, or train it again"
+                "run: a replay must end in the run's state after round "
+                f"{state.round}, got a different state at {int(wrong.sum())} peers "
+                f"(first {peer}, by up to {off:.3g}); use the versions, threads, "
+                "machine type and, for a C kernel, the compiler that trained it, or "
+                "train it again"
             )
 
     def local_steps(
         self, t: int, active: NDArray[np.bool_]
     ) -> Iterator[list[LocalStep]]:
-        """Yield a round's local steps, one list per chunk of a block.
+        """Yield the local steps of the ``active`` peers in round t, one list per chunk.
 
-        - active: Which peers are asked for, shape ``(N,)``.
-        - yields: Steps in order; each one's peers are a prefix of the first one's.
+        Steps are in order, and each step's peers are a prefix of the first step's.
         """
         width = self.config.block_peers
         for begin in range(0, len(self.steps), width):
@@ -195,18 +190,18 @@ class Replay:
         )
 
     def works(self, t: int) -> NDArray[np.bool_]:
-        """Return who did its local work in round t, shape ``(N,)``."""
+        """Return a mask ``(N,)`` of the peers that took local steps in round t."""
         if self.faults is None:
             return np.ones(len(self.steps), dtype=np.bool_)
         return self.faults.works(t)
 
     def forget_crashed(self, t: int, slot: Tensor) -> None:
-        """Set the rows of a slot to 0 that were lost in round t, in place."""
+        """Zero, in place, the rows of a slot whose peers crashed in round t."""
         if self.faults is not None and (crashed := self.faults.crashed(t)).any():
             slot[torch.from_numpy(crashed)] = 0.0
 
     def mix(self, t: int, rows: Tensor, *, back: bool = False) -> Tensor:
-        """Return W rows of round t in float64, or W' rows (``back``), ``(N, P)``."""
+        """Multiply ``(N, P)`` rows by round t's W, or W' if ``back``, in float64."""
         weights = self.schedule.at(t).weights
         if self.faults is not None:
             weights = self.faults.weights(t).by_age[0]
@@ -215,10 +210,10 @@ class Replay:
 
 
 class Chosen:
-    """Whose weight is differentiated: rows and how the divisor answers."""
+    """The samples whose weight is differentiated, and their effect on the divisor."""
 
     def __init__(self, run: TrainedRun, what: ForgetRequest | int) -> None:
-        """Resolve a request, or take all rows of a peer."""
+        """Resolve a request, or select all samples of a peer."""
         if isinstance(what, ForgetRequest):
             request = run.resolved(what)
             self.source = request.requester
@@ -235,7 +230,7 @@ class Chosen:
             self.moves_divisor = False
 
     def weights(self, batch: Batch) -> NDArray[np.float64]:
-        """Return the derivative of a batch's weights in omega, shape ``(k, B)``."""
+        """Return the derivative of the batch weights by omega, shape ``(k, B)``."""
         share: NDArray[np.float64] = batch.weights * self.rows[batch.index]
         if self.moves_divisor:
             share = share - batch.weights * share.sum(axis=1, keepdims=True)

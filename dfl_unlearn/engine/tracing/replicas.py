@@ -1,11 +1,11 @@
-"""Many independent trainings of one setting at once, for audits and for spread.
+"""Many independent trainings of one setting at once, for audits and variance.
 
-Replicas are an extra axis of the stacked state: peer i of replica r is one row, data
-are shared by index, and the mixing matrix becomes one with R equal parts. Each replica
-draws by its own keys, so it is the run that ``simulate`` gives with these keys alone,
-bit for bit; how many train together changes speed and memory only. (Except under
-``dp-gossip``, whose batches differ in size: a replica's are padded to those of the
-largest, and a sum over more zeros may differ in the last bit.)
+Replicas form an extra axis of the stacked state: peer i of replica r is one row, data
+are shared by index, and the mixing matrix consists of R identical blocks. Each replica
+has its own random keys and is bitwise identical to the run that ``simulate`` produces
+with those keys; the number trained together affects only speed and memory. The
+exception is ``dp-gossip``, whose batches vary in size: they are padded to the largest,
+and a sum over more zeros may differ in the last bit.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -43,21 +43,21 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import TopologySchedule
 
 BLOCK_REPLICAS = 64
-"""Replicas that train together, unless they would take too much memory."""
+"""Number of replicas trained together, memory permitting."""
 
 _STACKABLE: tuple[Gap, ...] = ("tracker", "noise", "updates", "weights", "averaging")
 _MEMORY_SHARE = 0.25
-_SCRATCH = 2  # copies of the rows beside state, next state and slots
+_SCRATCH = 2  # scratch copies besides state, next state and optimizer state
 
 
 @dataclass(frozen=True, kw_only=True)
 class Replicas:
-    """The end of many trainings.
+    """Final states of many independent trainings.
 
     Attributes:
         params: Shape ``(R, N, P)``.
-        round: Rounds that led here.
-        block: Replicas that trained together; recorded, though no bit depends on it.
+        round: Number of rounds completed.
+        block: Number of replicas trained together; it does not affect the results.
     """
 
     params: Tensor
@@ -73,10 +73,9 @@ def train_replicas(
     block: int = BLOCK_REPLICAS,
     progress: Callable[[int], None] | None = None,
 ) -> Replicas:
-    """Train a run's network again from its start, once per tree of draws.
+    """Retrain a run from scratch, once per random tree.
 
-    - run: Gives network, data, model and configuration; its state is not used.
-    - data: What the peers hold; None is the run's own data.
+    The run's state is not used. ``data`` defaults to the run's data.
     """
 
     def start(tree: RngTree) -> Tensor:
@@ -105,12 +104,10 @@ def continue_replicas(
     begin: int | None = None,
     block: int = BLOCK_REPLICAS,
 ) -> Replicas:
-    """Run more rounds of the same training from many states at once.
+    """Continue the same training from many states ``(R, N, P)`` at once.
 
-    Momentum and other slots start anew, as in ``continue_training``.
-
-    - params: Where every replica starts, shape ``(R, N, P)``; not written to.
-    - begin: Rounds that are behind; None is those of the run's state.
+    Optimizer state is reset, as in ``continue_training``, and ``params`` is not
+    modified. ``begin`` is the number of completed rounds, by default the run's.
     """
     done = 0
     begin = run.state.round if begin is None else begin
@@ -148,11 +145,11 @@ def _carried_on(
     progress: Callable[[int], None] | None,
     ahead: int,
 ) -> Replicas:
-    """Train block after block of replicas; ``starts`` gives ``(N, k, P)`` for k."""
+    """Train replicas block by block; ``starts`` returns ``(N, k, P)`` for k trees."""
     validate.integer(block=block, at_least=1)
     config = config_of_more_steps(run)
     block = min(block, len(trees), _fitting(run, config))
-    # Other trainers know their peers by number, which stacking would change.
+    # Other trainers identify peers by index, which stacking would change.
     alone = uncovered(run, despite=_STACKABLE)
     block = 1 if alone else block
     found = []
@@ -187,7 +184,7 @@ def _block(
     first: int,
     ahead: int,
 ) -> Tensor:
-    """Return the states after some rounds of replicas together, ``(k, N, P)``."""
+    """Train k stacked replicas and return their states, shape ``(k, N, P)``."""
     n, k = data.n, len(trees)
     schedule = run.topology if config.schedule is None else config.schedule
     work = ReplicaWork(LocalData.of(data, config, schedule), run.model, config, trees)
@@ -215,7 +212,7 @@ def _block(
 
 
 def _links(weights: sp.csr_array, replicas: int) -> Links:
-    """Return the network of all replicas: R copies that exchange nothing."""
+    """Return the edges of all replicas: R disconnected copies of the topology."""
     copies = sp.kron(weights, sp.eye_array(replicas), format="csr")
     return link(sp.csr_array(copies), [np.arange(copies.shape[0])])[0]
 
@@ -228,7 +225,7 @@ def _faults(
     begin: int,
     ahead: int,
 ) -> list[RoundsOfFaults]:
-    """Return what goes wrong in every replica by its own draws; empty for nothing."""
+    """Return each replica's independently drawn faults; empty without faults."""
     setups = [
         EngineSetup(
             schedule=schedule,
@@ -254,15 +251,15 @@ def _fitting(run: TrainedRun, config: SimulationConfig) -> int:
     room = int(_MEMORY_SHARE * free)
     if one > room:
         raise ResourceError(
-            f"replicas: one of {run.data.n} peers with {run.model.size} parameters "
-            f"takes about {one / 2**30:.3g} GiB, above the {room / 2**30:.3g} GiB set "
-            "aside; use a smaller network or model"
+            f"replicas: one replica of {run.data.n} peers with {run.model.size} "
+            f"parameters needs about {one / 2**30:.3g} GiB, above the "
+            f"{room / 2**30:.3g} GiB reserved; use fewer peers or a smaller model"
         )
     return room // one
 
 
 class ReplicaWork(LocalWork):
-    """Local work of R replicas: row ``i R + r`` is peer i of replica r."""
+    """Local training of R replicas; row ``i R + r`` is peer i of replica r."""
 
     def __init__(
         self,
@@ -271,13 +268,10 @@ class ReplicaWork(LocalWork):
         config: SimulationConfig,
         trees: Sequence[RngTree],
     ) -> None:
-        """Prepare batches and kernel.
-
-        - data: What the peers hold; the same rows for all replicas.
-        """
+        """Prepare the batches and the kernel; all replicas share ``data``."""
         super().__init__(data, model, config, trees[0])
         replicas, inside = len(trees), np.arange(len(trees))
-        if config.device != "cpu":  # whose chunks are as large as its memory allows
+        if config.device != "cpu":  # GPU chunks already fill its memory
             self.chunk_peers = max(1, self.chunk_peers // replicas)
         self._chunks = [
             [(peers[:, None] * replicas + inside).reshape(-1) for peers in block]
@@ -287,7 +281,7 @@ class ReplicaWork(LocalWork):
         self.steps = np.repeat(self.steps, replicas)
         self.scale = np.repeat(self.scale, replicas)
         self._sizes = np.repeat(self._sizes, replicas)
-        # Full batches need no draw: one plan serves all.
+        # Full batches are deterministic, so all replicas share one plan.
         drawn = trees if config.local.batch_size is not None else trees[:1]
         plans = [batch_plan(data, config, tree) for tree in drawn]
         self._plan = _ReplicaPlan(plans, replicas)
@@ -297,7 +291,7 @@ class ReplicaWork(LocalWork):
         return self._chunks
 
     def masks(self, t: int, peers: NDArray[np.int64]) -> list[torch.Generator]:
-        """Return the draws of dropout of every peer in its replica."""
+        """Return the dropout generator of every peer in its replica."""
         replicas = len(self._trees)
         pairs = zip(self.numbers(peers // replicas), peers % replicas, strict=True)
         return [
@@ -331,7 +325,7 @@ class ReplicaWork(LocalWork):
 
 
 class _ReplicaPlan:
-    """The batches of peers in all replicas."""
+    """Batch plan for the peers of all replicas."""
 
     def __init__(self, plans: Sequence[BatchPlan], replicas: int) -> None:
         self._plans, self._replicas = plans, replicas
@@ -355,16 +349,16 @@ class _ReplicaPlan:
         return one_by_one(self, peers, first, counts)
 
     def poisson(self, peers: NDArray[np.int64], t: int, rate: float) -> Batch:
-        """Return batches that rows join by coins; see ``BatchPlan.poisson``.
+        """Return Poisson-subsampled batches; see ``BatchPlan.poisson``.
 
-        The replica with the most rows decides on the number of slots.
+        All batches are padded to the size of the largest replica's.
         """
         own = peers[:: self._replicas] // self._replicas
         return _together([plan.poisson(own, t, rate) for plan in self._plans])
 
 
 def _together(batches: Sequence[Batch]) -> Batch:
-    """Return the batches of all replicas, peer after peer, padded alike."""
+    """Interleave the replicas' batches by peer, padded to a common size."""
     width = max(one.index.shape[1] for one in batches)
     index, weights = [], []
     for one in batches:

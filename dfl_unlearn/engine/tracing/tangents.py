@@ -1,8 +1,8 @@
-r"""How one round of training carries a small change, forwards and backwards.
+r"""Forward-mode (tangent) and reverse-mode (adjoint) derivatives of a round.
 
-Training is a map of the state; give the chosen rows the weight :math:`\omega` and
-differentiate it (``docs/derivations.md`` D10). One local step with rate :math:`\eta`,
-factor c on the objective, decay d and momentum m is
+Training is a map of the state; give the traced samples the weight :math:`\omega` and
+differentiate it (``docs/derivations.md`` D10). One local step with learning rate
+:math:`\eta`, objective scale c, decay d and momentum m is
 
 .. math:: v^+ = m v + c\,\nabla + d\,x, \qquad x^+ = x - \eta v^+,
 
@@ -11,14 +11,14 @@ and its derivative
 .. math:: \dot v^+ = m \dot v + c\,(H \dot x + \dot\nabla) + d\,\dot x, \qquad
           \dot x^+ = \dot x - \eta \dot v^+,
 
-with :math:`\dot\nabla` the chosen rows' part of the gradient. ``atc`` mixes the result,
-``cta`` adds its change to the mixed rows; gradient tracking is differentiated line by
-line. ``backward`` is the transposed map: it takes the derivative of a number in the
-state after a round to that in the state before, and adds up what every peer's rows
-contribute on the way.
+where :math:`\dot\nabla` is the traced samples' part of the gradient. ``atc`` mixes the
+result, ``cta`` adds the local update to the mixed models, and gradient tracking is
+differentiated line by line. ``backward`` is the transposed map: it turns the gradient
+of a scalar with respect to the state after a round into that for the state before, and
+accumulates the contribution of every peer's samples.
 
-Everything is float64. States at the ends of rounds are the run's own, cast; the points
-between local steps of a round are computed again from them in float64.
+Everything is float64. States at round boundaries are the run's own, cast to float64;
+the iterates between local steps are recomputed from them.
 """
 
 from collections.abc import Iterator, Mapping
@@ -38,11 +38,11 @@ from dfl_unlearn.engine.tracing.replay import Chosen, LocalStep, Replay
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Change:
-    """A small change of the state, or the derivative of a number in the state.
+    """A tangent of the state, or an adjoint (a scalar's gradient by the state).
 
     Attributes:
         params: Shape ``(N, P)``, float64.
-        slots: The same for what peers keep beside their parameters.
+        slots: The same for the optimizer state.
     """
 
     params: Tensor
@@ -50,7 +50,7 @@ class Change:
 
     @property
     def reached(self) -> NDArray[np.bool_]:
-        """Which peers' rows are not exactly 0, shape ``(N,)``."""
+        """Mask ``(N,)`` of the peers with a nonzero entry."""
         found = (self.params != 0).any(dim=1)
         for slot in self.slots.values():
             found |= (slot != 0).any(dim=1)
@@ -61,19 +61,19 @@ class RoundDerivative(Protocol):
     """The derivative of a trainer's round; ``engine.tracing.linear`` lists them."""
 
     def start(self, state: PeerState) -> Change:
-        """Return the change of the initial state."""
+        """Return the tangent of the initial state."""
         ...
 
     def forward(
         self, t: int, before: PeerState, after: PeerState, change: Change
     ) -> Change:
-        """Return the change after round t; rounds come in order, each once."""
+        """Return the tangent after round t; called once per round, in order."""
         ...
 
 
 @runtime_checkable
 class Reversible(RoundDerivative, Protocol):
-    """A derivative with its transpose, which serves all sources in one pass."""
+    """A round derivative with a transpose, which covers all sources in one pass."""
 
     def backward(
         self,
@@ -83,27 +83,26 @@ class Reversible(RoundDerivative, Protocol):
         change: Change,
         credit: NDArray[np.float64],
     ) -> Change:
-        """Carry a derivative back through round t.
+        """Backpropagate an adjoint through round t and return the one before it.
 
-        - credit: Derivative in each peer's weight so far, shape ``(N,)``; added to.
-        - returns: The derivative in the state before.
+        ``credit``, shape ``(N,)``, accumulates the derivative by each peer's weight.
         """
         ...
 
     def finish(
         self, state: PeerState, change: Change, credit: NDArray[np.float64]
     ) -> None:
-        """Add what the initial state's making contributes."""
+        """Add the contribution of the state's initialization to ``credit``."""
         ...
 
 
 class LocalDerivative:
-    """The local steps of a round, without any mixing."""
+    """Derivative of the local steps of a round, without mixing."""
 
     def __init__(self, replay: Replay, chosen: Chosen | None) -> None:
         """Prepare the steps.
 
-        - chosen: Whose weight changes; None (backwards only) is every peer's own.
+        ``chosen`` selects the traced samples; None (backward only) traces all peers.
         """
         self._replay = replay
         self._chosen = chosen
@@ -111,13 +110,13 @@ class LocalDerivative:
         self._momentum = replay.config.local.momentum
 
     def start(self, state: PeerState) -> Change:
-        """Return the change of the initial state: none."""
+        """Return the tangent of the initial state, which is zero."""
         zeros = torch.zeros(state.params.shape, dtype=torch.float64)
         slots = {"momentum": zeros.clone()} if self._momentum else {}
         return Change(params=zeros, slots=slots)
 
     def forward(self, t: int, before: PeerState, change: Change) -> Change:
-        """Carry a change of the state ``before`` through the steps of round t."""
+        """Propagate a tangent of ``before`` through the local steps of round t."""
         assert self._chosen is not None
         local = change.params.clone()
         velocity = {k: v.clone() for k, v in change.slots.items()}
@@ -140,10 +139,10 @@ class LocalDerivative:
     def carry_(
         self, steps: list[LocalStep], x: Tensor, v: Tensor, moved: Tensor, dv: Tensor
     ) -> None:
-        """Take some peers' steps and carry a change along, all in place.
+        """Take some peers' local steps and propagate a tangent, all in place.
 
-        - x, v: Their parameters and momentum, ``(k, P)`` float64.
-        - moved, dv: The changes of the two.
+        ``x`` and ``v`` are their parameters and momentum, ``(k, P)`` float64; ``moved``
+        and ``dv`` are the corresponding tangents.
         """
         gains = self._replay.gains
         begun = None if gains is None else (x.clone(), moved.clone())
@@ -166,7 +165,7 @@ class LocalDerivative:
         change: Change,
         credit: NDArray[np.float64],
     ) -> Change:
-        """Carry a derivative back through them; see ``Reversible.backward``."""
+        """Backpropagate through the local steps; see ``Reversible.backward``."""
         local = change.params.clone()
         velocity = {k: v.clone() for k, v in change.slots.items()}
         active = Change(params=local, slots=velocity).reached
@@ -176,7 +175,7 @@ class LocalDerivative:
             points = self._points(steps, before, at)
             gains = self._replay.gains
             back = local[at] if gains is None else gains[at] * local[at]
-            beside = local[at] - back  # what goes past the steps
+            beside = local[at] - back  # the part that bypasses the steps
             dv = velocity["momentum"][at] if velocity else torch.zeros_like(back)
             for step, x in zip(reversed(steps), reversed(points), strict=True):
                 k = len(step.peers)
@@ -198,7 +197,7 @@ class LocalDerivative:
     def _points(
         self, steps: list[LocalStep], before: PeerState, at: Tensor
     ) -> list[Tensor]:
-        """Return where each local step of some peers starts."""
+        """Return the starting point of each local step of some peers."""
         x, v = _rows(before, at, self._momentum)
         points = [x.clone()]
         for step, following in pairwise(steps):
@@ -213,7 +212,7 @@ class LocalDerivative:
 
 
 class DSgdRound:
-    """One round of D-SGD, either form."""
+    """Derivative of one round of D-SGD, in ``atc`` or ``cta`` form."""
 
     def __init__(self, replay: Replay, chosen: Chosen | None) -> None:
         """Prepare the round; see ``LocalDerivative``."""
@@ -222,13 +221,13 @@ class DSgdRound:
         self._atc = replay.config.trainer.form == "atc"
 
     def start(self, state: PeerState) -> Change:
-        """Return the change of the initial state: none."""
+        """Return the tangent of the initial state, which is zero."""
         return self._local.start(state)
 
     def forward(
         self, t: int, before: PeerState, after: PeerState, change: Change
     ) -> Change:
-        """Carry a change through round t."""
+        """Propagate a tangent through round t."""
         local = self._local.forward(t, before, change)
         if self._atc:
             return replace(local, params=self._replay.mix(t, local.params))
@@ -243,7 +242,7 @@ class DSgdRound:
         change: Change,
         credit: NDArray[np.float64],
     ) -> Change:
-        """Carry a derivative back through round t."""
+        """Backpropagate an adjoint through round t."""
         mixed = self._replay.mix(t, change.params, back=True)
         if self._atc:
             return self._local.backward(
@@ -255,11 +254,11 @@ class DSgdRound:
     def finish(
         self, state: PeerState, change: Change, credit: NDArray[np.float64]
     ) -> None:
-        """Add what the initial state's making contributes: nothing."""
+        """Do nothing: the initial state does not depend on the data."""
 
 
 class GradientTrackingRound:
-    r"""One round of gradient tracking.
+    r"""Derivative of one round of gradient tracking.
 
     With :math:`G^t` the gradients at :math:`X^t` on the batches of round t,
     :math:`X^+ = W(X - \eta Q)` and :math:`Q^+ = WQ + G^+ - G` give
@@ -274,7 +273,7 @@ class GradientTrackingRound:
         self._loss = BatchLoss(replay.run.model, replay.run.data.store)
 
     def start(self, state: PeerState) -> Change:
-        """Return the change of the initial state: that of the first gradients."""
+        """Return the tangent of the initial state: that of the first gradients."""
         zeros = torch.zeros(state.params.shape, dtype=torch.float64)
         if self._chosen is None:
             return Change(
@@ -287,7 +286,7 @@ class GradientTrackingRound:
     def forward(
         self, t: int, before: PeerState, after: PeerState, change: Change
     ) -> Change:
-        """Carry a change through round t."""
+        """Propagate a tangent through round t."""
         old = change.slots
         works = torch.from_numpy(self._replay.works(t))[:, None]
         step = self._replay.rates[t] * old["tracker"]
@@ -306,7 +305,7 @@ class GradientTrackingRound:
         change: Change,
         credit: NDArray[np.float64],
     ) -> Change:
-        """Carry a derivative back through round t."""
+        """Backpropagate an adjoint through round t."""
         tracker = change.slots["tracker"]
         works = torch.from_numpy(self._replay.works(t))[:, None]
         along = tracker + change.slots["gradient"]
@@ -326,11 +325,11 @@ class GradientTrackingRound:
     def finish(
         self, state: PeerState, change: Change, credit: NDArray[np.float64]
     ) -> None:
-        """Add what the first gradients contribute."""
+        """Add the contribution of the first gradients to ``credit``."""
         self._fall(0, state, change.slots["tracker"] + change.slots["gradient"], credit)
 
     def _rise(self, t: int, state: PeerState, change: Tensor) -> Tensor:
-        """Return the change of the gradients of round t at a state."""
+        """Return the tangent of the gradients of round t at a state."""
         assert self._chosen is not None
         total = torch.zeros_like(change)
         active = Change(params=change).reached
@@ -345,7 +344,7 @@ class GradientTrackingRound:
     def _fall(
         self, t: int, state: PeerState, along: Tensor, credit: NDArray[np.float64]
     ) -> Tensor:
-        """Return the gradients' Hessians times a direction; credit the sources."""
+        """Return Hessian-vector products and accumulate into ``credit``."""
         total = torch.zeros_like(along)
         for step, at in self._each(t, Change(params=along).reached):
             found = self._at(step, state.params[at].double(), along[at])
@@ -398,7 +397,7 @@ def _columns(step: LocalStep, momentum: float) -> tuple[Tensor, Tensor, Tensor, 
 def _advance(
     step: LocalStep, gradient: Tensor, x: Tensor, v: Tensor, momentum: float
 ) -> None:
-    """Take the step itself, in place."""
+    """Take the primal step, in place."""
     k = len(step.peers)
     scale, decay, rate, keep = _columns(step, momentum)
     rise = scale * gradient + decay * x[:k]

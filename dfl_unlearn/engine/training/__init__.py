@@ -1,1 +1,1 @@
-"""The loop over rounds, and what watches, limits and resumes it."""
+"""The training loop, with monitoring, resource checks and resumption."""

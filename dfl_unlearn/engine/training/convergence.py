@@ -1,4 +1,4 @@
-"""Signs that training was stopped before it had converged, in words."""
+"""Heuristics that detect training that stopped before convergence."""
 
 import numpy as np
 
@@ -8,26 +8,26 @@ from dfl_unlearn.engine.scoring.estimate import ESTIMATED, POOL
 from dfl_unlearn.engine.threads import limited_threads
 
 POINTS = 0.015
-"""Gain in accuracy that counts, if it is also more than two test rows."""
+"""Smallest relevant gain in accuracy; it must also exceed two test samples."""
 SHARE = 0.1
-"""Share of an error or a loss whose fall counts."""
+"""Smallest relevant relative decrease of an error or a loss."""
 
 
 def clearly_better(run: TrainedRun, score: float, than: float) -> bool:
-    """Tell whether one test score, as the history has them, is well above another."""
+    """Return whether one test score of the history is well above another."""
     if run.score == "accuracy":
         return score - than > max(POINTS, 2.5 / max(len(run.data.test), 1))
     return score - than > SHARE * abs(than)
 
 
 def unconverged(run: TrainedRun) -> str:
-    """Return what shows that more training would change the test score, or ""."""
+    """Describe the evidence that more training would change the test score, or ""."""
     history = run.history
     if history is None or not len(history.rounds) or run.carried_out:
         return ""
     scores, end = history.accuracy.mean(axis=1), int(history.rounds[-1])
     what = "test accuracy" if run.score == "accuracy" else "test error"
-    # A smaller rate lifts the score at once; what counts is whether it goes on rising.
+    # A learning rate drop lifts the score at once; what matters is a further rise.
     fell = max((t for t, _ in run.config.local.lr_steps if t < end), default=0)
     earlier = np.flatnonzero(history.rounds <= max(0.75 * end, (fell + end) / 2))
     if len(earlier) and clearly_better(run, scores[-1], scores[earlier[-1]]):
@@ -37,7 +37,7 @@ def unconverged(run: TrainedRun) -> str:
             f"{end}"
         )
     if run.config.local_layers or run.model.mix_block is not None:
-        return ""  # the mean of the parameters is not what these peers tend to
+        return ""  # these peers do not converge to the mean of the parameters
     with limited_threads(run.config.threads):
         mean = run.state.params.mean(dim=0, keepdim=True)
         estimated = ESTIMATED in run.info.get("arithmetic", {})
@@ -45,8 +45,9 @@ def unconverged(run: TrainedRun) -> str:
         together = float(peer_scores(run.model, mean, run.data, rows=rows)[0])
     if clearly_better(run, together, scores[-1]):
         return (
-            f"the peers still disagree, with a {what} of {_shown(run, scores[-1])} "
-            f"where their average model has {_shown(run, together)}"
+            f"the peers have not reached consensus, with a {what} of "
+            f"{_shown(run, scores[-1])} against {_shown(run, together)} for their "
+            "average model"
         )
     return ""
 

@@ -1,8 +1,9 @@
-"""Training that converges without being tuned.
+"""Default training settings that converge without tuning.
 
-No row is read, since a rate that rows chose would stay in a network that is retrained
-without them; test rows may be copies of theirs. The scale of the inputs comes from the
-data's public bound; without one, features are taken to be of about unit size.
+No sample is read: a data-dependent learning rate would carry information about the
+forget set into the retrained model, and test samples may be copies of training samples.
+The input scale comes from the data's public bound; without one, features are assumed to
+have about unit scale.
 """
 
 import math
@@ -22,13 +23,15 @@ from dfl_unlearn.models.given import as_model
 from dfl_unlearn.models.ridge import RidgeHead
 
 FALL = ((0.4, 0.5), (0.55, 0.25), (0.7, 0.1), (0.85, 0.03))
-"""Share of the rounds -> factor on the rate. Peers agree only as far as steps are
-small; the last factor is above 0 so that training can go on."""
+"""Fraction of the rounds -> learning rate factor.
+
+Consensus needs small steps; the last factor is above 0 so that training can continue.
+"""
 CONVEX_ROUNDS = 1000
 NETWORK_ROUNDS = 300
 STEPS = 2
 MOST_STEPS = 10
-"""Local steps of a round: fewer rounds get more of them, up to the second number."""
+"""Local steps per round: fewer rounds get more steps, up to ``MOST_STEPS``."""
 
 _BATCH = 32
 
@@ -40,30 +43,32 @@ def converging(
     rounds: int | None = None,
     seed: int = 0,
 ) -> SimulationConfig:
-    """Return the training that ``simulate`` uses where it is given none.
+    """Return the default configuration of ``simulate`` for this data and model.
 
-    Linear models take plain steps, sized by the bound on the inputs.
-    Networks use momentum where they classify inputs that are bounded by about
-    1, and Adam's otherwise. The rate falls in four stages. ``ridge-head`` is solved in
+    Linear models use plain SGD with a learning rate set by the bound on the inputs.
+    Neural networks use momentum if they classify inputs bounded by about 1, and Adam
+    otherwise. The learning rate decays in four stages. ``ridge-head`` is solved in
     closed form, in one round.
 
     Args:
-        data: What the peers hold; its rows are not looked at.
+        data: The peers' local datasets; their samples are not read.
         model: The model, as ``simulate`` takes it.
-        rounds: Gossip rounds; None is 1,000 for linear models and 300 for networks.
-        seed: Seed of every draw of the run.
+        rounds: Number of gossip rounds; by default 1,000 for linear models and 300 for
+            neural networks.
+        seed: Seed of all randomness in the run.
 
     Returns:
-        The settings; change others with ``dataclasses.replace``.
+        The configuration; modify it with ``dataclasses.replace``.
 
     Example:
+        >>> from dfl_unlearn import PeerData, converging
         >>> converging(PeerData.load("digits", peers=8), "logistic").local.learning_rate
         0.5
     """
     validate.of_type(PeerData, data=data)
     data = labelled_for(model, data)
     model = as_model(model, data)
-    if isinstance(model, RidgeHead):  # the steps are for rounds after a request
+    if isinstance(model, RidgeHead):  # local steps are used only after a request
         local = LocalSteps(steps=STEPS, learning_rate=_steps(data, model, 1)[1])
         asked = 1 if rounds is None else rounds
         config = SimulationConfig(rounds=asked, seed=seed, local=local, dtype="float64")
@@ -98,9 +103,9 @@ def _is_head(model: FlatModel) -> bool:
 
 
 def _steps(data: PeerData, model: FlatModel, count: int) -> tuple[str, float, float]:
-    """Return optimizer, first rate and momentum for ``count`` steps in all."""
+    """Return optimizer, initial learning rate and momentum for ``count`` steps."""
     classifies = model.loss_name in ("cross-entropy", "binary-logistic")
-    if model.jacobian_bound is not None:  # a linearized network
+    if model.jacobian_bound is not None:  # a linearized neural network
         curvature = model.jacobian_bound**2 * (1 / 64 if classifies else 10)
         return "sgd", 1 / max(curvature + 40 * model.l2, count * model.l2 / 2), 0.9
     width = math.prod(data.store.inputs.shape[1:])
@@ -116,9 +121,10 @@ def _steps(data: PeerData, model: FlatModel, count: int) -> tuple[str, float, fl
     elif _is_head(model) and data.norm_bound == 1:
         curvature = 1 / 32
     else:
-        # The logistic losses curve far less than their worst case, and never diverge.
-        # The largest second moment of digits and of MNIST is 1.4 sqrt(width).
+        # Logistic losses have far less curvature than their worst case and never
+        # diverge. The largest second moment of digits and of MNIST is 1.4 sqrt(width).
         curvature = 0.2 * (1.4 * square / math.sqrt(width) + bias)
-    # The second term leaves e^-10 of the start; larger steps only keep peers apart.
+    # The second term shrinks the initial error by e^-10; larger steps only hurt
+    # consensus.
     rate = 1 / max(curvature + 4 * model.l2, count * model.l2 / 20)
     return "sgd", 2.0 ** round(math.log2(rate)), 0.0

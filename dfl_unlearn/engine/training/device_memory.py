@@ -1,7 +1,7 @@
-"""What a training takes on a GPU: the rows, the state, and the work on both.
+"""Estimate of the GPU memory of training: data, state and working memory.
 
-Compared with ``torch.cuda.max_memory_allocated`` it leaves out what CUDA and its
-libraries keep for themselves, about half a gigabyte.
+The estimate is comparable to ``torch.cuda.max_memory_allocated``; it excludes the
+overhead of CUDA and its libraries, about half a gigabyte.
 """
 
 import math
@@ -18,11 +18,11 @@ from dfl_unlearn.engine.scoring.rows import DEVICE_BYTES
 from dfl_unlearn.models.flat import FlatModel
 
 Sizes = dict[str, tuple[int, str]]
-"""Bytes of a part by its name, and what lowers them."""
+"""Name of a part -> its size in bytes and how to reduce it."""
 
 
 def device_sizes(data: PeerData, model: FlatModel, config: SimulationConfig) -> Sizes:
-    """Return what lies on the GPU at the worst moment."""
+    """Return the parts of the peak GPU memory."""
     state = data.n * model.size * config.item_size
     slots, mixed = len(slot_names(config)), len(config.trainer.mixed)
     one = row_bytes(model, data.store.inputs[:1], config.torch_dtype)
@@ -30,20 +30,20 @@ def device_sizes(data: PeerData, model: FlatModel, config: SimulationConfig) -> 
     scored = _scoring(data, model, config, one) + state
     remedy = "a smaller chunk_peers or batch_size"
     return {
-        "the rows of all peers": (_nbytes(data.store), "fewer rows per peer"),
+        "the samples of all peers": (_nbytes(data.store), "fewer samples per peer"),
         "the state in two buffers": (
-            state * (2 + slots + mixed),  # and one for the mixing
+            state * (2 + slots + mixed),  # plus one for mixing
             "fewer peers or a smaller model",
         ),
-        "the work on a chunk of peers": (
+        "working memory for a chunk of peers": (
             max(step, scored),
-            remedy if step > scored else "fewer test rows",
+            remedy if step > scored else "fewer test samples",
         ),
     }
 
 
 def rows_in_a_step(data: PeerData, config: SimulationConfig) -> int:
-    """Return how many rows a step of one peer has at most."""
+    """Return the largest batch size of any peer."""
     largest = int(data.sizes.max())
     if config.private is not None:
         return min(largest, math.ceil(1.5 * config.private.rate * largest) + 1)
@@ -51,7 +51,7 @@ def rows_in_a_step(data: PeerData, config: SimulationConfig) -> int:
 
 
 def _step(data: PeerData, model: FlatModel, config: SimulationConfig, one: int) -> int:
-    """Return what a step of a chunk takes: activations twice, gradients."""
+    """Return the bytes of one step of a chunk: activations twice, and gradients."""
     peers = min(resolve_chunk(config), data.n)
     rows = rows_in_a_step(data, config)
     inputs = math.prod(data.store.inputs.shape[1:]) * config.item_size
@@ -71,7 +71,7 @@ def _step(data: PeerData, model: FlatModel, config: SimulationConfig, one: int) 
 def _scoring(
     data: PeerData, model: FlatModel, config: SimulationConfig, one: int
 ) -> int:
-    """Return what the test scores of all peers take, without their parameters."""
+    """Return the bytes needed to evaluate all peers, excluding their parameters."""
     peer = 2 * one * min(len(data.test), model.rows_at_a_time)
     return _nbytes(data.test) + min(max(DEVICE_BYTES, peer), data.n * peer)
 

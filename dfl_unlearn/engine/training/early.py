@@ -1,9 +1,8 @@
-"""Early stopping: training ends where more of it does not help, at its best state.
+"""Early stopping at the round with the best test score.
 
-The run that comes out is the one that as many rounds would have given, bit for bit: its
-configuration has their number, and no trace is left of later rounds. Which number that
-is follows from the peers' data, also from rows that are forgotten later. So every claim
-on rows names it as a condition.
+The result is bitwise identical to a run configured with that number of rounds, and no
+trace of later rounds remains. That number depends on the peers' data, including samples
+that are forgotten later, so every guarantee for samples lists it as an assumption.
 """
 
 import contextlib
@@ -29,11 +28,11 @@ _log = logging.getLogger(__name__)
 
 
 class _EnoughError(Exception):
-    """No better state was found for long enough."""
+    """The test score has not improved for ``patience`` evaluations."""
 
 
 class _Best(Keeper):
-    """Keeps the best state that was evaluated, in memory."""
+    """Checkpointer that keeps the best evaluated state in memory."""
 
     def __init__(self, execution: ExecutionConfig, patience: int) -> None:
         super().__init__(execution)
@@ -42,7 +41,7 @@ class _Best(Keeper):
         self.progress: Progress | None = None
 
     def evaluated(self, row: Evaluated) -> None:
-        """Compare a row of figures with the best one."""
+        """Compare the score of an evaluated round with the best so far."""
         score = float(np.mean(row[2]))
         self._is_best = score > self._score
         self._worse = 0 if self._is_best else self._worse + 1
@@ -51,7 +50,7 @@ class _Best(Keeper):
     def after(
         self, done: int, rounds: int, seconds: float, progress: Callable[[], Progress]
     ) -> None:
-        """Keep the state after an evaluation that was the best; stop where none is."""
+        """Keep the state if it is the best so far; stop if patience has run out."""
         if self._is_best:
             self.progress, self._is_best = progress(), False
         if self._worse >= self._patience:
@@ -60,7 +59,7 @@ class _Best(Keeper):
 
 
 def with_fixed_rates(config: SimulationConfig) -> SimulationConfig:
-    """Return a configuration whose rates stay what they are with fewer rounds."""
+    """Return a configuration whose learning rates do not depend on ``rounds``."""
     if config.local.lr_schedule != "cosine" or config.local.cosine_rounds:
         return config
     return replace(config, local=replace(config.local, cosine_rounds=config.rounds))
@@ -76,14 +75,14 @@ def best_rounds(
 ) -> tuple[SimulationConfig, Progress]:
     """Train until the test score has not improved for ``patience`` evaluations.
 
-    - config: How it is trained; has a ``patience``.
-    - returns: The configuration with the number of rounds of the best state, and that
-      state: training that starts from it has nothing left to do.
+    Returns:
+        The configuration with ``rounds`` set to the best round, and the snapshot of
+        that round; training that starts from it has nothing left to do.
     """
     assert config.patience is not None
     if len(data.test) == 0:
         raise InvalidArgumentError(
-            "config.patience: must be None without test rows, got "
+            "config.patience: must be None without a test set, got "
             f"{config.patience}; give the data a test set"
         )
     keeper = _Best(execution, config.patience)
@@ -103,8 +102,7 @@ def best_rounds(
     best = keeper.progress
     assert best is not None
     _log.info(
-        "training: the run is that of round %d of at most %d, the best of its test "
-        "scores",
+        "training: keeping round %d of at most %d, which had the best test score",
         best.state.round,
         config.rounds,
     )

@@ -1,4 +1,4 @@
-"""The training loop: rounds on a backend, figures between them, a run at the end."""
+"""The training loop: it runs rounds on a backend, evaluates them and builds a run."""
 
 import logging
 import time
@@ -79,13 +79,12 @@ def train(
     requests: Sequence[str] = (),
     ahead: int = 0,
 ) -> TrainedRun:
-    """Train to the last round, from the first or from where a run was left.
+    """Train to the last round and return the run, in memory.
 
-    - ledger: Holds the charge of all rounds already; None makes one.
-    - start: Where to go on; None is before the first round.
-    - arithmetic: Kernel, chunks and scoring to use, as an earlier part of the run did;
-      what it does not name is chosen, and what it gives as None is not used.
-    - returns: The run, in memory.
+    ``ledger`` must already hold the privacy cost of all rounds; None creates one.
+    ``start`` is the snapshot to resume from. ``arithmetic`` fixes the kernel, chunks
+    and scoring, as an earlier part of the run used them; missing keys are chosen, and
+    keys set to None are not used.
     """
     began = time.perf_counter() - (0.0 if start is None else start.seconds)
     config = replace(config, record=record_plan(config))
@@ -198,18 +197,18 @@ def train(
 
 
 def _backend(config: SimulationConfig, execution: ExecutionConfig) -> Backend:
-    """Return the engine that was asked for, unless the trainer needs its own."""
+    """Return the requested backend, unless the trainer requires its own."""
     own = in_process(config)
     if type(own) is Inline:
         return backend_for(execution) if config.device == "cpu" else OnDevice(execution)
     if execution.engine == "ray":
         name = type(config.trainer).__name__
-        _log.warning("%s trains in this process; no worker of Ray is used", name)
+        _log.warning("%s trains in this process; no Ray worker is used", name)
     return own
 
 
 def _gradients(backend: Backend, setup: EngineSetup, done: int) -> int:
-    """Return the per-sample gradients of the ``done`` rounds behind a backend."""
+    """Return the number of per-sample gradients computed in ``done`` rounds."""
     if isinstance(backend, Events):
         return backend.sample_gradients
     if done and is_closed_form(setup.config, 0):
@@ -219,7 +218,7 @@ def _gradients(backend: Backend, setup: EngineSetup, done: int) -> int:
 
 
 def _of_members(values: NDArray[np.float64], topology: Topology) -> NDArray[np.float64]:
-    """Return figures of peers with the others' mean in place of those that left."""
+    """Replace the values of departed peers by the mean of the remaining peers."""
     if not topology.left:
         return values
     known = values[topology.members]
@@ -232,7 +231,7 @@ def _of_members(values: NDArray[np.float64], topology: Topology) -> NDArray[np.f
 def _recorded_kernel(
     config: SimulationConfig, arithmetic: Mapping[str, Any], keeps_record: bool
 ) -> SimulationConfig:
-    """Return the configuration with the kernel and chunks that were resolved."""
+    """Return the configuration with the resolved kernel and chunk size."""
     record = config.record if keeps_record else RecordPlan(parts=frozenset())
     return replace(
         config,
@@ -245,19 +244,27 @@ def _recorded_kernel(
 def continue_training(
     run: TrainedRun, data: PeerData, state: PeerState, rounds: int
 ) -> tuple[PeerState, int]:
-    """Run more rounds of the same training from a state.
+    """Train for more rounds from a given state, with a run's settings.
 
-    The learning rate stays what it was in the last planned round. Rounds of a private
-    trainer are charged to the run's ledger before they begin.
+    The learning rate stays at that of the last planned round. A private trainer spends
+    the privacy budget of these rounds on the run's ledger before they begin.
 
     Args:
-        run: Gives network, model and configuration.
-        data: What is kept.
-        state: Where to start; not written to.
-        rounds: How many rounds, >= 0.
+        run: Provides the topology, model and configuration.
+        data: The data to train on, usually the retain set.
+        state: The starting state; it is not modified.
+        rounds: Number of rounds, >= 0.
 
     Returns:
-        The new state and the number of per-sample gradients taken.
+        The new state and the number of per-sample gradients computed.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, continue_training, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> state, gradients = continue_training(run, run.data, run.state, 3)
+        >>> state.round
+        5
     """
     if rounds == 0:
         return state, 0
@@ -275,7 +282,7 @@ def continue_training(
 
 
 def samples_per_round(data: PeerData, config: SimulationConfig) -> int:
-    """Return the per-sample gradients of one round, averaged over an epoch."""
+    """Return the number of per-sample gradients per round, averaged over an epoch."""
     if config.private is not None:
         return int(np.rint(config.private.rate * data.retained.sum()))
     steps = config.local.per_round(data.sizes)
@@ -286,7 +293,7 @@ def samples_per_round(data: PeerData, config: SimulationConfig) -> int:
 
 @contextmanager
 def kept_open(execution: ExecutionConfig) -> Iterator[None]:
-    """Keep what the engine starts for all runs in a block: Ray starts only once.
+    """Keep the engine running for all runs in a block, so Ray starts only once.
 
     Args:
         execution: Engine and workers of these runs.
@@ -305,7 +312,7 @@ def kept_open(execution: ExecutionConfig) -> Iterator[None]:
 
 
 def backend_for(execution: ExecutionConfig) -> Backend:
-    """Return the backend that was asked for; Ray is imported only for its own."""
+    """Return the requested backend; Ray is imported only if needed."""
     if execution.engine == "inline":
         return Inline()
     if execution.engine == "ray":
@@ -323,13 +330,13 @@ def initial_state(
     """Return the state before the first round.
 
     Args:
-        model: Gives the initialization.
+        model: Provides the initialization.
         n: Number of peers.
-        config: ``common_init`` and dtype.
-        rng: The run's draws.
+        config: Provides ``common_init`` and the dtype.
+        rng: The run's random streams.
 
     Returns:
-        The state; with a common start its rows share memory.
+        The state; with ``common_init`` its rows share memory.
     """
     if config.common_init:
         return PeerState(params=initial_params(model, 0, config, rng).expand(n, -1))
@@ -340,11 +347,11 @@ def initial_state(
 def initial_params(
     model: FlatModel, peer: int, config: SimulationConfig, rng: RngTree
 ) -> Tensor:
-    """Return what one peer begins with, ``(P,)``; arguments as ``initial_state``."""
+    """Return one peer's initial parameters, shape ``(P,)``; see ``initial_state``."""
     own = rng if config.common_init else rng.child(f"peer:{peer}")
     return model.init(own).to(config.torch_dtype)
 
 
 def round_networks(topology: Topology, config: SimulationConfig) -> TopologySchedule:
-    """Return the networks of the rounds."""
+    """Return the topology of every round."""
     return topology if config.schedule is None else config.schedule

@@ -1,7 +1,7 @@
-"""One line in the log when training diverges at a peer, while its numbers are finite.
+"""Warning for a peer whose training diverges while its values are still finite.
 
-A loss is compared with what guessing loses, and with the losses that training began
-with: not with its own past, since small losses rise tenfold from batch to batch.
+A loss is compared with that of random guessing and with the initial losses, not with
+its recent values, since small losses can rise tenfold from batch to batch.
 """
 
 import logging
@@ -15,13 +15,13 @@ from dfl_unlearn.models.flat import FlatModel
 
 _log = logging.getLogger(__name__)
 
-_NATS = 10.0  # a loss per row that gives the right class a chance of 1 to 22,000
-_CLASSES, _NUMBERS = 3.0, 10.0  # times the first losses: errors in numbers vary more
-_ROWS = 8  # that must have such a loss; fewer may be wrongly labelled
+_NATS = 10.0  # per-sample loss at which the true class has probability 1/22,000
+_CLASSES, _NUMBERS = 3.0, 10.0  # factors on the initial loss; regression varies more
+_ROWS = 8  # samples that must have such a loss; fewer may just be mislabelled
 
 
 class LossWatch:
-    """Sees the losses of every round and speaks once."""
+    """Monitors the losses of every round and warns at most once."""
 
     def __init__(
         self, data: PeerData, model: FlatModel, config: SimulationConfig
@@ -41,15 +41,12 @@ class LossWatch:
         )
         self._limit: float | None = None
         self._usual = np.zeros(data.n)
-        self._above = np.zeros(data.n)  # rows in a row
+        self._above = np.zeros(data.n)  # consecutive samples above the limit
         self._said = False
 
     def see(self, done: int, loss: NDArray[np.float64]) -> None:
-        """Look at the losses of a round.
-
-        - loss: Shape ``(N,)``; NaN for a peer without a batch.
-        """
-        if self._limit is not None and loss.max() <= self._limit:  # as in most rounds
+        """Check a round's losses, shape ``(N,)``; NaN for a peer without a batch."""
+        if self._limit is not None and loss.max() <= self._limit:  # the common case
             self._above[:], self._usual = 0.0, loss.copy()
             return
         if self._said or np.isnan(loss).all():
@@ -72,7 +69,7 @@ class LossWatch:
         rate = self._config.local.rate(done - 1, self._config.rounds)
         _log.warning(
             "peer %d: loss rose from %.3g to %.3g by round %d, which is worse than "
-            "guessing; lower learning_rate (%g there)",
+            "random guessing; lower learning_rate (%g in that round)",
             peer,
             self._usual[peer],
             loss[peer],

@@ -1,10 +1,10 @@
-"""How much memory a run will take, part by part, and a refusal before it starts.
+"""Estimate of a run's peak memory, checked before the run starts.
 
-The estimate is made of what the engine is known to hold at its worst moment: the state
-in two buffers, the scores and sums of an evaluation, the checkpoints of the record,
-the kernel's buffers, with Ray what every worker holds, and with a GPU what lies there
-(``engine.training.device_memory``). What the program and its data take already is
-measured, not guessed. ``benchmarks/memory.py`` compares it with the measured peak.
+The estimate adds up what the engine is known to hold at its peak: the double-buffered
+state, the scores and sums of an evaluation, the record's checkpoints, the kernel's
+buffers, the memory of every Ray worker, and GPU memory
+(``engine.training.device_memory``). Memory that the program and its data already use is
+measured. ``benchmarks/memory.py`` compares the estimate with the measured peak.
 """
 
 from collections.abc import Iterator
@@ -38,13 +38,13 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.topology.graph import Topology
 
-SHARE = 0.8  # of the available memory that an estimate may take
-# A Ray worker, pages that it shares not counted, as measured: with torch for CPUs, and
-# with a build for GPUs, whose start touches more.
+SHARE = 0.8  # fraction of the available memory that may be used
+# Measured size of a Ray worker without shared pages: with a CPU build of torch, and
+# with a GPU build, which touches more memory at startup.
 WORKER_BYTES = (194 * 10**6, 400 * 10**6)
 RAY_BYTES = 350 * 10**6  # Ray's own processes, as measured
-_CACHE_BYTES = 2**29  # inputs in float64 that are kept, in curvature.operators
-_SLICE_BYTES = 2**25  # else they are converted piece by piece
+_CACHE_BYTES = 2**29  # limit on float64 inputs cached by curvature.operators
+_SLICE_BYTES = 2**25  # larger inputs are converted in slices
 _FEWER = "fewer peers or a smaller model"
 _BOUND = "mode='norm_bound'"
 
@@ -53,12 +53,12 @@ _large: ContextVar[bool] = ContextVar("large", default=False)
 
 @dataclass(frozen=True, kw_only=True)
 class Part:
-    """One thing that takes memory.
+    """One component of a memory estimate.
 
     Attributes:
-        name: What it is.
-        nbytes: How much, at the worst moment.
-        remedy: What lowers it; empty where nothing does.
+        name: Its description.
+        nbytes: Its peak size.
+        remedy: How to reduce it; empty if it cannot be reduced.
     """
 
     name: str
@@ -68,14 +68,14 @@ class Part:
 
 @dataclass(frozen=True, kw_only=True)
 class MemoryEstimate:
-    """What a piece of work is going to take.
+    """Estimated peak memory of a computation.
 
     Attributes:
-        what: The work, e.g. ``1000 peers x 7850 parameters``.
-        held: Bytes that this process has already, data included.
-        parts: What comes on top.
-        device: The GPU whose memory is meant; None for the machine's own.
-        beside: What the same work takes elsewhere.
+        what: The computation, e.g. ``1000 peers x 7850 parameters``.
+        held: Bytes that this process already uses, including the data.
+        parts: The additional memory.
+        device: The GPU that the estimate refers to; None for host memory.
+        beside: Estimates of the same computation on other devices.
     """
 
     what: str
@@ -86,20 +86,23 @@ class MemoryEstimate:
 
     @property
     def coming(self) -> int:
-        """Bytes that are not there yet."""
+        """Bytes that are still to be allocated."""
         return sum(part.nbytes for part in self.parts)
 
     @property
     def total(self) -> int:
-        """Bytes of all processes together at the worst moment."""
+        """Peak bytes of all processes together."""
         return self.held + self.coming
 
     def check(self, *, allow_large: bool = False) -> None:
-        """Refuse work that would take over 80 % of the memory that is left.
+        """Reject a computation that needs over 80 % of the available memory.
 
-        - allow_large: Start all the same; so does a block of ``large_allowed``.
-        - raises ResourceError: If it does not fit; names the largest parts and what
-          lowers them.
+        Args:
+            allow_large: Skip the check, as a ``large_allowed`` block does.
+
+        Raises:
+            ResourceError: If it does not fit; the message names the largest parts and
+                how to reduce them.
         """
         for other in self.beside:
             other.check(allow_large=allow_large)
@@ -111,27 +114,27 @@ class MemoryEstimate:
         remedies = dict.fromkeys(part.remedy for part in largest if part.remedy)
         raise ResourceError(
             f"{self.what} need about {size(self.coming)} ({size(room)} available, of "
-            f"which {SHARE:.0%} may be taken): {named}; use "
-            + "; ".join([*remedies, "or start all the same: allow_large"])
+            f"which {SHARE:.0%} may be used): {named}; use "
+            + "; ".join([*remedies, "or skip this check with allow_large"])
         )
 
     def __str__(self) -> str:
         """Return one line per part, the largest first."""
-        rows = [("held already", self.held)]
+        rows = [("already in use", self.held)]
         rows += [
             (part.name, part.nbytes)
             for part in sorted(self.parts, key=lambda part: -part.nbytes)
         ]
         lines = [
             f"{name:<34}{size(nbytes):>10}"
-            for name, nbytes in [*rows, ("together", self.total)]
+            for name, nbytes in [*rows, ("total", self.total)]
         ]
         return "\n".join([*lines, *(f"{one.what}\n{one}" for one in self.beside)])
 
 
 @contextmanager
 def large_allowed(allowed: bool = True) -> Iterator[None]:
-    """Start whatever is asked for in a block, however large the estimate."""
+    """Disable memory checks within a block."""
     token = _large.set(_large.get() or allowed)
     try:
         yield
@@ -148,11 +151,10 @@ def training_memory(
     stored: bool = False,
     topology: Topology | None = None,
 ) -> MemoryEstimate:
-    """Return what a training run is going to take.
+    """Estimate the peak memory of training, beyond the data already loaded.
 
-    - data: What the peers hold; it is there already.
-    - topology: The network, for the rows that Ray's workers exchange; None takes it
-      that each needs all.
+    ``topology`` determines which models Ray workers exchange; None assumes that every
+    worker needs all of them.
     """
     config = replace(config, record=record_plan(config))
     state = data.n * model.size * config.item_size
@@ -163,7 +165,7 @@ def training_memory(
     kept = config.record.checkpoint_rounds(config.rounds, state)
     whole, left = state * (1 + slots), topology is not None and topology.left
     elsewhere = execution.engine == "ray" or config.device != "cpu"
-    # In this process the state is read where it lies; else it is fetched and joined.
+    # In-process backends read the state in place; others fetch and concatenate it.
     fetched = 2 * whole if elsewhere or config.trainer.form == "events" else 0
     parts = [
         Part(
@@ -171,7 +173,7 @@ def training_memory(
             nbytes=state * len(kept),
             remedy="a smaller record.memory_budget or no 'checkpoints' in it",
         ),
-        # moments that do not come together: the largest counts
+        # these phases do not overlap, so the largest counts
         max(
             _evaluation(data, model, config, fetched or state * slots),
             _ending(data, config, fetched),
@@ -192,7 +194,7 @@ def training_memory(
         parts.append(
             Part(
                 name="gradient norms of all rounds",
-                nbytes=2 * 8 * data.n * config.rounds,  # as they came, and joined
+                nbytes=2 * 8 * data.n * config.rounds,  # per round, and concatenated
                 remedy="record without 'gradient_norms'",
             )
         )
@@ -213,7 +215,7 @@ def training_memory(
         remedy="a smaller batch_size or chunk_peers",
     )
     if config.trainer.form == "events":
-        parts.append(Part(name="models on their way", nbytes=3 * state, remedy=_FEWER))
+        parts.append(Part(name="models in flight", nbytes=3 * state, remedy=_FEWER))
     elif method_of(config.trainer, "combine") or config.faults.liars(data):
         heard = _messages(data, model, config, topology)
         work = max(work, heard, key=lambda part: part.nbytes)
@@ -224,7 +226,7 @@ def training_memory(
         others = _exchanged(data, config, execution, topology)
         others *= model.size * config.item_size
         parts += _workers(data, config, execution, state, others, buffers, work)
-    else:  # "auto" moves to Ray only later, if at all
+    else:  # "auto" switches to Ray only later, if at all
         parts += [buffers, work]
     return MemoryEstimate(
         what=f"{data.n} peers x {model.size} parameters",
@@ -240,7 +242,7 @@ def _messages(
     config: SimulationConfig,
     topology: Topology | None,
 ) -> Part:
-    """Return what messages take that are combined one by one: three copies."""
+    """Estimate the messages that a peer aggregates individually: three copies."""
     network = config.schedule or topology
     most = data.n if network is None else np.diff(network.at(0).weights.indptr).max()
     return Part(
@@ -253,7 +255,7 @@ def _messages(
 def _on_device(
     data: PeerData, model: FlatModel, config: SimulationConfig
 ) -> MemoryEstimate:
-    """Return what a training takes on its GPU."""
+    """Estimate the GPU memory of training."""
     return MemoryEstimate(
         what=f"{data.n} peers x {model.size} parameters on {config.device}",
         held=0,
@@ -268,7 +270,7 @@ def _on_device(
 def _evaluation(
     data: PeerData, model: FlatModel, config: SimulationConfig, copies: int
 ) -> Part:
-    """Return what an evaluation takes, with the bytes of copies of the state."""
+    """Estimate an evaluation, including ``copies`` bytes of state copies."""
     scored = _scoring(data, model, config)
     summed = 8 * min(data.n * model.size, 64 * max(data.n, model.size))  # consensus
     return Part(
@@ -279,7 +281,7 @@ def _evaluation(
 
 
 def _ending(data: PeerData, config: SimulationConfig, copies: int) -> Part:
-    """Return what the end of training takes: the residual and the digest."""
+    """Estimate the end of training: the residual and the digest."""
     inputs = 0
     if "training_residual" in config.record.parts:
         inputs = 8 * data.store.inputs.numel()
@@ -292,7 +294,7 @@ def _ending(data: PeerData, config: SimulationConfig, copies: int) -> Part:
 
 
 def retraining_memory(run: TrainedRun, execution: ExecutionConfig) -> MemoryEstimate:
-    """Return what training a run's network again is going to take; nothing is kept."""
+    """Estimate the peak memory of retraining a run, without a record."""
     config = replace(run.config, record=RecordPlan(parts=frozenset()))
     return training_memory(
         run.data, run.model, config, execution, topology=run.topology
@@ -300,9 +302,9 @@ def retraining_memory(run: TrainedRun, execution: ExecutionConfig) -> MemoryEsti
 
 
 def influence_memory(run: TrainedRun, *, kept: int) -> MemoryEstimate:
-    """Return what an exact influence trace is going to take.
+    """Estimate the peak memory of an exact influence trace.
 
-    - kept: Rounds whose derivatives are kept; 0 keeps their norms only.
+    ``kept`` is the number of rounds whose derivatives are stored; 0 stores only norms.
     """
     config, n, size = run.config, run.data.n, run.model.size
     state, wide = n * size * config.item_size, 8 * n * size
@@ -340,7 +342,7 @@ def _workers(
     buffers: Part,
     work: Part,
 ) -> list[Part]:
-    """Return what Ray, its workers and the driver's copies for them take."""
+    """Estimate the memory of Ray, its workers and the driver's copies."""
     unit = blocks_per_unit(data.sizes, config) * config.block_peers
     workers = min(execution.workers, -(-data.n // unit))
     store = data.store.inputs.nbytes + data.store.labels.nbytes
@@ -353,14 +355,14 @@ def _workers(
             remedy=fewer,
         ),
         Part(
-            name="the workers' rows in two buffers",
+            name="the workers' state in two buffers",
             nbytes=buffers.nbytes + 2 * len(config.trainer.mixed) * others,
             remedy=fewer,
         ),
-        Part(name="the workers' data", nbytes=store, remedy="fewer rows per peer"),
+        Part(name="the workers' data", nbytes=store, remedy="fewer samples per peer"),
         Part(name="the workers' batches", nbytes=work.nbytes * workers, remedy=fewer),
         Part(
-            name="the driver's copy, and rows on their way",
+            name="the driver's copy, models in flight",
             nbytes=2 * state * len(slot_names(config)) + 2 * state + others,
             remedy=_FEWER,
         ),
@@ -373,7 +375,7 @@ def _exchanged(
     execution: ExecutionConfig,
     topology: Topology | None,
 ) -> int:
-    """Return how many rows of other workers' peers all workers hold together."""
+    """Return the total number of remote peers' models that the workers hold."""
     from dfl_unlearn.engine.ray.split import split_blocks
 
     cut = split_blocks(data.sizes, config, execution.workers)
@@ -389,7 +391,7 @@ def _exchanged(
 
 
 def _chunk(data: PeerData, model: FlatModel, config: SimulationConfig) -> int:
-    """Return the buffers of one chunk's step."""
+    """Return the bytes of the buffers for one step of a chunk."""
     peers = min(resolve_chunk(config), config.block_peers, data.n)
     slots = rows_in_a_step(data, config)
     width = int(np.prod(data.store.inputs.shape[1:]))
@@ -404,7 +406,7 @@ def _chunk(data: PeerData, model: FlatModel, config: SimulationConfig) -> int:
 
 
 def _scoring(data: PeerData, model: FlatModel, config: SimulationConfig) -> int:
-    """Return what the test accuracy of all peers takes."""
+    """Return the bytes needed to compute the test accuracy of all peers."""
     rows = rows_measured(len(data.test), data.n, config.evaluate_rows)
     width = int(np.prod(data.test.inputs.shape[1:]))
     logits = min(
@@ -412,14 +414,14 @@ def _scoring(data: PeerData, model: FlatModel, config: SimulationConfig) -> int:
         data.n * rows * max(data.num_classes, 1) * config.item_size,
     )
     peers = logits // max(rows * max(data.num_classes, 1) * config.item_size, 1)
-    weights = peers * model.size if model.structure else 0  # laid side by side
+    weights = peers * model.size if model.structure else 0  # concatenated
     return (2 * rows * width + weights) * config.item_size + 3 * logits
 
 
 def worker_memory(data: PeerData) -> int:
-    """Return what a worker takes before it has any rows.
+    """Return the baseline memory of a worker, before it holds any peer.
 
-    That is about what this process has for itself, without its data.
+    It is about the private memory of this process without its data.
     """
     import psutil
 
@@ -431,14 +433,14 @@ def worker_memory(data: PeerData) -> int:
 
 
 def resident_memory() -> int:
-    """Return the bytes that this process holds now."""
+    """Return the resident memory of this process in bytes."""
     import psutil
 
     return int(psutil.Process().memory_info().rss)
 
 
 def size(nbytes: float) -> str:
-    """Return bytes as people read them, e.g. ``1.6 TB``."""
+    """Format a number of bytes, e.g. ``1.6 TB``."""
     for unit in ("B", "kB", "MB", "GB"):
         if nbytes < 999.5:
             return f"{nbytes:.3g} {unit}"

@@ -1,4 +1,4 @@
-"""What private rounds of training cost, charged before they begin."""
+"""Privacy accounting of private training; budget is spent before the rounds begin."""
 
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -14,19 +14,17 @@ if TYPE_CHECKING:
     from dfl_unlearn.engine.config import SimulationConfig
 
 TRAINING = "training"
-"""Name of training in the place of a forget request's id in the ledger."""
+"""Request id under which training appears in the ledger."""
 
 
 def charge_rounds(
     ledger: PrivacyLedger, private: PrivateSteps | None, rounds: int, *, first: int = 0
 ) -> None:
-    """Charge rounds of private training to any single record.
+    """Spend the record-level privacy budget of private rounds, if any.
 
-    A record lies at one peer, whose every message is covered: whoever sees all messages
-    of all peers sees as many sampled Gaussians as there are rounds. The peers' noises
-    are independent, so peers do not add up for one record.
-
-    - private: How the steps are made; None charges nothing.
+    A record belongs to one peer, all of whose messages are covered: an adversary who
+    sees all messages of all peers observes one subsampled Gaussian mechanism per round.
+    The peers' noise is independent, so the cost of a record does not add up over peers.
     """
     if private is None:
         return
@@ -54,12 +52,10 @@ def charge_rounds(
 def draws_after(
     rng: RngTree, ledger: PrivacyLedger, private: PrivateSteps | None
 ) -> RngTree:
-    """Return the draws of rounds that follow a request.
+    """Return the random streams for the rounds that follow a request.
 
-    Every attempt goes on from the same round. Private rounds with the same noise and
-    the same batches would cancel it, so each attempt has its own.
-
-    - private: How private steps are made; None for training without noise.
+    Every attempt continues from the same round. If two attempts ran private rounds with
+    the same noise and batches, the noise would cancel, so each gets its own streams.
     """
     if private is None or ledger.attempt is None:
         return rng
@@ -67,10 +63,10 @@ def draws_after(
 
 
 def record_plan(config: "SimulationConfig") -> RecordPlan:
-    """Return what training may write down.
+    """Return the parts of the record plan that training may store.
 
-    The training residual and the curvature statistics take sums over all peers that
-    carry no noise; private training leaves them out.
+    The training residual and the curvature statistics need noiseless all-reduces, so
+    private training omits them.
     """
     plan = config.record
     if config.private is None:

@@ -1,7 +1,7 @@
-"""Which kernel takes local steps fastest, by timing them: only where that is asked for.
+"""Selection of the fastest kernel by timing, for ``kernel="probe"`` only.
 
-A choice by a clock depends on what else the machine is doing, and kernels differ in the
-last bits; ``kernel="auto"`` therefore never measures.
+Timings depend on the machine's load, and kernels differ in the last bits, so
+``kernel="auto"`` never measures.
 """
 
 import logging
@@ -25,19 +25,19 @@ from dfl_unlearn.rng import RngTree
 
 _log = logging.getLogger(__name__)
 
-_ENOUGH_S = 0.1  # of measuring a kernel
+_ENOUGH_S = 0.1  # measuring time per kernel
 
 
 def with_fastest_kernel(
     data: PeerData, model: FlatModel, config: SimulationConfig
 ) -> SimulationConfig:
-    """Return the configuration with a kernel's name in place of ``probe``.
+    """Replace ``kernel="probe"`` by the name of the fastest kernel.
 
-    - data: What each peer holds; the first ones take steps that are thrown away.
+    The first peers take trial steps, which are discarded.
     """
     if config.kernel != "probe":
         return config
-    # The loop takes every model; vmap does not know every operation.
+    # The loop kernel supports every model; vmap lacks some operations.
     loop: KernelName = "loop"
     seconds = {loop: _seconds(data, model, replace(config, kernel=loop))}
     others: tuple[KernelName, ...] = (
@@ -55,7 +55,7 @@ def with_fastest_kernel(
             named = with_kernel(data, model, replace(config, kernel=name))
             seconds[name] = _seconds(data, model, named)
         except (DflUnlearnError, RuntimeError) as error:
-            _log.debug("kernel %s: not for this run (%s)", name, error)
+            _log.debug("kernel %s: does not support this run (%s)", name, error)
     fastest = min(seconds, key=lambda name: seconds[name])
     told = ", ".join(f"{name} {1e3 * taken:.3g}" for name, taken in seconds.items())
     _log.info("kernel: %s; milliseconds for the same step: %s", fastest, told)
@@ -63,7 +63,7 @@ def with_fastest_kernel(
 
 
 def _seconds(data: PeerData, model: FlatModel, config: SimulationConfig) -> float:
-    """Return the shortest time of a chunk's first step; the first try warms up."""
+    """Return the best time of a chunk's first step, after one warm-up call."""
     config = replace(config, local=replace(config.local, epochs=None, steps=1))
     everything = LocalData.of(data, config)
     some = np.arange(min(everything.unit, len(everything.blocks)))
@@ -74,7 +74,7 @@ def _seconds(data: PeerData, model: FlatModel, config: SimulationConfig) -> floa
         device_arithmetic(device),
         warnings.catch_warnings(),
     ):
-        warnings.simplefilter("ignore")  # vmap tells of operations that it loops over
+        warnings.simplefilter("ignore")  # vmap warns about its loop fallback
         work = LocalWork(everything.part(some, config.block_peers), model, config, rng)
         peers = work.chunks()[0][0]
         start = initial_params(model, 0, config, rng).to(device)

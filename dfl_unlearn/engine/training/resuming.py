@@ -1,13 +1,13 @@
-"""Runs that are trained in a folder: begun, resumed after a kill, made longer.
+"""Training in a run folder: starting, resuming after a kill, and extending.
 
-Before the first round the folder has all that makes the run again: the manifest with
-configuration, recipes and fingerprints, the network, and the ledger with the charge of
-every private round. From then on a kill costs the rounds since the last checkpoint and
-changes no bit: batches and noise are drawn by keys.
+Before the first round, the folder holds everything needed to reproduce the run: the
+manifest (configuration, recipes, fingerprints), the topology, and the ledger with the
+privacy cost of all rounds. From then on a kill loses only the rounds since the last
+checkpoint and does not change the result, because batches and noise are keyed.
 
-A finished run whose ``rounds`` are raised first becomes an unfinished one: its state is
-written as a checkpoint, ``done.json`` is removed, the manifest gets the new number. A
-kill after any of these steps leaves a run that can be resumed.
+To extend a finished run, it is first turned into an unfinished one: its state is
+written as a checkpoint, ``done.json`` is removed, and the manifest gets the new
+``rounds``. A kill after any of these steps leaves a run that can be resumed.
 """
 
 import logging
@@ -89,16 +89,16 @@ _MANIFEST, _DONE = "manifest.json", "done.json"
 
 @dataclass(frozen=True, kw_only=True)
 class Unfinished:
-    """A run in its folder that has rounds before it.
+    """A stored run that has rounds left to train.
 
     Attributes:
         folder: The folder, locked.
-        manifest: What it says.
-        topology: The network.
-        data: What each peer holds, forgotten rows marked.
+        manifest: The folder's manifest.
+        topology: The communication graph.
+        data: The peers' data, with forgotten samples marked.
         model: The model.
-        config: How it is trained; ``rounds`` may be more than the manifest says.
-        finished: The run as it is, where it is finished and is to be trained further.
+        config: The configuration; its ``rounds`` may exceed the manifest's.
+        finished: The finished run, if this one extends it.
     """
 
     folder: RunFolder
@@ -111,12 +111,12 @@ class Unfinished:
 
     @property
     def requests(self) -> tuple[str, ...]:
-        """Ids of the committed requests that its state carries."""
+        """Ids of the committed requests applied to the state."""
         return tuple(past["request_id"] for past in self.manifest["forgotten"])
 
     @property
     def identity(self) -> Identity:
-        """What its checkpoints belong to."""
+        """The properties that the run's checkpoints must match."""
         known = self.manifest
         with understood(f"{self.folder.root}/{_MANIFEST}"):
             return Identity(
@@ -139,12 +139,9 @@ def begin(
     model: FlatModel,
     config: SimulationConfig,
 ) -> Unfinished:
-    """Make a folder resumable before the first round.
-
-    - returns: The run; nothing is charged yet.
-    """
+    """Make a folder resumable before the first round; no budget is spent yet."""
     config = replace(config, record=record_plan(config))
-    # A budget that does not suffice is found before anything is written.
+    # Detect an insufficient privacy budget before anything is written.
     charge_rounds(PrivacyLedger(config.privacy_budget), config.private, config.rounds)
     named = with_kernel(data, model, config)
     remove_unused_ledger(folder)
@@ -177,12 +174,10 @@ def reopen(
     data: PeerData | None = None,
     model: FlatModel | nn.Module | None = None,
 ) -> Unfinished | TrainedRun:
-    """Open a run to resume it; nothing in the folder changes yet.
+    """Open a run for resuming, without changing its stored settings yet.
 
-    - rounds: Rounds in all, not below what was planned; None is what was planned.
-    - config: Compared with the run's own; only ``rounds`` may be larger.
-    - returns: The run with rounds before it; the finished one where there is nothing to
-      do.
+    The arguments are those of ``resume``. Returns the finished run if there is nothing
+    to train.
     """
     folder.remove_leftovers()
     with understood(f"{folder.root}/{_MANIFEST}"):
@@ -193,9 +188,9 @@ def reopen(
             if _closed_form(manifest["training"]):
                 config = closed_form(config)
             config = replace(config, record=record_plan(config))
-            if config.kernel == "probe":  # the run has the name of what that found
+            if config.kernel == "probe":  # the run stores the selected kernel
                 config = replace(config, kernel=manifest["training"]["kernel"])
-            if config.patience is not None:  # the run has the rounds that this found
+            if config.patience is not None:  # the run stores the best round
                 found_rounds = manifest["training"]["rounds"]
                 config = replace(with_fixed_rates(config), rounds=found_rounds)
             check_same_training(config_to(config), manifest["training"])
@@ -228,10 +223,10 @@ def go_on(
     fresh: bool = False,
     start: Progress | None = None,
 ) -> TrainedRun:
-    """Train a run to its last round, from its newest checkpoint that verifies.
+    """Train a run to its last round, from its newest valid checkpoint.
 
-    - run: The run; its folder is locked.
-    - returns: The finished run, bound to its folder.
+    The folder must be locked. A ``fresh`` run begins at ``start`` instead. Returns the
+    finished run, bound to its folder.
     """
     if run.config.rounds > run.manifest["training"]["rounds"]:
         run = _longer(run)
@@ -240,16 +235,16 @@ def go_on(
     start = start if fresh else newest_checkpoint(folder, run.identity)
     if start is None and run.requests:
         raise ResumeWouldUndoUnlearningError(
-            f"{folder.root}: there must be a checkpoint that carries the committed "
+            f"{folder.root}: there must be a checkpoint that includes the committed "
             f"requests {', '.join(run.requests)}, got none; training from the first "
-            "round again would bring back what was forgotten"
+            "round again would undo the unlearning"
         )
     if ledger.head[0] == 0 and start is None and config.private is not None:
-        # Killed between the two lines of the first charge; the digest covers both.
+        # Killed between the first entry's two lines; the digest covers both.
         ledger = PrivacyLedger(config.privacy_budget).again(folder.path(LEDGER))
     _charge_missing(ledger, config, manifest["planned"])
     if start is not None:
-        _log.info("%s: going on after round %d", folder.root, start.state.round)
+        _log.info("%s: resuming after round %d", folder.root, start.state.round)
     keeper = Keeper(execution, folder=folder, identity=run.identity, ledger=ledger)
     for row in () if start is None else start.rows:
         keeper.evaluated(row)
@@ -279,13 +274,13 @@ def go_on(
             if recorded.get(key) != now.get(key)
         )
         _log.warning(
-            "%s: training went on with other libraries than it began with (%s); the "
-            "last bits may differ from an uninterrupted run's",
+            "%s: training resumed with different libraries than it began with (%s); "
+            "the last bits may differ from an uninterrupted run's",
             folder.root,
             "; ".join(changed),
         )
     if start is not None and run.requests and start.state.round >= config.rounds:
-        # No round was trained since the request: a committed state is its own digest.
+        # No round was trained since the request, so the digest is that of the state.
         finished = replace(finished, digest=state_digest(finished.state))
     info = {**manifest["info"], **finished.info}
     personal = load_personal(folder, manifest, peers=run.data.n, size=run.model.size)
@@ -322,7 +317,7 @@ def _unfinished(
 
 
 def _check_complete(manifest: Mapping[str, Any]) -> None:
-    """Touch all that going on needs, so that nothing is charged before it is there."""
+    """Validate every manifest entry that resuming needs, before budget is spent."""
     validate.integer(at_least=0, ahead=manifest["ahead"])
     for part in manifest["planned"]:
         validate.integer(at_least=0, first=part["first"], rounds=part["rounds"])
@@ -342,12 +337,12 @@ def _closed_form(training: Mapping[str, Any]) -> bool:
 
 
 def _check_rounds(training: Mapping[str, Any], wanted: int) -> None:
-    """Refuse fewer rounds, and more of them where that changes the earlier ones."""
+    """Reject fewer rounds, and more rounds if that would change earlier ones."""
     planned = training["rounds"]
     if wanted < planned:
         raise ConfigMismatchError(
-            f"training.rounds is {wanted} here but {planned} in the checkpoint; they "
-            "may only grow"
+            f"training.rounds is {wanted} here but {planned} in the checkpoint; it "
+            "can only be increased"
         )
     if wanted > planned and _closed_form(training):
         raise ConfigMismatchError(
@@ -359,18 +354,17 @@ def _check_rounds(training: Mapping[str, Any], wanted: int) -> None:
     if wanted > planned and schedule == "cosine" and not fixed:
         raise ConfigMismatchError(
             f"training.rounds is {wanted} here but {planned} in the checkpoint, and "
-            f"training.local.lr_schedule is {schedule!r}: the rates of the rounds that "
-            "were run depend on it; start a new run, or use constant or inverse_sqrt"
+            f"training.local.lr_schedule is {schedule!r}: the learning rates of the "
+            "completed rounds depend on it; start a new run, or use constant or "
+            "inverse_sqrt"
         )
 
 
 def _longer(run: Unfinished) -> Unfinished:
-    """Raise the number of rounds in the folder, durably, once the budget allows it.
+    """Durably raise the run's number of rounds, if the privacy budget allows it.
 
-    A finished run first becomes an unfinished one; its record goes on only where it
-    covers all rounds: after a committed request it would not.
-
-    - returns: The run, as its folder has it now.
+    A finished run first becomes an unfinished one. Its record is continued only if it
+    covers all rounds, which is not the case after a committed request.
     """
     folder, manifest, config, done = run.folder, run.manifest, run.config, run.finished
     ledger = read_ledger(folder, manifest, config)
@@ -400,15 +394,15 @@ def _longer(run: Unfinished) -> Unfinished:
         os.unlink(folder.path(_DONE))
         sync_folder(folder.root)
         changes = {"ledger": list(ledger.head), "ahead": done.ahead}
-        if not without_statistics(done.personal):  # further training voids them
+        if not without_statistics(done.personal):  # further training invalidates them
             changes["personal"] = None
-    planned = manifest.get("planned", [])  # none in older folders
+    planned = manifest.get("planned", [])  # absent in older folders
     longer = {
         **manifest,
         **changes,
         "training": {**manifest["training"], "rounds": config.rounds},
         "planned": [*planned, _planned(first, extra, ledger)],
-        "goes_on": {"round": first},  # it is longer than its config.json says
+        "goes_on": {"round": first},  # the run exceeds its config.json
     }
     write_manifest(folder, longer)
     if longer.get("personal") is None:
@@ -417,7 +411,7 @@ def _longer(run: Unfinished) -> Unfinished:
 
 
 def _planned(first: int, rounds: int, ledger: PrivacyLedger) -> dict[str, int]:
-    """Return what the manifest says of rounds that are to be charged."""
+    """Return the manifest entry of rounds whose privacy cost is to be recorded."""
     return {"first": first, "rounds": rounds, "after": ledger.head[0]}
 
 
@@ -426,11 +420,11 @@ def _charge_missing(
     config: SimulationConfig,
     planned: Sequence[Mapping[str, int]],
 ) -> None:
-    """Charge planned rounds of private training whose charge is not in the ledger.
+    """Spend the budget of planned private rounds that the ledger does not list.
 
-    The manifest notes how long the ledger was when rounds were planned, so a charge for
-    other rounds with the same numbers is not mistaken for theirs. In doubt they are
-    charged again.
+    The manifest stores the ledger's length at the time of planning, so an entry for
+    other rounds with the same numbers is not mistaken for theirs. In case of doubt the
+    budget is spent again.
     """
     for part in planned:
         charged = any(

@@ -1,4 +1,4 @@
-"""A run folder while its run trains: figures as they come, checkpoints in between."""
+"""Writing of metrics and checkpoints to a run folder during training."""
 
 import time
 from collections.abc import Callable, Iterator

@@ -3,8 +3,8 @@
 They are sums over all samples, so a requester can subtract its forget set without any
 other peer. A run keeps them as personal state, under names that begin with
 ``curvature/``: they are saved and committed with it, and a request by any other
-protocol drops them. They belong to one model and one retain set; further training voids
-them.
+protocol drops them. They belong to one model and one retain set; further training
+invalidates them.
 """
 
 from collections.abc import Mapping
@@ -41,22 +41,22 @@ from dfl_unlearn.models.ridge import RidgeHead
 Kind = Literal["ridge", "hessian", "factors"]
 
 PREPARATION = "preparation"
-"""Key of a run's ``info`` under which the cost of its statistics stands."""
+"""Key in a run's ``info`` for the cost of computing its statistics."""
 
-_NEAR = 1e-3  # distance to the minimizer that the Hessian's point is brought to
+_NEAR = 1e-3  # target distance of the Hessian's point to the minimizer
 _MOST_STEPS = 1000
 _OWN, _KEY, _REDUCED = (f"{STATISTICS}{name}" for name in ("own", "key", "reduced"))
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Statistics:
-    """What the peers have stored.
+    """Curvature statistics stored by the peers.
 
     Attributes:
-        shared: Sums over all peers, and the point that they were taken at, by name.
-        own: Each peer's unweighted ``hessian_sums``; only where a request can change
-            the weights of one peer's samples against the others'.
-        holder: The one peer that has ``shared``, after a request; None where all do.
+        shared: Sums over all peers, and the point at which they were computed, by name.
+        own: Each peer's unweighted ``hessian_sums``; stored only if a request can
+            change the weights of one peer's samples relative to the others'.
+        holder: The only peer that has ``shared`` after a request; None if all peers do.
     """
 
     shared: Mapping[str, Tensor]
@@ -65,7 +65,7 @@ class Statistics:
 
     @classmethod
     def of(cls, run: TrainedRun) -> "Statistics | None":
-        """Return a run's statistics; None where it has none for its state and data."""
+        """Return a run's statistics, or None if none match its state and data."""
         for peer, kept in run.personal.items():
             if _KEY in kept and kept[_KEY].equal(_key(run.state, run.data, peer)):
                 return cls(
@@ -80,7 +80,7 @@ class Statistics:
         return None
 
     def as_personal(self, state: PeerState, data: PeerData, member: int) -> Personal:
-        """Return them as personal state; what all peers have is filed at ``member``."""
+        """Convert to personal state; data common to all peers go to ``member``."""
         peer = member if self.holder is None else self.holder
         personal = {i: {_OWN: sums} for i, sums in self.own.items()}
         personal[peer] = {
@@ -93,14 +93,14 @@ class Statistics:
 
 
 def kind_of(model: FlatModel) -> Kind:
-    """Return which statistics a model has."""
+    """Return the kind of statistics that applies to a model."""
     if isinstance(model, RidgeHead):
         return "ridge"
     return "hessian" if model.convex and model.l2 > 0 else "factors"
 
 
 def check_model(model: FlatModel) -> None:
-    """Refuse a model for which no statistics can be stored."""
+    """Reject a model for which no statistics can be stored."""
     kind, got = kind_of(model), ""
     if kind == "hessian" and model.size > MAX_DENSE:
         raise UnsupportedModelError(
@@ -111,7 +111,7 @@ def check_model(model: FlatModel) -> None:
     if kind != "factors":
         return
     if model.loss_name == "custom":
-        got = "a loss of your own"
+        got = "a custom loss"
     elif not (sides := factor_sides(model)):
         got = "no such layer"
     elif max(sides) > MAX_DENSE:
@@ -127,7 +127,7 @@ def check_model(model: FlatModel) -> None:
 def check_statistics(
     model: FlatModel, data: PeerData, config: SimulationConfig
 ) -> None:
-    """Refuse statistics that cannot be stored, before they are computed."""
+    """Check that the statistics can be stored, before they are computed."""
     check_model(model)
     if kind_of(model) == "ridge":
         check_range(data)
@@ -138,15 +138,15 @@ def check_statistics(
     needed, budget = 8 * data.n * hessian.sums_size(model), config.record.memory_budget
     if needed > budget:
         raise ResourceError(
-            f"record.memory_budget: must be at least {needed} for a Hessian at each of "
-            f"{data.n:,} peers, got {budget}; raise it, or train with "
-            "peer_weighting='size', which needs one Hessian in all"
+            f"record.memory_budget: must be at least {needed} for a Hessian at each "
+            f"of {data.n:,} peers, got {budget}; raise it, or train with "
+            "peer_weighting='size', which needs only one Hessian"
         )
 
 
 def with_statistics(run: TrainedRun, backend: Backend) -> TrainedRun:
-    """Return a run that has just been trained, with its statistics and their cost."""
-    if isinstance(backend, ClosedForm):  # training was their preparation
+    """Attach curvature statistics and their cost to a freshly trained run."""
+    if isinstance(backend, ClosedForm):  # training has already computed the sums
         statistics, cost = prepare(run, backend.sums)
         cost["wall_seconds"] += backend.seconds
     else:
@@ -162,10 +162,10 @@ def with_statistics(run: TrainedRun, backend: Backend) -> TrainedRun:
 def prepare(
     run: TrainedRun, sums: RidgeSums | None = None
 ) -> tuple[Statistics, dict[str, Any]]:
-    """Compute the statistics of a run's present state; no request enters them.
+    """Compute the statistics of a run's current state, independent of any request.
 
-    - sums: Those of ``ridge-head``, where training has them already.
-    - returns: The statistics, and their cost under the field names of ``Cost``.
+    ``sums`` are those of ``ridge-head``, if training has computed them. Returns the
+    statistics and their cost, keyed by the field names of ``Cost``.
     """
     began, transport = work_clock(), Transport(run.topology)
     root, kind = int(run.topology.members[0]), kind_of(run.model)
@@ -189,7 +189,7 @@ def prepare(
 
 
 def label_draws(run: TrainedRun) -> Tensor:
-    """Return the number that draws each sample's label for the factors, ``(R,)``."""
+    """Return the uniform numbers ``(R,)`` that sample the labels for the factors."""
     generator = run.rng.numpy("method", request="curvature")
     return torch.from_numpy(generator.random(len(run.data.store)))
 
@@ -203,7 +203,7 @@ def _ridge(run: TrainedRun, transport: Transport, sums: RidgeSums | None) -> Sta
 
 
 def _hessian(run: TrainedRun, transport: Transport) -> Statistics:
-    """Bring the mean model near the minimizer; sum gradients and Hessians there."""
+    """Move the mean model near the minimizer and sum gradients and Hessians there."""
     model, data = run.model, run.data
     objective = network_objective(model, data, run.config.peer_weighting)
 
@@ -220,7 +220,7 @@ def _hessian(run: TrainedRun, transport: Transport) -> Statistics:
     )
     total = torch.zeros(hessian.sums_size(model), dtype=torch.float64)
     maxima, own = torch.zeros(2, dtype=torch.float64), {}
-    apart = run.config.peer_weighting == "uniform"  # else all samples weigh the same
+    apart = run.config.peer_weighting == "uniform"  # otherwise all weights are equal
     for peer in np.flatnonzero(data.retained).tolist() if apart else [None]:
         mine = data.keep if peer is None else data.keep & (data.owner == peer)
         sums, largest = hessian.hessian_sums(model, data.store, mine, theta)

@@ -133,7 +133,7 @@ def test_any_flipped_byte_is_noticed_and_the_next_older_is_taken(
     found = newest(path)
     assert found.state.round == 3
     assert names(path) == ["round-000003", "round-000006.bad"]
-    assert "does not verify and is now round-000006.bad" in caplog.text
+    assert "is invalid and was renamed to round-000006.bad" in caplog.text
     assert resume(path, data=DATA).digest == CLEAN
 
 

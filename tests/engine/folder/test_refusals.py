@@ -72,7 +72,7 @@ def test_a_damaged_line_may_have_been_about_any_row(tmp_path, caplog):
     path.write_bytes(path.read_bytes()[:-9])  # as a power cut leaves it
     found = Refusals(path)
     assert found.conditions(rows(7)) == [ASKED_AGAIN]
-    assert "damaged line" in caplog.text
+    assert "corrupt line" in caplog.text
     found.note(rows(4), "c")
     lines = path.read_bytes().splitlines()
     assert len(lines) == 3

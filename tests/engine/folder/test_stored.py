@@ -64,7 +64,7 @@ def run(tmp_path):
 
 def test_a_schedule_without_a_name_is_refused_before_training(tmp_path):
     config = replace(CONFIG, schedule=ring_and_star(4).at(1))
-    with pytest.raises(InvalidArgumentError, match=r"schedule: .* a file can name"):
+    with pytest.raises(InvalidArgumentError, match=r"schedule: must be registered"):
         simulate("ring", DATA, "logistic", config, folder=tmp_path / "a")
     assert not (tmp_path / "a").exists()
 
@@ -264,7 +264,7 @@ def test_a_folder_that_is_no_run_is_named(tmp_path):
         (
             lambda m: m["topology"]["edges"].append([0, 2]),
             StoreCorruptError,
-            "network must have the fingerprint",
+            "topology must have the fingerprint",
         ),
         (lambda m: m.pop("training"), StoreCorruptError, "got none for 'training'"),
         (lambda m: m.update(state="1" * 64), StoreCorruptError, "params must have the"),
@@ -302,7 +302,7 @@ def test_changed_weights_are_refused(run):
         "weights.safetensors",
         {**parts, "values": w[w > 0]},
     )
-    with pytest.raises(StoreCorruptError, match="network must have the fingerprint"):
+    with pytest.raises(StoreCorruptError, match="topology must have the fingerprint"):
         again(run)
     for name in ("indices", "indptr"):
         wrong = parts[name].clone()
@@ -614,7 +614,7 @@ def test_a_commit_that_is_interrupted_leaves_one_run_or_the_other(
     assert torch.equal(read.state.params, expected.state.params)
     assert read.requests == len(read.ledger.entries) == done
     assert int(read.data.retained[1]) == (5 if done else 7)
-    assert ("commit was interrupted" in caplog.text) == bool(done)
+    assert ("had been interrupted" in caplog.text) == bool(done)
     assert bool(files(run, "record/*")) != bool(done)  # reading has finished it
     manifest = json.loads((run.folder / "manifest.json").read_text())
     assert "next" not in manifest

@@ -230,10 +230,10 @@ def test_what_cannot_be_followed_is_refused():
     assert best_influence(late, SOURCE).mode == "norm_bound"
     own = replace(CRASH, restart="checkpoint")
     run = trained((own,))
-    with pytest.raises(UnsupportedRequestError, match="own checkpoints"):
+    with pytest.raises(UnsupportedRequestError, match="local checkpoints"):
         track_influence(run, SOURCE)
     with pytest.raises(UnsupportedRequestError, match="must be 'mixing_power'"):
         track_influence(run, SOURCE, "norm_bound")
     assert best_influence(run, SOURCE).mode == "mixing_power"
-    with pytest.raises(UnsupportedRequestError, match="whose network failed"):
+    with pytest.raises(UnsupportedRequestError, match="a run with faults"):
         influence_trace(late.record, late.topology, SOURCE)

@@ -36,8 +36,8 @@ def said(caplog, data, losses, num_classes=10, **local):
 def test_a_jump_is_said_once_with_peer_round_losses_and_remedy(caplog, data):
     jump = [(1.0,), (1.0,), (1.0, 25.0), (1.0, 60.0)]
     assert said(caplog, data, jump, learning_rate=0.7) == [
-        "peer 3: loss rose from 1 to 25 by round 3, which is worse than guessing; "
-        "lower learning_rate (0.7 there)"
+        "peer 3: loss rose from 1 to 25 by round 3, which is worse than random "
+        "guessing; lower learning_rate (0.7 in that round)"
     ]
 
 

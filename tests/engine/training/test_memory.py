@@ -118,7 +118,7 @@ def test_workers_hold_the_rows_that_cross_and_not_more():
     near, far, unknown = (
         part(
             training_memory(data, logistic(), CONFIG, ray, topology=topology),
-            "rows in two buffers",
+            "workers' state in two buffers",
         )
         for topology in (ring, full, None)
     )
@@ -143,8 +143,8 @@ def test_a_refusal_names_the_largest_parts_and_what_lowers_them(monkeypatch):
     )
     with pytest.raises(
         ResourceError,
-        match=r"need about 8.5 GB \(10 GB available, of which 80% may be taken\): "
-        r"b 7 GB, a 1 GB, c 500 MB; use less of b; less of a; or start all the same",
+        match=r"need about 8.5 GB \(10 GB available, of which 80% may be used\): "
+        r"b 7 GB, a 1 GB, c 500 MB; use less of b; less of a; or skip this check",
     ):
         estimate.check()
     estimate.check(allow_large=True)

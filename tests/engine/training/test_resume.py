@@ -217,7 +217,7 @@ def test_an_interrupted_run_is_not_overwritten_and_not_loaded(tmp_path):
     path = crashed(tmp_path / "a", 5)
     with pytest.raises(InvalidArgumentError, match=r"interrupted.*resume\("):
         simulate("ring", DATA, "logistic", MOMENTUM, folder=path)
-    with pytest.raises(StoreCorruptError, match="go on with: dfl-unlearn resume"):
+    with pytest.raises(StoreCorruptError, match="it with: dfl-unlearn resume"):
         load_run(path, data=DATA)
 
 
@@ -407,7 +407,7 @@ def test_other_settings_are_refused_by_name(tmp_path):
         go_on(path, config=replace(MOMENTUM, seed=1))
     with pytest.raises(ConfigMismatchError, match="rounds is 8 here but 9"):
         go_on(path, rounds=8)
-    with pytest.raises(InvalidArgumentError, match="execution: must not be given"):
+    with pytest.raises(InvalidArgumentError, match="execution: must not be passed"):
         resume(path, data=DATA, execution=OFTEN, workers=2)
     assert go_on(path, config=replace(MOMENTUM, rounds=10)).state.round == 10
 
