@@ -1,1 +1,1 @@
-"""What protocols are compared with; each satisfies the same contract."""
+"""Unlearning baselines from the literature, with the same interface as protocols."""

@@ -1,15 +1,16 @@
-r"""Certified removal: Newton steps to the minimum of an objective with secret noise.
+r"""Certified removal: Newton steps on an objective perturbed with secret noise.
 
-The released model nearly minimizes :math:`F_-(\theta) + b^T \theta`, where :math:`F_-`
-is the network's mean loss on what is kept and :math:`b \sim N(0, \sigma^2 I)`. No noise
-is added to the model. The claim and its condition are those of
-``unlearning.certificates.hidden_gradient`` (``docs/derivations.md`` D26).
+The released model approximately minimizes :math:`F_-(\theta) + b^T \theta`, where
+:math:`F_-` is the global mean loss on the retain set and :math:`b \sim N(0, \sigma^2
+I)`. No noise is added to the model itself. See
+``unlearning.certificates.hidden_gradient`` and ``docs/derivations.md`` D26 for the
+guarantee and its condition.
 
-Deviations: b is drawn for each request and not in training, so any trained run is
-served. In place of one step and a bound on its error, steps go on until the gradient
-itself is below delta times the cap. The paper's objective is a sum over
-n rows: its sigma is n times ``noise_std``. Among several peers gradients and Hessian
-products are sums over all of them.
+Deviations from the paper: b is sampled per request rather than during training, so any
+trained run is supported. Instead of one step with an error bound, steps continue until
+the gradient norm is below delta times the public bound. The paper's objective is a sum
+over n samples, so its sigma is n times ``noise_std``. With several peers, gradients and
+Hessian-vector products are all-reduced.
 
 References:
     Guo, Goldstein, Hannun and van der Maaten (2020), Certified data removal from
@@ -61,15 +62,24 @@ _NOISE_OVER_L2 = 0.01
 @baselines.register(_NAME)
 @dataclass(frozen=True, kw_only=True)
 class CertifiedRemoval(HiddenGradient):
-    """Newton steps under secret noise in the objective; a conditional certificate.
+    """Newton steps with objective perturbation; gives a conditional certificate.
 
     Attributes:
         epsilon: Privacy loss of the released model, > 0.
-        delta: Failure probability of the claim, in (0, 1).
-        most_steps: Newton steps allowed until the gradient left over is small enough.
-        noise_std: Of the noise in the mean objective, > 0. More of it takes fewer steps
-            and costs accuracy. None is l2 / 100, which moves the parameters by at most
-            0.01 each in the root mean square.
+        delta: Failure probability of the guarantee, in (0, 1).
+        most_steps: Maximum number of Newton steps for reducing the residual gradient.
+        noise_std: Standard deviation of the noise in the mean objective, > 0. More
+            noise needs fewer steps but costs accuracy. None means l2 / 100, which moves
+            the parameters by at most 0.01 in root mean square.
+
+    Example:
+        >>> from dfl_unlearn import CertifiedRemoval, ForgetRequest, PeerData
+        >>> from dfl_unlearn import simulate, unlearn
+        >>> data = PeerData.load("gaussian-classes", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> outcome = unlearn(run, ForgetRequest.whole_peer(1), CertifiedRemoval())
+        >>> outcome.certificate.status
+        'certified_conditional'
     """
 
     delta: float = 1e-5
@@ -79,7 +89,7 @@ class CertifiedRemoval(HiddenGradient):
     claim: ClassVar[Literal["certified"]] = "certified"
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         super().__post_init__()
         if self.noise_std is not None:
             validate.number(
@@ -87,27 +97,27 @@ class CertifiedRemoval(HiddenGradient):
             )
 
     def check_model(self, model: FlatModel, num_classes: int) -> None:
-        """Refuse an objective that may have no minimum, or several."""
+        """Reject an objective that may not have a unique minimum."""
         if not (model.convex and model.l2 > 0):
-            got = f"l2={model.l2:g}" if model.convex else "one that is not convex"
+            got = f"l2={model.l2:g}" if model.convex else "a non-convex model"
             raise UnsupportedModelError(
                 f"model: must be convex with l2 > 0 for {_NAME}, got {got}; train a "
                 "linear model or linearized(...) with l2, or use retrain"
             )
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse what has no one minimum, and a release that passes the budget."""
+        """Require a unique minimum and enough privacy budget for the release."""
         self.check_model(run.model, run.data.num_classes)
         if not run.averages_by_weights:
             raise UnsupportedRequestError(
-                f"run: must average whole models for {_NAME}, got local layers or a "
-                "model that is averaged in a way of its own; use retrain"
+                f"run: must average entire models for {_NAME}, got local layers or a "
+                "model with custom averaging; use retrain"
             )
         mechanism = self._release(run).mechanism(run.model.size)
         check_budget(run, request, [mechanism], "joint")
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
-        """Return the state in which every peer holds the model near the new minimum."""
+        """Give every peer the approximate minimizer of the perturbed objective."""
         release, transport = self._release(run), run.transport()
         kept = network_objective(run, run.data.without(request))
         tilted = _Tilted(
@@ -131,8 +141,9 @@ class CertifiedRemoval(HiddenGradient):
             ),
             *run.conditions(request),
         ]
-        # The model is the exact minimum under the noise less the gradient left over.
-        # That difference is what it tells, and what the ledger is charged with.
+        # The model exactly minimizes the objective perturbed by the noise minus the
+        # residual gradient. That difference is what it reveals and what the ledger
+        # records.
         left = tilted.gradient(path.theta)
         told = release(
             -left,
@@ -170,7 +181,7 @@ class CertifiedRemoval(HiddenGradient):
         return GaussianRelease(sensitivity=self.cap(noise_std), noise_std=noise_std)
 
     def _solved(self, objective: Objective, start: Tensor, cap: float) -> NewtonPath:
-        """Return steps that end far below the cap; a refusal tells no number."""
+        """Minimize to well below the bound; errors reveal no measured value."""
         allowed = self.left_over(cap)
         try:
             path = newton_minimize(
@@ -179,7 +190,7 @@ class CertifiedRemoval(HiddenGradient):
         except NumericalError as error:
             raise self.missed(allowed, str(error)) from None
         if not (left := path.residuals[-1]) <= allowed:
-            raise self.missed(allowed, f"a gradient of {left:.3g} was left over")
+            raise self.missed(allowed, f"the residual gradient norm was {left:.3g}")
         return path
 
     def _certificate(
@@ -187,8 +198,8 @@ class CertifiedRemoval(HiddenGradient):
     ) -> Certificate:
         release = self._release(run)
         sums = (
-            "the points of the Newton steps and the sums taken there are not hidden: "
-            "scope joint covers final models"
+            "the Newton iterates and the all-reduced sums at them are not protected: "
+            "scope joint covers only the final models"
         )
         return certify(
             method=_NAME,
@@ -205,11 +216,11 @@ class CertifiedRemoval(HiddenGradient):
             observers=("public",),
             exposure=(*exposure_of(run, request), *([sums] if run.data.n > 1 else [])),
             notes=(
-                "compares with the exact minimum on what is kept under noise of the "
-                "same size, not with a finite retraining run",
-                "shift and noise are those of the gradient, not of the parameters",
-                "how many rows each peer stores, and which of them are gone, is taken "
-                "as public",
+                "the reference is the exact minimizer on the retain set under noise "
+                "of the same scale, not a finite retraining run",
+                "sensitivity and noise refer to the gradient, not to the parameters",
+                "the number of samples at each peer and the indices of the forgotten "
+                "ones are treated as public",
             ),
             adaptive=request.adaptive,
         )
@@ -217,7 +228,7 @@ class CertifiedRemoval(HiddenGradient):
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class _Tilted(Objective):
-    """An objective plus the product of the parameters with ``noise``, ``(P,)``."""
+    """An objective plus the inner product of the parameters and ``noise``, ``(P,)``."""
 
     noise: Tensor
 
@@ -231,7 +242,7 @@ class _Tilted(Objective):
 def _noise_to_come(
     run: TrainedRun, request: ForgetRequest, release: GaussianRelease, rng: RngTree
 ) -> Tensor:
-    """Return the noise of the next release, by a fork: a refusal charges nothing."""
+    """Return the next release's noise from a ledger fork, spending no budget."""
     size = run.model.size
     entries = run.ledger.fork().charge_owners(
         request.request_id,
@@ -245,7 +256,7 @@ def _noise_to_come(
 def _send_sums(
     transport: Transport, run: TrainedRun, request: ForgetRequest, path: NewtonPath
 ) -> None:
-    """Log the mean model, and one sum for every gradient and every Hessian product."""
+    """Log an all-reduce for the mean model, each gradient and each Hessian product."""
     data, payload = run.data.without(request), path.theta.nbytes
     rows = split_over_peers(int(data.retained.sum()), data)
     transport.all_reduce("mean model", payload, request.requester)

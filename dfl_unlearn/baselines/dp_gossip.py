@@ -1,27 +1,28 @@
-r"""Unlearning by differential privacy: training hid the data, so nothing is done.
+r"""Unlearning by differential privacy: DP training already protects the forget set.
 
-A run trained by ``dp-gossip`` is, with any m records of its peers and without them, the
-same up to :math:`(\varepsilon, \delta)` (group privacy; ``docs/derivations.md`` D20).
-So the deployed models, with the data forgotten by doing nothing, are as close to those
-of training without the data, and so are all messages of training: this is the one claim
-here that covers what peers saw before the request. What it costs is paid in advance by
-every record, in accuracy, and it grows fast with m.
+A run trained with ``dp-gossip`` is :math:`(\varepsilon, \delta)`-indistinguishable with
+and without any m samples (group privacy; ``docs/derivations.md`` D20). The unchanged
+models, and all training messages, are therefore that close to those of training without
+the forget set. This is the only guarantee in the package that covers what peers
+observed before the request. Every sample pays for it in advance, in accuracy, and
+epsilon grows quickly with m.
 
-The relation ``add_remove`` for m records becomes ``unlearn`` with the identity as the
-algorithm. The world compared with is the same training on the retained rows, with the
-same public divisors: every peer divides by its rate times the rows it *stored*, as
-``dp-gossip`` does in both worlds and in retraining too, whatever the request's
-``normalization`` says.
+The ``add_remove`` relation for m samples becomes ``unlearn`` with the identity as the
+unlearning algorithm. The reference is the same training on the retain set with the same
+public divisors: every peer divides by its sampling rate times the number of samples it
+*stored*. ``dp-gossip`` does so on both datasets and in retraining, regardless of the
+request's ``normalization``.
 
-What a folder of such a run holds besides models (losses, gradient norms, accuracies)
-carries no noise: publish models, not the folder. The yardstick that evaluation retrains
-has the run's own noise, so that both together show the difference: never release both.
+Losses, gradient norms and accuracies in the run folder are not noised: publish the
+models, not the folder. The retrained reference used for evaluation shares the run's
+noise, so the two together reveal their difference: never release both.
 
-With ``rounds`` training goes on without the rows, and epsilon falls for whoever sees
-the last models only: see ``baselines.langevin``.
+With ``rounds``, training continues on the retain set, and epsilon decreases for an
+observer of the final models only; see ``baselines.langevin``.
 
-Not served: the whole of a peer's data. Without rows a peer takes no steps and adds no
-noise, and the others' weights change: that needs clipping of whole peers.
+Forgetting all of a peer's data is not supported. A peer without samples takes no steps
+and adds no noise, and the other peers' weights change; covering that would need
+peer-level clipping.
 """
 
 from dataclasses import dataclass
@@ -43,14 +44,25 @@ from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
 @baselines.register("dp-gossip")
 @dataclass(frozen=True, kw_only=True)
 class DpGossipBaseline:
-    """Do nothing: training with ``dp-gossip`` has hidden the data already.
+    """Certify the unchanged models by the group privacy of ``dp-gossip`` training.
 
     Attributes:
-        delta: Failure probability of the claim; epsilon follows from training, the
-            number of forgotten records and this.
-        rounds: Langevin rounds: further private rounds on the retained rows. Above 0
-            the claim is about final models only (scope ``joint``), and needs a convex
-            model trained with ``rate=1`` and a constant, small enough step.
+        delta: Failure probability of the guarantee. Epsilon follows from it, the
+            training noise and the size of the forget set.
+        rounds: Number of further private (Langevin) rounds on the retain set. Above 0
+            the guarantee covers only the final models (scope ``joint``) and requires a
+            convex model trained with ``rate=1`` and a small enough constant learning
+            rate.
+
+    Example:
+        >>> from dfl_unlearn import DpGossip, DpGossipBaseline, ForgetRequest, PeerData
+        >>> from dfl_unlearn import SimulationConfig, simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> config = SimulationConfig(rounds=2, trainer=DpGossip())
+        >>> run = simulate("ring", data, "logistic", config)
+        >>> outcome = unlearn(run, ForgetRequest.samples(1, [0]), DpGossipBaseline())
+        >>> outcome.certificate.status, outcome.cost.messages
+        ('certified', 0)
     """
 
     delta: float = 1e-5
@@ -62,23 +74,18 @@ class DpGossipBaseline:
 
     @property
     def noised_only(self) -> bool:
-        """Whether there is no message at all after the request."""
+        """Whether no message is sent after the request."""
         return self.rounds == 0
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         validate.integer(rounds=self.rounds, at_least=0, at_most=MAX_ROUNDS)
         validate.number(
             delta=self.delta, above=0, below=1, error=InvalidPrivacyParameterError
         )
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse runs and requests that group privacy says nothing about.
-
-        Args:
-            run: The trained network.
-            request: The resolved request.
-        """
+        """Reject runs and requests that group privacy does not cover."""
         claims.check_hidden(run, request)
         if self.rounds:
             langevin.LangevinBound.of(run, request, self.rounds)
@@ -88,16 +95,7 @@ class DpGossipBaseline:
             )
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
-        """Return the state after ``rounds``, with what the noise proves of it.
-
-        Args:
-            run: The trained network.
-            request: The resolved request.
-            rng: Not used.
-
-        Returns:
-            The outcome; without rounds nothing was sent or charged.
-        """
+        """Return the state after ``rounds`` rounds; with 0 nothing is sent or spent."""
         self.check(run, request)
         if self.rounds:
             return langevin.after_langevin_rounds(

@@ -1,4 +1,4 @@
-"""What group privacy says of forgotten rows after private training."""
+"""Group-privacy certificate for a forget set after differentially private training."""
 
 import numpy as np
 
@@ -19,20 +19,20 @@ from dfl_unlearn.errors import (
 
 
 def check_hidden(run: TrainedRun, request: ForgetRequest) -> None:
-    """Refuse a run that is not private, and a request for all rows of a peer."""
+    """Reject a non-private run and a request for all samples of a peer."""
     private_steps(run)
     left = run.data.without(request).retained
     emptied = [i for i in request.peers if left[i] == 0]
     if emptied:
         raise UnsupportedRequestError(
-            f"request: must leave every owner a row for dp-gossip, got all rows of "
-            f"peer {emptied[0]}; the noise hides records, not whole peers: use "
-            "retrain"
+            "request: must leave every owner at least one sample for dp-gossip, got "
+            f"all samples of peer {emptied[0]}; the noise protects samples, not "
+            "entire peers: use retrain"
         )
 
 
 def group_cost(run: TrainedRun, request: ForgetRequest) -> RdpCurve:
-    """Return the cost of all owners' records; peers have noises of their own."""
+    """Return the RDP curve of the forget set; peers add independent noise."""
     total = RdpCurve.zero(adjacency="add_remove")
     for size in owner_sizes(run, request).values():
         for steps in private_steps(run):
@@ -43,14 +43,14 @@ def group_cost(run: TrainedRun, request: ForgetRequest) -> RdpCurve:
 def finite_epsilon(
     curve: RdpCurve, run: TrainedRun, request: ForgetRequest, delta: float
 ) -> float:
-    """Return epsilon at delta; refuse the request if nothing finite is proven."""
+    """Return epsilon at ``delta``, or raise if it is not finite."""
     epsilon = curve.to_epsilon(delta).epsilon
     if not np.isfinite(epsilon):
         raise GroupPrivacyError(
-            f"request: must be few enough records for the noise of training, got "
-            f"{request.size(run.data)}, for which no finite epsilon is proven at "
-            f"delta={delta:g}; forget fewer, train with more noise or a "
-            "smaller rate, or retrain"
+            "request: must be small enough for the training noise, got "
+            f"{request.size(run.data)} samples, for which no finite epsilon is proven "
+            f"at delta={delta:g}; forget fewer, train with more noise or a smaller "
+            "sampling rate, or retrain"
         )
     return epsilon
 
@@ -58,7 +58,7 @@ def finite_epsilon(
 def group_certificate(
     run: TrainedRun, request: ForgetRequest, delta: float
 ) -> Certificate:
-    """Return the certificate of doing nothing."""
+    """Return the certificate for leaving the models unchanged."""
     trainer = run.config.trainer
     assert isinstance(trainer, DpGossip)
     curve = group_cost(run, request)
@@ -88,45 +88,45 @@ def group_certificate(
         observers=("public",),
         curve=curve,
         exposure=(
-            "losses, gradient norms and accuracies that the simulator writes down "
-            "carry no noise; nobody in the network sees them",
+            "losses, gradient norms and accuracies logged by the simulator are not "
+            "noised; no peer observes them",
         ),
         notes=(
-            "compares with the same training on the retained rows, every peer "
-            "dividing by its rate times the rows it stored",
-            "all messages of training are covered: the noise is in them",
-            "for whoever sees everything: a single peer h hops away has seen the "
-            "owner's rounds but the last "
+            "the reference is the same training on the retain set, with every peer "
+            "dividing by its sampling rate times the number of samples it stored",
+            "all training messages are covered, because they contain the noise",
+            "epsilon is for an observer of all messages; a single peer h hops away "
+            "has observed all of the owner's rounds except the last "
             + ("h - 1" if trainer.form == "atc" else "h"),
-            "epsilon says how many records go: group_size is not hidden",
+            "epsilon reveals the size of the forget set: group_size is not hidden",
         ),
         adaptive=request.adaptive,
     )
 
 
 def owner_sizes(run: TrainedRun, request: ForgetRequest) -> dict[int, int]:
-    """Return owner -> records that go."""
+    """Return the number of forgotten samples of each owner."""
     gone = request.mask(run.data)
     return {i: int(gone[run.data.rows(i)].sum()) for i in request.peers}
 
 
 def private_steps(run: TrainedRun) -> list[SampledGaussianMechanism]:
-    """Return what the run's ledger was charged for all of its rounds.
+    """Return the mechanisms that the ledger records for the training rounds.
 
     Raises:
-        SensitivityUnprovenError: If the state does not come from private rounds alone.
+        SensitivityUnprovenError: If the state is not the result of private rounds only.
     """
     trainer, record = run.config.trainer, run.record
     if type(trainer) is not DpGossip:
         raise SensitivityUnprovenError(
-            f"run: must be trained by dp-gossip, got {type(trainer).__name__}; a mean "
-            "over the rows that happen to be in a batch, without noise, hides nothing: "
-            "train with trainer=DpGossip() or use another protocol"
+            f"run: must be trained by dp-gossip, got {type(trainer).__name__}; batch "
+            "means without noise give no privacy: train with trainer=DpGossip() or "
+            "use another protocol"
         )
     if record is None or run.carried_out:  # a commit may keep the record
         raise SensitivityUnprovenError(
-            "run: must be as training left it, got a state that was brought in or that "
-            "an earlier request changed; ask for all rows in one request on the "
+            "run: must be unchanged since training, got a state that was imported or "
+            "changed by an earlier request; forget all samples in one request on the "
             "trained run"
         )
     found = [
@@ -153,39 +153,41 @@ def private_steps(run: TrainedRun) -> list[SampledGaussianMechanism]:
 
 
 def private_assumptions(trainer: DpGossip, rounds: int) -> list[Assumption]:
-    """Return what private rounds enforce."""
+    """Return the assumptions that private training enforces."""
     return [
         Assumption(
             name="clipping norm (C)",
             value=trainer.clip_norm,
             source="clipped",
-            note="every row's gradient, one by one, in every step",
+            note="applied to each per-sample gradient in every step",
         ),
         Assumption(
             name="noise multiplier",
             value=trainer.noise_multiplier,
             source="proven",
-            note="Gaussian noise of this times C on every peer's sum of gradients, in "
-            "every round, empty batches included",
+            note="Gaussian noise of this multiple of C is added to every peer's "
+            "gradient sum in every round, including empty batches",
         ),
         Assumption(
             name="sampling rate",
             value=trainer.rate,
             source="proven",
-            note="Poisson: a coin of its own for every stored row in every round; who "
-            "joined is never sent",
+            note="Poisson subsampling: each stored sample is included independently "
+            "in every round; the selection is never sent",
         ),
         Assumption(
             name="divisor",
-            value="rate times stored rows",
+            value="rate times stored samples",
             source="proven",
-            note="public and the same in both worlds; never the size of the batch",
+            note="public and equal on both neighbouring datasets; never the actual "
+            "batch size",
         ),
         Assumption(
             name="private rounds",
             value=rounds,
             source="proven",
-            note="all rounds that the models come from; in the ledger under owner '*'",
+            note="all rounds that produced the models; recorded in the ledger under "
+            "owner '*'",
         ),
     ]
 
@@ -195,7 +197,7 @@ def _group(sizes: dict[int, int]) -> Assumption:
         name="records per owner",
         value=max(sizes.values()),
         source="proven",
-        note=f"the most of {len(sizes)} owners; the cost of a group is derived, "
-        "not m times that of one record. add_remove of these records is unlearn "
-        "with the identity",
+        note=f"the maximum over {len(sizes)} owners; the group's privacy loss is "
+        "derived directly, not as m times that of one sample. add_remove of "
+        "these samples equals unlearn with the identity algorithm",
     )

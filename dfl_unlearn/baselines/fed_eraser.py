@@ -1,13 +1,14 @@
-r"""FedEraser: train again with few steps, each update as long as the stored one.
+r"""FedEraser: fast retraining with updates rescaled to the norms of stored updates.
 
-Of every ``every``-th round the peers' updates :math:`U_i` are stored. The first are
-taken as they were. For each later one the peers that stay take a share of their local
-steps from the new model, which gives :math:`\hat U_i`, and average, array by array,
+The peers' updates :math:`U_i` are stored every ``every`` rounds. The first are applied
+unchanged. For each later one, the remaining peers take a fraction of their local steps
+from the new model, which gives :math:`\hat U_i`, and average, per parameter tensor,
 
 .. math:: \|U_i\| \, \hat U_i / \|\hat U_i\|.
 
-Deviation: the average is that of the run's network, a server's or gossip's. The lengths
-come from models that had seen the forgotten data, so nothing is claimed.
+Deviation from the paper: updates are averaged over the run's topology, by a server or
+by gossip. The norms come from models trained on the forget set, so there is no
+guarantee.
 
 References:
     Liu, Ma, Yang, Wang and Liu (2021), FedEraser: enabling efficient client-level data
@@ -50,14 +51,23 @@ from dfl_unlearn.unlearning.requests.rates import rates_restarted
 @baselines.register("fed-eraser")
 @dataclass(frozen=True, kw_only=True)
 class FedEraser:
-    """Train again without a peer, few steps stretched to the stored lengths; no claim.
+    """Retrain without a peer, using calibrated stored updates; no certificate.
 
     Attributes:
-        every: Rounds between stored updates, >= 1. The others are left out, so the
-            result is about as far as 1 / ``every`` of training.
-        calibration: Share of a round's local steps that are taken, in (0, 1]; at least
-            one step, and all where an app takes them.
-        recovery_rounds: Rounds of training afterwards; a falling rate starts anew.
+        every: Rounds between stored updates, >= 1. The other rounds are skipped, so the
+            result makes about 1 / ``every`` of the progress of training.
+        calibration: Fraction of a round's local steps to take, in (0, 1]. At least one
+            step is taken, and all of them if an external app runs the steps.
+        recovery_rounds: Training rounds afterwards; a learning-rate schedule restarts.
+
+    Example:
+        >>> from dfl_unlearn import FedEraser, ForgetRequest, PeerData
+        >>> from dfl_unlearn import simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> outcome = unlearn(run, ForgetRequest.whole_peer(1), FedEraser(every=1))
+        >>> outcome.cost.rounds, outcome.certificate
+        (2, None)
     """
 
     every: int = 2
@@ -69,7 +79,7 @@ class FedEraser:
     without_requester: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
         validate.integer(every=self.every, at_least=1, at_most=MAX_ROUNDS, error=wrong)
         validate.number(calibration=self.calibration, above=0, at_most=1, error=wrong)
@@ -81,15 +91,15 @@ class FedEraser:
         )
 
     def check_training(self, config: SimulationConfig) -> None:
-        """Refuse a training that is not made of averaged updates."""
+        """Reject training that does not consist of averaged updates."""
         check_updates(config, "fed-eraser")
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse a run whose updates cannot be had again."""
+        """Reject a run whose updates cannot be recomputed."""
         check_history(run, "fed-eraser")
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
-        """Return the state that the calibrated updates lead to."""
+        """Return the state after the calibrated updates."""
         closed, data = without_leaver(run, request), run.data.without(request)
         config = replace(run.config, local=self._shortened(run.config.local))
         short = replace(closed, data=data, config=config)
@@ -103,7 +113,8 @@ class FedEraser:
                 if t > 0:
                     update = _stretched(run.model, steps(t, params) - params, update)
                     transport.work(samples_each(data, config))
-                # Consecutive networks of a schedule: every second one may not connect.
+                # Use consecutive topologies of the schedule: every second one alone may
+                # not connect the peers.
                 params = averaged(short, t // self.every, params, params + update)
                 network = short.schedule.at(t // self.every)
                 transport.exchange("calibration", params[0].nbytes, network=network)
@@ -141,7 +152,7 @@ class FedEraser:
 
 
 def _stretched(model: FlatModel, updates: Tensor, like: Tensor) -> Tensor:
-    """Give every array of every row the length that it has in ``like``; 0 stays 0."""
+    """Rescale each peer's parameter tensors to their norms in ``like``; 0 stays 0."""
     found = torch.zeros_like(updates)
     for array in model.segments.values():
         part = slice(array.offset, array.offset + array.size)

@@ -1,17 +1,18 @@
-r"""FedRecovery: subtract what a peer's updates changed, then train on.
+r"""FedRecovery: subtract a peer's gradient residuals, then continue training.
 
-The residual of a round is what the peers added, :math:`U_i`, less what they would have
-added at the same models without the forgotten peer: :math:`R_i = (1 - r_i) U_i`, where
-:math:`r_i` is peer i's weight afterwards over that before, and 0 for the forgotten one.
-Residuals are averaged as the models were, :math:`C \leftarrow W (C + R)`, and C is
-subtracted. A server needs only the sum of each peer's updates for it. Without one every
-peer keeps its own updates, and C takes as many rounds of messages as training did.
+The residual of a round is the peers' update :math:`U_i` minus their update at the same
+models without the forgotten peer: :math:`R_i = (1 - r_i) U_i`, where :math:`r_i` is the
+ratio of peer i's weight after the request to its weight before, and 0 for the forgotten
+peer. Residuals are averaged like the models, :math:`C \leftarrow W (C + R)`, and C is
+subtracted. A server needs only the sum of each peer's updates. Without a server every
+peer stores its own updates, and computing C takes as many communication rounds as
+training.
 
-Later steps have undone much of an early residual, and the sum does not know it. So it
-overshoots after long training on unlike data, and the rounds afterwards must mend it.
+The sum ignores that later steps have undone much of an early residual. It therefore
+overshoots after long training on non-IID data, which the recovery rounds must repair.
 
-Deviations: all rounds weigh the same, where the paper weighs them by the norms of their
-gradients. Its noise is left out, and with it its claim.
+Deviations from the paper: all rounds have equal weight instead of being weighted by
+their gradient norms, and the noise is omitted, and with it the guarantee.
 
 References:
     Zhang et al. (2023), FedRecovery: differentially private machine unlearning for
@@ -47,10 +48,19 @@ from dfl_unlearn.unlearning.requests.rates import rates_restarted
 @baselines.register("fed-recovery")
 @dataclass(frozen=True, kw_only=True)
 class FedRecovery:
-    """Subtract what a peer's stored updates changed, then train on; no claim.
+    """Subtract a peer's stored residuals and continue training; no certificate.
 
     Attributes:
-        recovery_rounds: Rounds of training afterwards; a falling rate starts anew.
+        recovery_rounds: Training rounds afterwards; a learning-rate schedule restarts.
+
+    Example:
+        >>> from dfl_unlearn import FedRecovery, ForgetRequest, PeerData
+        >>> from dfl_unlearn import simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> outcome = unlearn(run, ForgetRequest.whole_peer(1), FedRecovery())
+        >>> outcome.cost.rounds, outcome.certificate
+        (5, None)
     """
 
     recovery_rounds: int = 5
@@ -59,7 +69,7 @@ class FedRecovery:
     needs: ClassVar[frozenset[RecordPart]] = frozenset({"initial_state"})
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         validate.integer(
             recovery_rounds=self.recovery_rounds,
             at_least=0,
@@ -68,15 +78,15 @@ class FedRecovery:
         )
 
     def check_training(self, config: SimulationConfig) -> None:
-        """Refuse a training that is not made of averaged updates."""
+        """Reject training that does not consist of averaged updates."""
         check_updates(config, "fed-recovery")
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse a run whose updates cannot be had again."""
+        """Reject a run whose updates cannot be recomputed."""
         check_history(run, "fed-recovery")
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
-        """Return the state without the residuals, after the further rounds."""
+        """Return the state after subtracting the residuals and recovering."""
         data, params = run.data.without(request), run.state.params
         excess = 1 - reweighting(run, replace(run, data=data))
         carried = torch.zeros_like(params, dtype=torch.float64)

@@ -1,10 +1,10 @@
-r"""Langevin rounds: private training goes on without the rows, and epsilon falls.
+r"""Langevin unlearning: continued private training on the retain set lowers epsilon.
 
-With full batches the stack of all models takes the steps
-:math:`X \leftarrow W (X - \eta \nabla F(X) + \text{noise})`. On a convex model they
-contract, so that later noise hides what earlier rounds took from the rows: from whoever
-sees the last models only (``docs/derivations.md`` D24). ``langevin`` takes as many
-rounds as an epsilon needs; ``dp-gossip`` with ``rounds`` tells the epsilon of so many.
+With full batches, the stacked models of all peers follow :math:`X \leftarrow W (X -
+\eta \nabla F(X) + \text{noise})`. For a convex model this map contracts, so later noise
+masks the influence of the forget set on earlier rounds, but only for an observer of the
+final models (``docs/derivations.md`` D24). ``langevin`` runs as many rounds as a target
+epsilon requires; ``dp-gossip`` with ``rounds`` reports the epsilon of a fixed number.
 
 References:
     Chien, Wang, Chen and Li (2024), Langevin unlearning [abstract] (the idea, for one
@@ -51,22 +51,28 @@ from dfl_unlearn.unlearning.contracts import (
     label_of,
 )
 
-_LEAST_EPSILON = 1e-6  # 0 would read as retraining
+_LEAST_EPSILON = 1e-6  # 0 would be mistaken for exact retraining
 
 
 @baselines.register("langevin")
 @dataclass(frozen=True, kw_only=True)
 class Langevin:
-    """Go on with noisy training on the retained rows until an epsilon is proven.
+    """Continue noisy training on the retain set until a target epsilon is reached.
 
-    The run must be a convex model trained by ``DpGossip(rate=1)`` with a constant,
-    small enough step. The number of rounds follows from public constants and the
-    number of forgotten rows, and is at least 1.
+    The run must be a convex model trained by ``DpGossip(rate=1)`` with a small enough
+    constant learning rate. The number of rounds, at least 1, follows from public
+    constants and the size of the forget set.
 
     Attributes:
-        epsilon: Most privacy loss of all peers' final models, at least 1e-6.
-        delta: Failure probability of the claim, in (0, 1).
-        most_rounds: A request that needs more rounds is refused.
+        epsilon: Maximum privacy loss of all peers' final models, at least 1e-6.
+        delta: Failure probability of the guarantee, in (0, 1).
+        most_rounds: Maximum number of rounds; a request that needs more is rejected.
+
+    Example:
+        >>> from dfl_unlearn import Langevin
+        >>> protocol = Langevin(epsilon=0.5)  # pass it to unlearn or compare
+        >>> protocol.claim
+        'certified'
     """
 
     epsilon: float = 1.0
@@ -78,7 +84,7 @@ class Langevin:
     needs_private: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         wrong = InvalidPrivacyParameterError
         validate.number(epsilon=self.epsilon, at_least=_LEAST_EPSILON, error=wrong)
         validate.number(delta=self.delta, above=0, below=1, error=wrong)
@@ -90,11 +96,11 @@ class Langevin:
         )
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse a training that is not private, or contracts too slowly."""
+        """Reject training that is not private or contracts too slowly."""
         self.rounds_for(run, request)
 
     def rounds_for(self, run: TrainedRun, request: ForgetRequest) -> int:
-        """Return the fewest rounds that prove epsilon for a resolved request."""
+        """Return the fewest rounds that reach epsilon for a resolved request."""
         check_hidden(run, request)
 
         def after(rounds: int) -> float:
@@ -103,14 +109,14 @@ class Langevin:
         if (least := after(self.most_rounds)) > self.epsilon:
             raise GroupPrivacyError(
                 f"most_rounds: must be enough for epsilon={self.epsilon:g}, got "
-                f"{self.most_rounds}, which prove {1.001 * least:.4g}; raise either, "
+                f"{self.most_rounds}, which reach {1.001 * least:.4g}; raise either, "
                 "or train with more noise or a larger l2"
             )
         fewer = range(1, self.most_rounds)
         return 1 + bisect_left(fewer, True, key=lambda k: after(k) <= self.epsilon)
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
-        """Return the state after those rounds, with their certificate."""
+        """Return the state after the required rounds, with its certificate."""
         rounds = self.rounds_for(run, request)
         return after_langevin_rounds(
             self, run, request, rounds=rounds, delta=self.delta
@@ -119,15 +125,16 @@ class Langevin:
 
 @dataclass(frozen=True, kw_only=True)
 class LangevinBound:
-    """The constants of the claim; all are public.
+    """The public constants of the Langevin guarantee.
 
     Attributes:
-        smoothness: Of every peer's objective, l2 included.
-        contraction: Lipschitz constant of a round on the retained rows.
-        noise_std: The least noise that a peer adds to a parameter in a round.
-        contracted: The shift that this noise has to hide, by contraction.
-        composed: The same by adding up all rounds of training; it can be the smaller
-            one where owners store fewer rows than others, and so add more noise.
+        smoothness: Smoothness of every peer's objective, including l2.
+        contraction: Lipschitz constant of one round on the retain set.
+        noise_std: Smallest noise that any peer adds to a parameter in one round.
+        contracted: Sensitivity that this noise must cover, derived by contraction.
+        composed: Sensitivity derived by composing all training rounds. It can be
+            smaller if the owners store fewer samples than other peers and so add more
+            noise.
     """
 
     smoothness: Assumption
@@ -140,7 +147,7 @@ class LangevinBound:
     def of(
         cls, run: TrainedRun, request: ForgetRequest, rounds: int
     ) -> "LangevinBound":
-        """Return the constants of a private run; refuse one that may not contract."""
+        """Return the constants of a private run; raise if it may not contract."""
         trainer, local = run.config.trainer, run.config.local
         assert isinstance(trainer, DpGossip)
         _check_rounds(run, trainer)
@@ -149,7 +156,8 @@ class LangevinBound:
         largest = 2 / (float(smoothness.value) + local.weight_decay + decay)
         if rate > largest:
             raise _unproven(
-                f"learning_rate={rate:g}", f"a rate of at most {0.999 * largest:.4g}"
+                f"learning_rate={rate:g}",
+                f"a learning rate of at most {0.999 * largest:.4g}",
             )
         contraction = math.nextafter(1 - rate * decay, 1.0)
         stored, gone = run.data.sizes, owner_sizes(run, request)
@@ -168,11 +176,11 @@ class LangevinBound:
 
     @property
     def shift(self) -> float:
-        """The smaller of the two shifts."""
+        """The smaller of the two sensitivities."""
         return min(self.contracted, self.composed)
 
     def epsilon(self, delta: float) -> float:
-        """Return what is proven of the final models."""
+        """Return the epsilon of the final models at ``delta``."""
         mu = self.shift / self.noise_std * (1 + 1e-9)
         return max(gaussian_epsilon(mu, delta), _LEAST_EPSILON)
 
@@ -185,10 +193,10 @@ def after_langevin_rounds(
     rounds: int,
     delta: float,
 ) -> Outcome:
-    """Return the state after more private rounds, which the ledger is charged with."""
+    """Run further private rounds and record them in the ledger."""
     certificate = _certificate(label_of(protocol), run, request, rounds, delta)
     data, transport = run.data.without(request), run.transport()
-    # As for every release, the noise goes by the request's id beside the attempt's key.
+    # As for every release, the noise is keyed by the request id and the attempt's key.
     draws = run.rng.child(request.request_id) if run.ledger.attempt else run.rng
     drawing = run.replaced(rng=draws)
     state, gradients = continue_training(drawing, data, run.state, rounds)
@@ -215,7 +223,7 @@ def _certificate(
     assert isinstance(trainer, DpGossip)
     gone = owner_sizes(run, request)
     of_messages = group_cost(run, request).to_epsilon(delta).epsilon
-    inside = "peers and server do" if run.topology.server else "every peer does"
+    inside = "the peers and the server do" if run.topology.server else "every peer does"
     return certify(
         method=name,
         request_id=request.request_id,
@@ -234,44 +242,47 @@ def _certificate(
                 name="contraction of a round (c)",
                 value=bound.contraction,
                 source="proven",
-                note="1 - rate * lambda: full batches of a loss that is convex also "
-                "when clipped, a rate of at most 2 / (beta + lambda), and doubly "
-                "stochastic mixing after the noise",
+                note="1 - rate * lambda; requires full batches, a loss that stays "
+                "convex when clipped, a learning rate of at most 2 / (beta + "
+                "lambda), and doubly stochastic mixing after the noise",
             ),
             Assumption(
                 name="rounds without the rows (K)",
                 value=rounds,
                 source="set",
-                note="fixed in advance, with the noise of training",
+                note="fixed in advance, with the same noise level as training",
             ),
             *run.conditions(request),
         ],
         observers=("public",),
         exposure=(
-            f"whoever sees messages or earlier models, as {inside}, or the "
-            "result of another attempt on the same rows, has the guarantee of training "
-            f"alone: epsilon {1.001 * of_messages:.4g} at this delta",
-            "attempts on other rows go on training on these, and are not covered",
-            "losses, gradient norms and accuracies that the simulator writes down "
-            "carry no noise; nobody in the network sees them",
+            f"an observer who sees messages or earlier models, as {inside}, or the "
+            "result of another attempt on the same samples, is covered only by the "
+            f"guarantee of training: epsilon {1.001 * of_messages:.4g} at this delta",
+            "attempts to forget other samples continue training on these samples and "
+            "are not covered",
+            "losses, gradient norms and accuracies logged by the simulator are not "
+            "noised; no peer observes them",
         ),
         notes=(
-            f"compares with {run.state.round + rounds} rounds of the same training on "
-            "the retained rows, every peer dividing by the rows it stored",
-            "the retained rows pay for the further rounds: account * of the ledger",
-            "epsilon says how many records go: group_size is not hidden",
+            f"the reference is {run.state.round + rounds} rounds of the same training "
+            "on the retain set, with every peer dividing by the number of samples it "
+            "stored",
+            "the further rounds spend privacy budget of the retain set: account * of "
+            "the ledger",
+            "epsilon reveals the size of the forget set: group_size is not hidden",
         ),
         adaptive=request.adaptive,
     )
 
 
 def _check_rounds(run: TrainedRun, trainer: DpGossip) -> None:
-    """Refuse rounds that are not all the same map, with noise at every peer."""
+    """Require that every round applies the same map, with noise at every peer."""
     config, weights = run.config, run.topology.weights
     if not run.keyed:
         raise SensitivityUnprovenError(
-            "run: must give every attempt noise of its own for Langevin rounds, got "
-            "one of version 0.1.0; train it again, or use dp-gossip with rounds=0"
+            "run: must give every attempt independent noise for Langevin rounds, got "
+            "a run from version 0.1.0; train it again, or use dp-gossip with rounds=0"
         )
     sums = np.concatenate([abs(weights).sum(axis=axis) for axis in (0, 1)])
     other = uncovered(run, despite=("noise",))
@@ -279,11 +290,19 @@ def _check_rounds(run: TrainedRun, trainer: DpGossip) -> None:
         (not run.model.convex, "a model that is not convex", "linearized(...)"),
         (trainer.rate != 1, f"trainer.rate={trainer.rate:g}", "rate=1"),
         (trainer.form != "atc", f"trainer.form={trainer.form!r}", "form='atc'"),
-        (config.local.rates != "constant", "a changing rate", "a constant one"),
-        (config.schedule is not None, "a changing network", "a fixed one"),
+        (
+            config.local.rates != "constant",
+            "a changing learning rate",
+            "a constant one",
+        ),
+        (config.schedule is not None, "a time-varying topology", "a fixed one"),
         (bool(config.faults), "faults", "none"),
         (not run.averages_by_weights, "local layers", "none"),
-        (not run.data.retained.all(), "a peer without rows", "rows at every peer"),
+        (
+            not run.data.retained.all(),
+            "a peer without samples",
+            "samples at every peer",
+        ),
         (sums.max() > 1 + 1e-12, "weights that may expand", "doubly stochastic ones"),
         (bool(other), other, "dp-gossip alone"),
     ):
@@ -292,19 +311,19 @@ def _check_rounds(run: TrainedRun, trainer: DpGossip) -> None:
 
 
 def _smoothness(run: TrainedRun, trainer: DpGossip) -> Assumption:
-    """Return the smoothness of the convex loss whose gradients the clipped ones are."""
+    """Return the smoothness of the convex loss that the clipped gradients belong to."""
     model = run.model
     bias = any(name.endswith("bias") for name in model.segments)
     radius, public = run.data.input_radius(bias=bias)
     if model.jacobian_bound is not None:
         radius = model.jacobian_bound
     elif not public:
-        raise _unproven("rows without a public bound", "norm_bound for the data")
+        raise _unproven("inputs without a public norm bound", "norm_bound for the data")
     found = model.constants(radius, trainer.clip_norm).get("smoothness")
     if found is None:
         needed = float(model.constants(radius)["gradient_bound"].value)
         raise _unproven(
-            f"clip_norm={trainer.clip_norm:g}, which can cut gradients of a softmax",
+            f"clip_norm={trainer.clip_norm:g}, which can clip softmax gradients",
             f"a clip_norm of at least {1.001 * needed:.4g}",
         )
     return found

@@ -1,11 +1,12 @@
-"""Projected ascent: the peer that goes raises its own loss, near the others' model.
+"""Projected gradient ascent on the forgotten peer's loss, near the others' model.
 
-The centre is the mean of the other peers' local models. The ascent starts there and
-stays in a ball whose radius is a third of the mean distance from it to ten untrained
-models. Its result replaces every peer's model.
+The ascent starts at the mean of the other peers' local models and is projected onto a
+ball around it. The radius is a third of the mean distance from that centre to ten
+randomly initialized models. The result replaces every peer's model.
 
-Deviations: the others' local models come from one more round, since none are stored.
-The ascent stops at the loss of guessing, so that no threshold has to be tuned.
+Deviations from the paper: the other peers' local models come from one extra round,
+since none are stored. The ascent stops at the chance-level loss, so there is no
+threshold to tune.
 
 References:
     Halimi, Kadhe, Rawat and Baracaldo (2022), Federated unlearning: how to efficiently
@@ -43,14 +44,24 @@ _UNTRAINED = 10
 @baselines.register("projected-ascent")
 @dataclass(frozen=True, kw_only=True)
 class ProjectedAscent:
-    """Raise a peer's loss inside a ball around the others' model; no claim.
+    """Maximize a peer's loss within a ball around the others' model; no certificate.
 
     Attributes:
-        learning_rate: Of the ascent, > 0.
-        steps: At most so many; it stops at a batch whose mean loss is above ``ln C``.
-        batch_size: Rows per step.
-        recovery_rounds: Rounds of training afterwards; a falling rate starts anew.
-            They bring back accuracy, and with it part of what was forgotten.
+        learning_rate: Learning rate of the ascent, > 0.
+        steps: Maximum number of steps; stops once a batch's mean loss exceeds ``ln C``.
+        batch_size: Samples per step.
+        recovery_rounds: Training rounds afterwards; a learning-rate schedule restarts.
+            They restore accuracy, but also part of what was forgotten.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, PeerData, ProjectedAscent
+        >>> from dfl_unlearn import simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> request = ForgetRequest.whole_peer(1)
+        >>> outcome = unlearn(run, request, ProjectedAscent(steps=5))
+        >>> outcome.certificate is None
+        True
     """
 
     learning_rate: float = 0.01
@@ -61,7 +72,7 @@ class ProjectedAscent:
     kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"peer"})
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
         validate.number(learning_rate=self.learning_rate, above=0, error=wrong)
         validate.integer(steps=self.steps, at_least=1, at_most=MAX_ROUNDS, error=wrong)
@@ -74,32 +85,33 @@ class ProjectedAscent:
         )
 
     def check_model(self, model: FlatModel, num_classes: int) -> None:
-        """Refuse a model that has no loss of guessing."""
+        """Reject a regression model, which has no chance-level loss."""
         if not num_classes:
             raise UnsupportedModelError(
-                "model: must classify for projected-ascent, which stops at the loss of "
-                f"guessing, got the loss {model.loss_name!r}; use fed-eraser or retrain"
+                "model: must classify for projected-ascent, which stops at the "
+                f"chance-level loss, got the loss {model.loss_name!r}; use fed-eraser "
+                "or retrain"
             )
 
     def check_training(self, config: SimulationConfig) -> None:
-        """Refuse a trainer that cannot take one more round."""
+        """Reject a trainer that cannot run an extra round."""
         if not getattr(config.trainer, "goes_on", True):
             raise UnsupportedRequestError(
-                "trainer: must be able to go on from a state for projected-ascent, got "
-                f"{type(config.trainer).__name__}"
+                "trainer: must be able to resume from a state for projected-ascent, "
+                f"got {type(config.trainer).__name__}"
             )
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse a regression, and peers that cannot all take one model."""
+        """Reject regression, and peers that cannot all adopt the same model."""
         self.check_model(run.model, run.data.num_classes)
         if not run.averages_by_weights:
             raise UnsupportedRequestError(
-                "run: must average whole models for projected-ascent, got local layers "
-                "or a model that is averaged in a way of its own; use retrain"
+                "run: must average entire models for projected-ascent, got local "
+                "layers or a model with custom averaging; use retrain"
             )
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
-        """Return the state after the ascent and the further rounds."""
+        """Return the state after the ascent and the recovery rounds."""
         data, transport = run.data.without(request), run.transport()
         others, before = train_on(run, data, run.state, 1, transport)
         centre, owner = others.mean().to(others.params), request.requester
@@ -141,7 +153,7 @@ class ProjectedAscent:
         radius: float,
         rng: RngTree,
     ) -> tuple[Tensor, list[float], int]:
-        """Return where it ends, the loss before each step, and the gradients taken."""
+        """Return the final point, the loss before each step and the gradient count."""
         store, gone = run.data.store, np.flatnonzero(request.mask(run.data))
         draws = rng.numpy("method", who=request.requester, request=request.request_id)
         theta, size = centre, min(self.batch_size, len(gone))

@@ -1,8 +1,9 @@
-"""What every peer added to its model in every round: the history that a server keeps.
+"""Per-round local updates of every peer: the history that a server would store.
 
-Training stores none of it. The rounds are run again with their local half and their
-averaging apart, and have to end in the run's own state. That work is the simulator's:
-a baseline's cost counts the bytes that would have been stored, and no gradients for it.
+Training does not store them. The rounds are replayed with local steps and averaging
+separated, and must end in the run's final state. The replay is simulator overhead: a
+baseline's cost counts the bytes that would have been stored, but none of these
+gradients.
 """
 
 from collections.abc import Iterator
@@ -28,7 +29,7 @@ _HARMLESS: tuple[Gap, ...] = ("steps", "updates")
 
 
 class LocalRounds:
-    """The local steps of a run's peers without averaging; optimizers keep state."""
+    """Run the peers' local steps without averaging; optimizer state is preserved."""
 
     def __init__(self, run: TrainedRun) -> None:
         """Prepare batches and kernel."""
@@ -48,7 +49,7 @@ class LocalRounds:
 
 
 def averaged(run: TrainedRun, t: int, params: Tensor, local: Tensor) -> Tensor:
-    """Return the end of round t, whose local steps took ``params`` to ``local``."""
+    """Return the models after round t, given ``params`` and their ``local`` result."""
     weights = as_csr(run.schedule.at(t).weights, params.dtype)
     if run.config.trainer.form == "cta":
         return mix(params, weights) + (local - params)
@@ -56,7 +57,7 @@ def averaged(run: TrainedRun, t: int, params: Tensor, local: Tensor) -> Tensor:
 
 
 def stored_updates(run: TrainedRun) -> Iterator[Tensor]:
-    """Yield what the local steps of each round added to the models, ``(N, P)``."""
+    """Yield the local update of each round, shape ``(N, P)``."""
     replay, steps = Replay(run), LocalRounds(run)
     params = replay.initial.params
     for t in range(run.state.round):
@@ -67,9 +68,9 @@ def stored_updates(run: TrainedRun) -> Iterator[Tensor]:
 
 
 def reweighting(before: TrainedRun, after: TrainedRun) -> Tensor:
-    """Return each peer's weight after a request over that before, ``(N, 1)``.
+    """Return each peer's ratio of weight after a request to before, ``(N, 1)``.
 
-    It is 0 for a peer without rows, whose share goes to the others.
+    The ratio is 0 for a peer without samples, whose weight goes to the others.
     """
     old, new = (
         peer_scale(run.data, run.config.peer_weighting, run.schedule)
@@ -79,27 +80,27 @@ def reweighting(before: TrainedRun, after: TrainedRun) -> Tensor:
 
 
 def check_updates(config: SimulationConfig, name: str) -> None:
-    """Refuse what the settings alone show ``check_history`` to refuse."""
+    """Apply the part of ``check_history`` that needs only the configuration."""
     for gap, why in gaps(config).items():
         if gap not in _HARMLESS:
             raise UnsupportedRequestError(
-                f"training: must be d-sgd for {name}, which goes through its updates "
-                f"again, got {why}"
+                f"training: must be d-sgd for {name}, which replays its updates, got "
+                f"{why}"
             )
 
 
 def check_history(run: TrainedRun, name: str) -> None:
-    """Refuse a state that is not its start plus averaged updates."""
+    """Require a state that equals the initial parameters plus averaged updates."""
     why = uncovered(run, despite=_HARMLESS)
     if run.config.device != "cpu":
         why = f"device={run.config.device!r}"
     if why:
         raise UnsupportedRequestError(
-            f"run: must be trained by d-sgd on a CPU for {name}, which goes through "
-            f"its updates again, got one trained with {why}; use retrain or fine-tune"
+            f"run: must be trained by d-sgd on a CPU for {name}, which replays its "
+            f"updates, got one trained with {why}; use retrain or fine-tune"
         )
     if run.carried_out:
         raise UnsupportedRequestError(
-            f"run: must be as training left it for {name}, got one that request "
+            f"run: must be unchanged since training for {name}, got one that request "
             f"{run.carried_out[-1].request_id} has changed; use retrain or fine-tune"
         )

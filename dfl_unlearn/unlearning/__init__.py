@@ -1,1 +1,1 @@
-"""Forget requests carried out on the network."""
+"""Protocols and methods that remove a forget set from trained models."""

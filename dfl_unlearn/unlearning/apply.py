@@ -1,4 +1,4 @@
-"""Carries out forget requests: checks first, then runs a protocol, then measures."""
+"""The ``unlearn`` entry point: validate a request, run a protocol, measure its cost."""
 
 import logging
 import warnings
@@ -78,50 +78,51 @@ def unlearn(
     keep_checkpoints: bool = False,
     folder: str | Path | None = None,
 ) -> Outcome:
-    """Forget data in a trained network.
+    """Remove a forget set from the models of a trained run.
 
-    Nothing of ``run`` changes: the outcome has the new state and its own fork of the
-    ledger, so any number of protocols can be tried on one run.
+    ``run`` is not modified. The outcome holds the new state and its own fork of the
+    privacy ledger, so any number of protocols can be tried on the same run.
 
     Args:
-        run: The trained network.
-        request: What to forget; its peers may be named as the network names them. A
-            list is carried out in order, each request on the
-            outcome of the one before; one that is in it twice, by its id, has one
-            effect. Of an empty list the outcome is the run's own state, ``exact``, at
-            no cost and kept nowhere.
-        protocol: A protocol or a baseline; its registered name or its class stand for
-            one with all defaults.
-        reference: True also retrains the network without the data (same seeds), the
-            yardstick of the evaluation; or that run, where it exists already.
-        coalesce: Carry out a list as one request: one correction and one release, paid
-            for once. The outcome's request names them all under ``coalesced``. The
-            earlier ones have to wait for the last.
-        screening: Limits that refuse a request, or hold its outcome for review; a list
-            ends with such an outcome. None refuses nothing, and notes where a request
-            passes the default limit on rows.
-        keep_checkpoints: Whether a commit of the outcome leaves states from before the
-            request on disk, unless ``commit_outcome`` is told otherwise.
-        folder: Keeps the outcome in this run folder, its ledger durable before
-            anything is released; None keeps all in memory. An attempt that was
-            interrupted there is resumed: the same noise, charged once.
+        run: The trained run.
+        request: The forget request; peers may be given by their topology labels. A list
+            is executed in order, each request on the outcome of the previous one; a
+            request listed twice under the same id is executed once. An empty list
+            returns the run's own state with status ``exact``, at no cost, and stores
+            nothing.
+        protocol: A protocol or baseline. Its registered name or its class selects the
+            default hyperparameters.
+        reference: If True, also retrain without the forget set (same seeds) as the
+            reference for evaluation. An existing retrained run may be passed instead.
+        coalesce: Execute a list as a single request, with one correction and one
+            release that spends privacy budget once. The outcome's request lists them
+            under ``coalesced``. Earlier requests have to wait for the last one.
+        screening: Limits that reject a request or hold its outcome for review; a list
+            stops at such an outcome. None rejects nothing, but adds a note if a request
+            exceeds the default limit on samples.
+        keep_checkpoints: Whether committing the outcome leaves pre-request states on
+            disk; ``commit_outcome`` can override this.
+        folder: Run folder in which to store the outcome; the ledger is made durable
+            before anything is released. None keeps everything in memory. An interrupted
+            attempt in the folder is resumed with the same noise and spends its budget
+            once.
 
     Returns:
         The outcome (of the last request).
 
     Raises:
-        DflUnlearnError: Any of those below; of a list, ``error.outcomes`` has the
-            outcomes of the requests before the one that failed.
-        ResourceError: If the reference would not fit into memory; a block of
-            ``engine.training.memory.large_allowed`` starts all the same.
+        DflUnlearnError: Base class of the errors below. For a list, ``error.outcomes``
+            holds the outcomes of the requests before the one that failed.
+        ResourceError: If the reference would not fit into memory, unless called within
+            ``engine.training.memory.large_allowed``.
         InvalidForgetSetError: If a request does not fit the data, or several cannot
             be coalesced.
-        UnsupportedRequestError: If the protocol does not serve this kind of request.
-        DisconnectedGraphError: If a peer that leaves would split the network.
-        MissingRecordError: If training did not keep what the protocol needs.
+        UnsupportedRequestError: If the protocol does not support this kind of request.
+        DisconnectedGraphError: If a departing peer would disconnect the topology.
+        MissingRecordError: If training did not record what the protocol needs.
         NumericalError: If the new state is not finite.
-        SensitivityUnprovenError: If a protocol that claims about all messages sends one
-            before its noised release, or claims so of messages nobody watched.
+        SensitivityUnprovenError: If a protocol whose guarantee covers all messages
+            sends one before its noised release, or its messages were not guarded.
 
     Example:
         >>> from dfl_unlearn import PeerData, SimulationConfig, simulate
@@ -164,7 +165,7 @@ def unlearn(
         done.append(outcome)
         left = len(requests) - number - 1
         if left and outcome.status == "held_for_review":
-            note = f"{left} later requests of the list were not carried out"
+            note = f"{left} later requests in the list were not executed"
             return replace(outcome, notes=(*said, note, *outcome.notes))
         if left:
             run = outcome.as_run()
@@ -172,7 +173,7 @@ def unlearn(
 
 
 def _each_once(requests: list[ForgetRequest], run: TrainedRun) -> list[ForgetRequest]:
-    """Return the requests without repetitions: an id has one effect."""
+    """Drop repeated requests, so that each id is executed once."""
     found: dict[str, ForgetRequest] = {}
     kept = []
     done = {(past.request_id, *sorted(past.rows)) for past in run.carried_out}
@@ -183,7 +184,7 @@ def _each_once(requests: list[ForgetRequest], run: TrainedRun) -> list[ForgetReq
             raise InvalidForgetSetError(
                 f"request_id: must be new for another request, got {name!r}, "
                 + (
-                    "which this run carries already: its outcome stands"
+                    "which was already applied to this run: its outcome remains valid"
                     if carried
                     else "twice in one list; leave it out or choose another"
                 )
@@ -296,7 +297,7 @@ def _begun(
 
 
 def _of_members(run: TrainedRun, outcome: Outcome) -> PeerData:
-    """Return the data of the peers that had not left when the request was computed."""
+    """Return the data of the peers still present when the request was computed."""
     if outcome.progress is None:
         return run.data
     left = np.zeros(run.topology.n, dtype=np.bool_)
@@ -379,22 +380,23 @@ def _carried_out(
 def _noted(
     certificate: Certificate | None, run: TrainedRun, request: ForgetRequest
 ) -> Certificate | None:
-    """Return the certificate with what is noted whatever the protocol."""
+    """Add the protocol-independent notes to a certificate."""
     if certificate is None:
         return None
     notes = list(certificate.notes)
     if request.coalesced:
         notes.append(
             f"{len(request.coalesced)} requests ({', '.join(request.coalesced)}) "
-            "carried out as one: one correction, one release"
+            "executed as one: one correction, one release"
         )
     delta = certificate.delta or certificate.nominal_delta or 0.0
     owner = min(request.peers, key=lambda peer: int(run.data.retained[peer]))
     rows = int(run.data.retained[owner])
     if delta * rows >= 1:
         weak = (
-            f"weak: δ = {delta:g} is not below 1/n = {1 / rows:.3g} (n = {rows} rows "
-            f"of peer {owner}): a claim that gives one of them away would fit it"
+            f"weak: δ = {delta:g} is not below 1/n = {1 / rows:.3g} (n = {rows} "
+            f"samples of peer {owner}): a mechanism that reveals one of them would "
+            "satisfy this guarantee"
         )
         notes.append(weak)
         warnings.warn(

@@ -1,4 +1,4 @@
-"""What ``unlearn`` is given as requests and protocol, understood or refused."""
+"""Parsing and validation of the arguments of ``unlearn``."""
 
 import numbers
 from collections.abc import Iterable, Sequence
@@ -14,40 +14,19 @@ from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, unlear
 
 
 def checked_run(run: object, request: object) -> TrainedRun:
-    """Return the trained network, or say what stands in its place.
-
-    Args:
-        run: What was given as the run.
-        request: What was given as the request.
-
-    Returns:
-        The run.
-
-    Raises:
-        InvalidTypeError: If it is none.
-    """
+    """Return ``run`` if it is a ``TrainedRun``; otherwise raise with a hint."""
     if isinstance(run, TrainedRun):
         return run
-    why = "it is what simulate(...) or load_run(folder) returns"
+    why = "pass the result of simulate(...) or load_run(folder)"
     if isinstance(request, TrainedRun):
         why = "the run comes first: unlearn(run, request, protocol)"
     elif isinstance(run, Outcome):
-        why = "go on from an outcome with outcome.as_run()"
+        why = "continue from an outcome with outcome.as_run()"
     raise InvalidTypeError(_wrong("run", "a TrainedRun", run, why))
 
 
 def requests_from(request: object) -> list[ForgetRequest]:
-    """Return the requests in a list.
-
-    Args:
-        request: One request or several.
-
-    Returns:
-        The requests, in their order.
-
-    Raises:
-        InvalidTypeError: If something else was given; says how to ask for it.
-    """
+    """Return one or several requests as a list; raise with a hint for other input."""
     if isinstance(request, ForgetRequest):
         return [request]
     if _is_protocol(request):
@@ -71,34 +50,17 @@ def requests_from(request: object) -> list[ForgetRequest]:
 
 
 def meanings(request: ForgetRequest, labels: Sequence[str]) -> tuple[str, ...]:
-    """Return what numbers of peers were taken for, where another peer is named so.
-
-    Args:
-        request: As it was given.
-        labels: Of the network, one per peer.
-
-    Returns:
-        A sentence for each such number.
-    """
-    if request.kind == "class" and request.items:  # its owners were looked up
+    """Return a warning for each peer index that is also another peer's label."""
+    if (
+        request.kind == "class" and request.items
+    ):  # its owners were looked up, not user-supplied
         return ()
     given = (peer for peer in request.peers if not isinstance(peer, str))
     return tuple(filter(None, (other_meaning(peer, labels) for peer in given)))
 
 
 def protocol_from(protocol: object) -> UnlearningProtocol:
-    """Return the protocol, built where its name or its class was given.
-
-    Args:
-        protocol: A protocol or baseline, its registered name, or its class.
-
-    Returns:
-        The protocol; of a name or a class with the defaults of all fields.
-
-    Raises:
-        InvalidArgumentError: If a class has fields without defaults.
-        InvalidTypeError: If something else was given.
-    """
+    """Return the protocol, built with defaults if a name or a class was passed."""
     if isinstance(protocol, str):
         return unlearners.build(protocol)
     if isinstance(protocol, ForgetRequest):
@@ -111,7 +73,9 @@ def protocol_from(protocol: object) -> UnlearningProtocol:
             )
         )
     if isinstance(protocol, type):
-        unlearners.name_of(protocol)  # says how a method for one model is wrapped
+        unlearners.name_of(
+            protocol
+        )  # raises with a hint if this is a single-model method
         if absent := required_names(protocol):
             given = ", ".join(f"{name}=..." for name in absent)
             raise InvalidArgumentError(
@@ -133,19 +97,22 @@ def protocol_from(protocol: object) -> UnlearningProtocol:
 
 
 def _no_request(given: object) -> str:
-    """Return the refusal of what is no request, with the call that was meant."""
+    """Return the error message for a non-request, suggesting the intended call."""
     if _is_number(given):
         why = (
-            f"for all data of peer {given} ForgetRequest.whole_peer({given}), for a "
-            f"class ForgetRequest.class_({given})"
+            f"for all data of peer {given} use ForgetRequest.whole_peer({given}), for "
+            f"a class ForgetRequest.class_({given})"
         )
     elif isinstance(given, str):
         shown = validate.show(given)
-        why = f"for all data of a peer of this name ForgetRequest.whole_peer({shown})"
+        why = (
+            "for all data of the peer with this name use "
+            f"ForgetRequest.whole_peer({shown})"
+        )
     elif isinstance(given, list) and given:
         why = (
-            "for rows of a peer ForgetRequest.samples(peer, indices="
-            f"{validate.show(given)}), for whole peers a list of "
+            "for samples of a peer use ForgetRequest.samples(peer, "
+            f"indices={validate.show(given)}), for entire peers a list of "
             "ForgetRequest.whole_peer(number)"
         )
     else:

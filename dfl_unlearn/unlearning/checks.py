@@ -1,8 +1,8 @@
-"""What is refused before, while and after a request is carried out.
+"""Validation of forget requests, protocols and outcomes.
 
-What a configuration alone tells is refused before training; the rest where a run is
-there, before anything is computed; and claims that nobody watched, or that are silent
-about what every claim rests on, after it.
+Errors that follow from the configuration are raised before training, and the rest
+before a protocol computes anything. Afterwards, certificates are rejected if they cover
+unguarded messages or omit a required assumption.
 """
 
 import numpy as np
@@ -40,17 +40,7 @@ def check_before_training(
     model: FlatModel,
     num_classes: int,
 ) -> None:
-    """Refuse what cannot work whatever training gives.
-
-    Args:
-        config: How the network will be trained.
-        request: The request.
-        protocol: The protocol.
-        name: What messages call it.
-        topology: The network.
-        model: The model.
-        num_classes: 0 for a regression.
-    """
+    """Reject a request and protocol that cannot work, whatever training produces."""
     check_kind(request, protocol)
     network_after(topology, config, request)
     check_training(config, protocol, name)
@@ -65,17 +55,7 @@ def check_before_training(
 def check_attempt(
     run: TrainedRun, request: ForgetRequest, protocol: UnlearningProtocol, name: str
 ) -> None:
-    """Refuse what cannot work on a run, before anything is computed.
-
-    Args:
-        run: The trained network.
-        request: The resolved request.
-        protocol: The protocol.
-        name: What messages call it.
-
-    Raises:
-        MissingRecordError: If training did not keep what the protocol needs.
-    """
+    """Reject a request and protocol that cannot work on this run, before computing."""
     check_kind(request, protocol)
     run.network_after(request)
     check_training(run.config, protocol, name)
@@ -91,7 +71,7 @@ def check_attempt(
             f"record: must hold {', '.join(sorted(missing))} for {name}, got "
             f"{', '.join(sorted(kept)) or 'nothing'}; "
             + (
-                "the record of training stayed behind with an earlier request, use "
+                "the training record was dropped by an earlier request, use "
                 "newton-fisher with scope='joint', or retrain"
                 if run.record is None and run.requests
                 else "train with "
@@ -105,26 +85,16 @@ def check_attempt(
 
 
 def check_kind(request: ForgetRequest, protocol: UnlearningProtocol) -> None:
-    """Refuse a kind of request that the protocol does not serve.
-
-    Args:
-        request: The request.
-        protocol: The protocol.
-
-    Raises:
-        UnsupportedRequestError: If it does not.
-    """
+    """Reject a request kind that the protocol does not support."""
     kinds = getattr(protocol, "kinds", None)
     if kinds is not None and request.kind not in kinds:
         remedy = "use retrain"
         if request.coalesced:
-            remedy = (
-                "these requests do not combine for it, send them one after the other"
-            )
+            remedy = "it cannot coalesce these requests, send them one after the other"
         elif hasattr(protocol, "why_not"):
             remedy = protocol.why_not(request.kind)
         raise UnsupportedRequestError(
-            f"request: {label_of(protocol)} serves {', '.join(sorted(kinds))}, got "
+            f"request: {label_of(protocol)} supports {', '.join(sorted(kinds))}, got "
             f"kind {request.kind!r}; {remedy}"
         )
 
@@ -132,16 +102,7 @@ def check_kind(request: ForgetRequest, protocol: UnlearningProtocol) -> None:
 def message_guard(
     ledger: PrivacyLedger, request: ForgetRequest, protocol: UnlearningProtocol
 ) -> Guard | None:
-    """Return what holds messages back where the protocol claims about all of them.
-
-    Args:
-        ledger: Of this attempt.
-        request: The resolved request.
-        protocol: The protocol.
-
-    Returns:
-        The guard; None where the claim is about final models only.
-    """
+    """Return a guard that blocks messages before the release, if the scope needs it."""
     if not getattr(protocol, "noised_only", False):
         return None
     before = len(ledger.entries)
@@ -163,15 +124,7 @@ def message_guard(
 
 
 def check_views(outcome: Outcome, name: str) -> None:
-    """Refuse a claim about all messages that nobody watched.
-
-    Args:
-        outcome: What the protocol gave back.
-        name: What messages call it.
-
-    Raises:
-        SensitivityUnprovenError: If the log was not guarded.
-    """
+    """Reject a certificate that covers all messages if the log was not guarded."""
     certificate = outcome.certificate
     if (
         certificate is not None
@@ -180,28 +133,19 @@ def check_views(outcome: Outcome, name: str) -> None:
         and not outcome.messages.guarded
     ):
         raise SensitivityUnprovenError(
-            f"certificate: must be about messages that the transport held back before "
-            f"the release, got scope {certificate.scope!r} of {name} with an unguarded "
-            "log; set noised_only = True in the protocol and send through "
+            "certificate: must cover only messages that the transport blocked before "
+            f"the release, got scope {certificate.scope!r} of {name} with an "
+            "unguarded log; set noised_only = True in the protocol and send through "
             "run.transport()"
         )
 
 
 def check_conditions(outcome: Outcome, name: str) -> None:
-    """Refuse a claim that is silent about what every claim on the rows rests on.
-
-    Args:
-        outcome: What the protocol gave back.
-        name: What messages call it.
-
-    Raises:
-        SensitivityUnprovenError: If one of ``TrainedRun.conditions`` is not among the
-            assumptions.
-    """
+    """Reject a certificate that omits one of ``TrainedRun.conditions``."""
     certificate = outcome.certificate
     if certificate is None or certificate.status not in CLAIMED:
         return
-    # A distance to the one minimum is the same wherever training began.
+    # The distance to a unique minimum does not depend on the initial parameters.
     begun = not any(
         known.name.startswith("distance to the exact")
         for known in certificate.assumptions
@@ -215,22 +159,14 @@ def check_conditions(outcome: Outcome, name: str) -> None:
     for condition in conditions:
         if condition not in certificate.assumptions:
             raise SensitivityUnprovenError(
-                f"certificate: must list what every claim on these rows rests on, got "
-                f"{name} without {condition.name!r}; add *run.conditions(request) to "
-                "the assumptions"
+                "certificate: must list the assumptions that every guarantee on "
+                f"these samples needs, got {name} without {condition.name!r}; add "
+                "*run.conditions(request) to the assumptions"
             )
 
 
 def check_averaging(outcome: Outcome, name: str) -> None:
-    """Refuse a bound on what gossip leaves where gossip is not W @ rows.
-
-    Args:
-        outcome: What the protocol gave back.
-        name: What messages call it.
-
-    Raises:
-        SensitivityUnprovenError: If a certificate claims more than a fresh training.
-    """
+    """Reject a non-exact guarantee if averaging is not a product with W."""
     certificate = outcome.certificate
     if (
         not outcome.run.averages_by_weights
@@ -239,13 +175,13 @@ def check_averaging(outcome: Outcome, name: str) -> None:
         and certificate.epsilon != 0
     ):
         raise SensitivityUnprovenError(
-            f"certificate: must be exact, heuristic or none for a model that is "
-            f"averaged in a way of its own, got {certificate.status} of {name}, whose "
-            "proof is about products with W; use retrain"
+            "certificate: must be exact, heuristic or none for a model with custom "
+            f"averaging, got {certificate.status} of {name}, whose proof assumes "
+            "products with W; use retrain"
         )
 
 
 def _object_or_class(protocol: UnlearningProtocol) -> str:
-    """Return what to hand to ``RecordPlan.for_protocols``, as one would write it."""
+    """Return the source text of the argument for ``RecordPlan.for_protocols``."""
     by_fields = isinstance(getattr(type(protocol), "needs", None), property)
     return "protocol" if by_fields else type(protocol).__name__

@@ -1,4 +1,4 @@
-"""What network protocols and local methods take and give, and where they register."""
+"""Interfaces, outcomes and registries of unlearning protocols."""
 
 import html
 from collections.abc import Mapping
@@ -60,41 +60,48 @@ OutcomeStatus = Literal["complete", "incomplete", "held_for_review"]
 
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
-    """What a protocol gives back; the run it started from stays as it was.
+    """Result of an unlearning protocol; the original run is unchanged.
 
     Attributes:
-        run: The run the protocol read.
+        run: The run that the protocol started from.
         request: The resolved request.
-        protocol: The protocol object, its fields being the hyper-parameters.
-        state: Every peer's new state. The row of a peer under ``topology.left`` is the
+        protocol: The protocol object, with its hyperparameters.
+        state: Every peer's new state. The row of a peer in ``topology.left`` is the
             average of the others.
-        certificate: The claim, or None where the protocol makes none.
-        cost: What it took.
+        certificate: The certificate, or None if the protocol gives no guarantee.
+        cost: Computation and communication cost.
         ledger: A fork of the run's ledger with this attempt's entries.
         messages: All messages after the request.
-        reference: The retrained run, when it was asked for.
+        reference: The retrained reference, if requested.
         trace: Name -> values per step, e.g. solver residuals.
-        info: For readers only; nothing computes from it.
+        info: Diagnostic values; nothing is computed from them.
         notes: Sentences for the report.
-        status: ``held_for_review`` where it cost more accuracy than the screening
-            allows; it is not committed unasked then. ``incomplete`` where ``pending``
-            names peers.
-        pending: Peers that have not taken the corrected model and hold influence of
-            the forgotten data: those that were down for too long, and those that left.
-        residual_influence: Norm of that influence, or None where it is not known, and
-            how it was got, by peer; for every peer that has not taken the model.
-        progress: How far the request came, in a network with faults; else None.
-        keep_checkpoints: Whether a commit leaves states from before the request on
-            disk; the certificate is ``certified_conditional`` at most then.
-        evidence: What was measured on the forgotten rows behind the certificate; it
-            must not leave their owner. None where nothing was.
-        attempt: Key of the attempt, which its noise depends on; "" where it has none.
-        personal: What peers keep beside the models afterwards, by peer and name; never
-            mixed with anybody's. It replaces the run's: what a protocol does not hand
-            on is gone.
-        preparation: What the stored statistics took that the protocol worked from; no
-            part of ``cost``. None without any, and where an earlier request has
-            reported them.
+        status: ``held_for_review`` if more accuracy was lost than the screening allows;
+            committing then needs confirmation. ``incomplete`` if ``pending`` is not
+            empty.
+        pending: Peers that did not receive the corrected model and are still influenced
+            by the forget set, because they were down for too long or left.
+        residual_influence: For every peer without the corrected model, the norm of that
+            influence (None if unknown) and how it was obtained.
+        progress: Progress of the request in a network with faults; otherwise None.
+        keep_checkpoints: Whether a commit leaves pre-request states on disk; the
+            certificate is then at most ``certified_conditional``.
+        evidence: Measurements on the forget set that support the certificate; they must
+            not leave the owner. None if nothing was measured.
+        attempt: Key of the attempt, on which its noise depends; "" if it has none.
+        personal: Private state that peers store in addition to their models, by peer
+            and name; never mixed. It replaces the run's, so whatever a protocol does
+            not pass on is lost.
+        preparation: Cost of the precomputed statistics that the protocol used; not part
+            of ``cost``. None if there are none, or if an earlier request reported them.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, PeerData, simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> outcome = unlearn(run, ForgetRequest.whole_peer(1), "retrain")
+        >>> outcome.status, outcome.certificate.status
+        ('complete', 'exact')
     """
 
     run: TrainedRun
@@ -126,35 +133,34 @@ class Outcome:
 
     @property
     def label(self) -> str:
-        """What tables and plots call it: ``at-peer.<method>`` for a local method."""
+        """The name in tables and plots; ``at-peer.<method>`` for a local method."""
         return label_of(self.protocol)
 
     @cached_property
     def topology(self) -> Topology:
-        """The network afterwards: the run's, without a peer that leaves."""
+        """The topology after the request, without a departing peer."""
         return self.run.network_after(self.request)
 
     def export(self, path: str | Path, *, secure: bool = False) -> Path:
         """Write every peer's model as safetensors, named ``peer<i>/<parameter>``.
 
-        What is written is ``state``, in the run's dtype; changes that a peer keeps to
-        itself (``personal``) are not added. With secure noise that is
-        post-processing of the numbers on the grid that were released: cast to the
-        dtype, and trained on retained rows where the protocol goes on after its
-        release. A peer that was not corrected is named ``peer<i>.pending/...``; one
-        that has left by a request is not written.
+        This writes ``state`` in the run's dtype, without the peers' ``personal``
+        changes. With secure noise it is post-processing of the released grid values:
+        they are cast to the dtype, and trained on the retain set if the protocol
+        continues after its release. An uncorrected peer is named
+        ``peer<i>.pending/...``; a peer that left through a request is omitted.
 
         Args:
             path: The file to write.
             secure: Whether the file is meant for deployment.
 
         Returns:
-            Where it was written.
+            The path of the file.
 
         Raises:
-            InsecureNoiseError: If ``secure`` and the models carry simulated noise,
-                which whoever knows the seed can subtract, or may carry that of an
-                earlier release in the ledger.
+            InsecureNoiseError: If ``secure`` is set and the models contain simulated
+                noise, which anyone who knows the seed can subtract, or may contain such
+                noise from an earlier release in the ledger.
         """
         claim = self.certificate
         carried = [*simulated_releases(self.ledger)]
@@ -178,20 +184,20 @@ class Outcome:
         return path
 
     def __str__(self) -> str:
-        """Return what went, the claim, the test score and the cost in a few lines."""
+        """Summarize the forget set, certificate, test metric and cost."""
         facts = outcome_facts(self)
         width = max(map(len, facts))
         return "\n".join(f"{key:<{width}}  {text}" for key, text in facts.items())
 
     def __repr__(self) -> str:
-        """Return protocol, request and claim in one line."""
+        """Return the protocol, request and certificate status in one line."""
         return validate.clean(
             f"Outcome({self.label} on {self.request!r}: "
             f"{claim_words(self.certificate)})"
         )
 
     def _repr_html_(self) -> str:
-        """Return what went and what it cost, and the certificate, for notebooks."""
+        """Return the summary and the certificate as HTML, for notebooks."""
         title = html.escape(
             validate.clean(f"{self.label} on request {self.request.request_id}")
             + ("" if self.status == "complete" else f": {self.status}")
@@ -201,15 +207,15 @@ class Outcome:
             for key, text in outcome_facts(self).items()
         )
         claim = self.certificate
-        shown = "no claim" if claim is None else claim._repr_html_()
+        shown = "no certificate" if claim is None else claim._repr_html_()
         return f"<h4>{title}</h4><table>{cells}</table>{shown}"
 
     def as_run(self) -> TrainedRun:
-        """Return a run that goes on from the new state, without the forgotten data.
+        """Return a run that continues from the new state, without the forget set.
 
-        The training record stays behind, since it was made with that data. Where
-        nothing was asked for it is the run itself. A peer that left for good with
-        influence of the data is remembered in ``carried_out``.
+        The training record is dropped, since it depends on the forget set. For an empty
+        request the run itself is returned. A peer that left permanently while still
+        influenced by the forget set is listed in ``carried_out``.
 
         Raises:
             RefusedError: If a peer that has not left still lacks the corrected model.
@@ -241,13 +247,13 @@ class Outcome:
 
     @property
     def still_holding(self) -> frozenset[int]:
-        """Peers whose model was not corrected, now or on an earlier request."""
+        """Peers whose model was not corrected, in this or an earlier request."""
         earlier = {i for past in self.run.carried_out for i in past.pending}
         return frozenset(earlier | set(self.pending))
 
     @property
     def carried_out(self) -> CarriedOut:
-        """What the new state will say of this request."""
+        """The entry for this request in the new run's request history."""
         data, gone = self.run.data, self.request.mask(self.run.data)
         return CarriedOut(
             request_id=self.request.request_id,
@@ -259,32 +265,40 @@ class Outcome:
 
 
 class UnlearningProtocol(Protocol):
-    """Acts on the network: reads a run, returns every peer's new state.
+    """Interface of a protocol: read a run and return every peer's new state.
 
-    A protocol may also have the class attributes ``needs`` (parts of the record),
-    ``kinds`` (requests it serves), ``serves_faults`` (whether it is made for networks
-    with faults; it is refused there otherwise), ``claim`` (what its certificate can be
-    at best), ``noised_only`` (no message before a noised release of the request: the
-    transport sees to it, and no claim about all messages stands without), a method
-    ``check(run, request)`` that raises before anything changes,
-    ``predicted_shift(run, request)``, the shift that its release is calibrated to,
-    ``held(run, request)``, parts of ``needs`` that something else stands in for,
-    ``check_model(model, num_classes)`` and ``check_network(topology, request)``, which
-    raise before training where the model or the network lacks something,
-    ``check_training(config)``, the same for the trainer (``unlearning.serving``),
-    ``after_any_steps`` (its claim does not rest on how training's steps were taken),
-    ``why_not(kind)``, what to do about a kind that it does not serve, and ``label``,
-    what tables call it. With ``without_requester`` it says that a peer which leaves
-    takes no part; see ``unlearning.requests.departure``.
+    A protocol may define these optional attributes:
+
+    * ``needs``: the required parts of the training record.
+    * ``kinds``: the supported request kinds.
+    * ``serves_faults``: whether networks with faults are supported; by default they
+      are rejected.
+    * ``claim``: the strongest possible certificate status.
+    * ``noised_only``: the transport blocks all messages before the request's noised
+      release. Required for any guarantee that covers all messages.
+    * ``after_any_steps``: the guarantee does not depend on how training took its steps.
+    * ``without_requester``: a departing peer does not participate; see
+      ``unlearning.requests.departure``.
+    * ``label``: the name shown in tables.
+
+    It may also define these methods:
+
+    * ``check(run, request)``: raise before anything changes.
+    * ``check_model(model, num_classes)``, ``check_network(topology, request)`` and
+      ``check_training(config)``: raise before training if the model, the topology or
+      the trainer is unsupported; see ``unlearning.serving``.
+    * ``predicted_shift(run, request)``: the sensitivity its release is calibrated to.
+    * ``held(run, request)``: the parts of ``needs`` that other state substitutes for.
+    * ``why_not(kind)``: advice for an unsupported request kind.
     """
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
-        """Carry out a resolved request."""
+        """Execute a resolved request."""
         ...
 
 
 def label_of(protocol: UnlearningProtocol) -> str:
-    """Return what tables call a protocol: ``at-peer.<method>`` for a local method."""
+    """Return a protocol's name in tables; ``at-peer.<method>`` for a local method."""
     label: str | None = getattr(protocol, "label", None)
     return unlearners.name_of(protocol) if label is None else label
 
@@ -305,10 +319,10 @@ baselines: Registry[UnlearningProtocol] = Registry(
 
 
 class _Unlearners(JoinedRegistry[UnlearningProtocol]):
-    """Protocols and baselines; knows where methods for one model belong."""
+    """Registry of protocols and baselines, with hints for single-model methods."""
 
     def elsewhere(self, name: str) -> str:
-        """Say how a method for one model runs, if ``name`` is one or its label."""
+        """Return a usage hint if ``name`` is a single-model method or its label."""
         method, _, reentry = name.removeprefix("at-peer.").partition(".")
         if method not in methods:
             return ""
@@ -320,7 +334,7 @@ class _Unlearners(JoinedRegistry[UnlearningProtocol]):
         )
 
     def name_of(self, entry: object) -> str:
-        """Return the name under which a protocol is filed."""
+        """Return the registered name of a protocol."""
         kind = entry if isinstance(entry, type) else type(entry)
         if methods.find(kind) is not None:
             raise UnknownNameError(
@@ -333,4 +347,4 @@ class _Unlearners(JoinedRegistry[UnlearningProtocol]):
 unlearners: Registry[UnlearningProtocol] = _Unlearners(
     "protocols and baselines", protocols, baselines
 )
-"""Everything that can be asked to forget, by name."""
+"""All protocols and baselines, by name."""

@@ -1,4 +1,4 @@
-"""What forgetting took, in messages, gradients, bytes and seconds."""
+"""Cost of unlearning in messages, gradients, bytes and seconds."""
 
 from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, ClassVar
@@ -12,27 +12,32 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Cost:
-    """What an attempt took; all entries are >= 0.
+    """Computation and communication cost of an attempt; all entries are >= 0.
 
     Attributes:
         rounds: Gossip rounds of training.
         messages: Messages over edges.
         payload_bytes: Bytes of all messages, headers included.
-        max_edge_bytes: Most bytes over any directed edge.
+        max_edge_bytes: Maximum number of bytes over any directed edge.
         hops: Hops of a token.
         sample_gradients: Per-sample gradients, preprocessing included.
         hvps: Per-sample Hessian-vector products.
         solver_iterations: Iterations of linear solvers.
         wall_seconds: Elapsed time, without evaluation on test data.
-        simulated_seconds: From the request until the last peer is done, on the clock
-            of ``engine.messages.clock``: what the network would take, not this program.
+        simulated_seconds: Time from the request until the last peer finishes, on the
+            simulated clock of ``engine.messages.clock``.
         record_bytes: Bytes of the training record that was read.
-        steps_forget: Optimizer steps of a local method on forgotten rows.
-        steps_retain: Its steps on retained rows.
-        optimizer_floats: Most numbers that its optimizers held beside the parameters.
-        trainable_parameters: Most parameters that it could change.
+        steps_forget: Optimizer steps of a local method on the forget set.
+        steps_retain: Optimizer steps of a local method on the retain set.
+        optimizer_floats: Peak size of its optimizer state, in numbers.
+        trainable_parameters: Peak number of parameters that it could change.
         computing_peers: Peers that compute on their data; a peer that only relays,
             averages or receives a model does not count. None where it is unknown.
+
+    Example:
+        >>> from dfl_unlearn import Cost
+        >>> (Cost(sample_gradients=10) + Cost(hvps=3)).gradient_evaluations
+        16
     """
 
     rounds: int = 0
@@ -68,7 +73,7 @@ class Cost:
         return self.sample_gradients + 2 * self.hvps
 
     def __add__(self, other: "Cost") -> "Cost":
-        """Return both costs together: sums, and the larger of two peaks."""
+        """Combine two costs: totals are added, and peaks take the maximum."""
         values = {}
         for f in fields(self):
             a, b = getattr(self, f.name), getattr(other, f.name)
@@ -82,11 +87,9 @@ class Cost:
 def with_traffic(
     cost: Cost, log: "MessageLog", run: "TrainedRun", requester: int
 ) -> Cost:
-    """Return a cost with the messages, bytes, peers and simulated time of a log.
-
-    Gradients that the log gives to no peer are the requester's. After rounds of
-    training that cannot be assumed, and the number of peers is then unknown.
-    """
+    """Add a log's messages, bytes, computing peers and simulated time to a cost."""
+    # Gradients that the log assigns to no peer count as the requester's. That cannot
+    # be assumed after training rounds; the number of peers is then unknown.
     n, samples, rounding = run.topology.n, cost.gradient_evaluations, cost.rounds / 2
     each = log.computed(n)
     rest = unplaced_work(log, n, samples, rounding)

@@ -1,11 +1,11 @@
-"""What makes an attempt to forget the same one, as a digest of public facts.
+"""Identity of an unlearning attempt, as a digest of public information.
 
-Noise that two releases share is no noise: who has both takes their difference. So the
-key of an attempt's noise covers all that its releases follow from, but for the data
-themselves: network, settings, sizes, earlier requests, what is asked, and by which
-protocol with which fields. The same attempt repeated is the same release. In worlds
-that differ in the forgotten rows alone the noise is the same, so that they can be
-compared.
+Two releases that share their noise are not private: an observer of both can subtract
+them. The key of an attempt's noise therefore covers everything that its releases depend
+on, except the data itself: topology, configuration, dataset sizes, earlier requests,
+the request, and the protocol with its hyperparameters. Repeating an attempt reproduces
+its release. Datasets that differ only in the forget set get the same noise, so that
+their results can be compared.
 """
 
 import json
@@ -30,17 +30,17 @@ from dfl_unlearn.unlearning.protocol_json import form_of
 def identify_attempt(
     run: TrainedRun, request: ForgetRequest, protocol: UnlearningProtocol
 ) -> Attempt:
-    """Return what all releases of an attempt have in common.
+    """Return the identity shared by all releases of an attempt.
 
     Args:
-        run: The trained network, its ledger as it was before the attempt.
-        request: The resolved request, under its id.
+        run: The trained run, with its ledger as it was before the attempt.
+        request: The resolved request, with its id.
         protocol: The protocol.
 
     Returns:
-        The attempt. Its key begins with a digest of the request alone, by which two
-        requests of one name are told apart. Where peers hold something that earlier
-        requests' rows went into and that was never released, those are paid again.
+        The attempt. Its key starts with a digest of the request alone, which
+        distinguishes two requests with the same id. If peers hold unreleased state that
+        depends on earlier forget sets, their privacy budget is spent again.
     """
     asked: list[object] = [
         request.kind,
@@ -64,12 +64,12 @@ def identify_attempt(
 
 
 def settings(protocol: UnlearningProtocol) -> str:
-    """Return a protocol's name and fields as one text."""
+    """Return a protocol's name and hyperparameters as a JSON string."""
     return json.dumps(form_of(protocol), sort_keys=True, default=repr)
 
 
 def _origin(run: TrainedRun) -> list[Any]:
-    """Return what is public of how a state came about."""
+    """Return the public information on how the run's state was produced."""
     data, model, schedule = run.data, run.model, run.config.schedule
     return [
         config_to(replace(run.config, schedule=None)),
@@ -88,7 +88,7 @@ def _origin(run: TrainedRun) -> list[Any]:
 
 
 def _public_maps(run: TrainedRun) -> list[Any]:
-    """Return what rows go through before the parameters: features, a linearization."""
+    """Describe the fixed input transformations: features and linearization."""
     data, model, found = run.data, run.model, list[Any]()
     if options := (data.recipe or {}).get("features"):
         found.append({name: options[name] for name in options if name != "cache"})
@@ -100,11 +100,11 @@ def _public_maps(run: TrainedRun) -> list[Any]:
 
 
 def _rests_on_secrets(run: TrainedRun, protocol: UnlearningProtocol) -> bool:
-    """Tell whether an attempt can start from more than what was released."""
+    """Return whether an attempt may start from state that was never released."""
     policy = getattr(protocol, "state_policy", "secret_state")
     return (
         bool(run.personal)
-        or run.record is not None  # a commit may keep states from before it
+        or run.record is not None  # a commit may keep pre-request states
         or (UNNOISED in run.state.slots and policy == "secret_state")
     )
 

@@ -1,4 +1,4 @@
-"""What an empty list of requests is answered with: the run's own state, at no cost."""
+"""Outcome of an empty request list: the run's own state, at no cost."""
 
 from dataclasses import replace
 
@@ -15,16 +15,11 @@ def nothing_asked(
     name: str,
     reference: bool | TrainedRun,
 ) -> Outcome:
-    """Return the outcome of no request: exact, since training never differed.
-
-    Args:
-        run: The trained network.
-        protocol: What would have been used; it does nothing.
-        name: Its registered name.
-        reference: True is the run itself, which retraining on the same data repeats.
+    """Return the exact outcome of an empty request list, without cost or messages.
 
     Returns:
-        An outcome with the run's own state, no cost and no message.
+        The outcome. With ``reference=True`` its reference is the run itself, which
+        retraining on the same data would reproduce.
     """
     request = replace(ForgetRequest.nothing(), request_id=f"r{run.requests}")
     certificate = certify(
@@ -41,10 +36,10 @@ def nothing_asked(
         assumptions=(
             Assumption(
                 name="forgotten rows",
-                value="none asked for",
+                value="none requested",
                 source="proven",
-                note="the state is the run's own; earlier requests keep the claims "
-                "of their own certificates",
+                note="the state is unchanged; earlier requests keep the guarantees of "
+                "their own certificates",
             ),
         ),
         observers=(),

@@ -1,7 +1,7 @@
-"""From a linearized network that has forgotten to an ordinary one.
+"""Train the ordinary neural network from an unlearned linearized one.
 
-Whatever is computed from the released models and the retained rows alone is covered by
-the release's certificate (``docs/derivations.md`` D23).
+Anything computed from only the released models and the retain set is post-processing,
+and so covered by the release's certificate (``docs/derivations.md`` D23).
 """
 
 from dataclasses import replace
@@ -24,35 +24,45 @@ def train_ordinary(
     *,
     execution: ExecutionConfig | None = None,
 ) -> TrainedRun:
-    """Train the ordinary network on the retained rows, from what was released.
+    """Train the ordinary network on the retain set, starting from the release.
 
-    The start is the point of linearization plus the peers' mean change, times the mean
-    factor of the retained rows. ``outcome.certificate`` holds for the result too, at
-    the same epsilon. The retained rows are in that start: send later requests to
-    ``outcome.as_run()``, and call this again.
+    The initial parameters are the linearization point plus the peers' mean change,
+    scaled by the mean factor of the retained samples. ``outcome.certificate`` also
+    holds for the result, at the same epsilon. These parameters depend on the retain
+    set, so send later requests to ``outcome.as_run()`` and call this function again.
 
     Args:
-        outcome: Of a request to a run of a ``linearized`` model.
-        config: How to train, as for ``simulate``; chosen without the forgotten rows.
-            None is ``converging`` with a ``warmup`` of a third of the rounds. Give your
-            own one too: the start is steep, and full steps can kill every ReLU.
-        execution: What changes speed and display only.
+        outcome: Outcome of a request on a run with a ``linearized`` model.
+        config: Training configuration, as for ``simulate``; it must be chosen
+            independently of the forget set. None uses ``converging`` with a ``warmup``
+            of a third of the rounds. Use a warm-up in a custom configuration too:
+            initial gradients are large, and full steps can kill every ReLU.
+        execution: Options that affect only speed and display.
 
     Returns:
         A run of the ordinary network, with the outcome's ledger.
 
     Raises:
         UnsupportedModelError: If the model is not linearized.
-        RefusedError: If the claim does not cover all peers' models together.
+        RefusedError: If the guarantee does not cover all peers' models jointly.
         InvalidArgumentError: If ``config`` asks for private training.
+
+    Example:
+        >>> import dfl_unlearn as du
+        >>> data = du.PeerData.load("digits", peers=4)
+        >>> model = du.linearized(du.mlp((64,), 10))
+        >>> run = du.simulate("ring", data, model, rounds=2)
+        >>> outcome = du.unlearn(run, du.ForgetRequest.whole_peer(1), "retrain")
+        >>> du.train_ordinary(outcome, du.SimulationConfig(rounds=2)).state.round
+        2
     """
-    validate.of_type(Outcome, why="what unlearn returns", outcome=outcome)
+    validate.of_type(Outcome, why="pass the result of unlearn", outcome=outcome)
     validate.of_type((SimulationConfig, type(None)), config=config)
     model, claim = outcome.run.model, outcome.certificate
     if not isinstance(model, LinearizedModel):
         raise UnsupportedModelError(
             f"outcome: must be of a linearized network, got one of {model!r}; train "
-            "linearized(...), or go on with recovery_rounds of the protocol"
+            "linearized(...), or continue with the protocol's recovery_rounds"
         )
     if claim is not None and claim.scope in ("release", "view") and claim.epsilon != 0:
         raise RefusedError(
@@ -68,7 +78,8 @@ def train_ordinary(
     if config is not None and config.private is not None:
         raise InvalidArgumentError(
             f"config.trainer: must add no noise, got {type(config.trainer).__name__}; "
-            "its noise would not hide the rows that are in the start: use d-sgd"
+            "its noise would not protect the samples that the initial parameters "
+            "depend on: use d-sgd"
         )
     after = outcome.as_run()
     retained = after.data.store.inputs[torch.from_numpy(after.data.keep)]

@@ -1,4 +1,4 @@
-"""An outcome in a few words: what went, what is claimed, what it took and cost."""
+"""Short text summary of an outcome: forget set, certificate, test metric and cost."""
 
 from typing import TYPE_CHECKING
 
@@ -18,25 +18,18 @@ if TYPE_CHECKING:
     from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
 
 _QUICK = 2e9
-"""Peers times test rows times parameters that are measured for a text."""
+"""Limit on peers * test samples * parameters for evaluating a summary."""
 
 
 def shown_settings(protocol: "UnlearningProtocol") -> str:
-    """Return a protocol's settings that are not at their defaults, and its epsilon.
-
-    Args:
-        protocol: Its fields are the settings.
-
-    Returns:
-        Words ``key=value``, e.g. ``epsilon=0.5 recovery_rounds=3``.
-    """
+    """Format a protocol's epsilon and non-default hyperparameters as ``key=value``."""
     return settings_line(changed_settings(protocol, always=("epsilon",)))
 
 
 def claim_words(certificate: Certificate | None) -> str:
-    """Return a certificate's status and guarantee, or that nothing is claimed."""
+    """Format a certificate's status and privacy parameters."""
     if certificate is None:
-        return "no claim"
+        return "no certificate"
     words = certificate.status.replace("_", ", ")
     if certificate.epsilon is None or certificate.status == "exact":
         return words
@@ -47,14 +40,14 @@ def claim_words(certificate: Certificate | None) -> str:
 
 
 def outcome_facts(outcome: "Outcome") -> dict[str, str]:
-    """Return what came of a request, one line of clean text per part.
+    """Return an outcome's summary as one line of text per key.
 
     Args:
-        outcome: Its new models are tried on the test rows where that takes no time.
+        outcome: The outcome; its models are evaluated on the test set if that is cheap.
 
     Returns:
-        ``forgotten``, ``protocol``, ``certificate``, ``cost``; ``status``, the score,
-        ``preparation`` and ``notes`` where there are such.
+        ``forgotten``, ``protocol``, ``certificate`` and ``cost``, and if applicable
+        ``status``, the test metric, ``preparation`` and ``notes``.
     """
     run, request = outcome.run, outcome.request
     settings = shown_settings(outcome.protocol)
@@ -68,7 +61,7 @@ def outcome_facts(outcome: "Outcome") -> dict[str, str]:
         facts["status"] = outcome.status.replace("_", " ")
         if outcome.pending:
             waiting = [naming.called(run.topology.labels, i) for i in outcome.pending]
-            facts["status"] += f": not corrected are {', '.join(waiting[:5])}"
+            facts["status"] += f": uncorrected peers are {', '.join(waiting[:5])}"
             more = len(waiting) - 5
             facts["status"] += f" and {more} more" if more > 0 else ""
     if score := _score(outcome):
@@ -86,15 +79,15 @@ def outcome_facts(outcome: "Outcome") -> dict[str, str]:
 
 
 def _size(outcome: "Outcome") -> str:
-    """Return the number of rows where the words of the request do not say it."""
+    """Format the forget set's size, unless the request's description states it."""
     request = outcome.request
     if request.is_nothing or request.about_graph or request.kind == "samples":
         return ""
-    return f" ({request.size(outcome.run.data):,} rows)"
+    return f" ({request.size(outcome.run.data):,} samples)"
 
 
 def _score(outcome: "Outcome") -> str:
-    """Return the mean test score after, before and of the retrained network."""
+    """Format the mean test metric after, before and for the retrained reference."""
     run, members = outcome.run, outcome.topology.members
     work = float(outcome.state.params.numel()) * len(run.data.test)
     told = []

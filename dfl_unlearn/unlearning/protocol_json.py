@@ -1,4 +1,4 @@
-"""Protocols as JSON values, and back; methods inside them stand under ``use``."""
+"""JSON serialization of protocols; nested methods are named under the key ``use``."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -14,17 +14,17 @@ REGISTRIES: dict[Any, Registry[Any]] = {
     UnlearningProtocol: unlearners,
     UnlearningMethod[TensorBatch]: methods,
 }
-"""What stands under ``use``, by the type that a field is annotated with."""
+"""The registry that resolves ``use``, by a field's type annotation."""
 
 
 def form_of(protocol: UnlearningProtocol) -> dict[str, Any]:
-    """Return a protocol's name and fields as JSON values; ``protocol_of`` reads it."""
+    """Return a protocol's name and fields as JSON values; see ``protocol_of``."""
     tables = to_tables(stored_fields(protocol), (methods,))
     return {"use": unlearners.name_of(protocol), **tables}
 
 
 def protocol_of(form: Mapping[str, Any]) -> UnlearningProtocol:
-    """Return the protocol that ``form_of`` wrote."""
+    """Return the protocol that ``form_of`` serialized."""
     kind: Any = UnlearningProtocol
     protocol: UnlearningProtocol = read_strict(
         kind, as_stored(form), "", registries=REGISTRIES, path="protocol"
@@ -33,10 +33,12 @@ def protocol_of(form: Mapping[str, Any]) -> UnlearningProtocol:
 
 
 def as_stored(form: Any, *, earlier_defaults: bool = False) -> Any:
-    """Return a protocol's table with the values that its omitted fields stand for.
+    """Fill in the values that a stored protocol's omitted fields stand for.
 
-    - form: Anything that is not the table of a registered protocol is returned as is.
-    - earlier_defaults: Whether a table that a user wrote means the earlier values too.
+    With ``earlier_defaults``, a user-written table also gets the earlier defaults.
+
+    Returns:
+        The completed table, or ``form`` itself if it is not a registered protocol's.
     """
     name = form.get("use") if isinstance(form, Mapping) else None
     if not isinstance(name, str) or name not in unlearners:

@@ -1,9 +1,10 @@
-"""Limits on requests and outcomes: advice by default, refusals when they are passed.
+"""Limits on requests and outcomes: advisory by default, enforced on demand.
 
-Requests can be attacks: floods that use up a budget, rows chosen to hurt the model or
-to uncover a backdoor. Screening names such requests; it proves nothing about them, and
-no certificate depends on it (``docs/decisions/0006-screening-is-advice.md``). It is off
-unless it is asked for, as a service that takes requests from strangers should.
+Requests can be attacks: floods that exhaust a privacy budget, or samples chosen to
+damage the model or to uncover a backdoor. Screening flags such requests. It proves
+nothing about them, and no certificate depends on it
+(``docs/decisions/0006-screening-is-advice.md``). It is off by default; a service that
+accepts untrusted requests should enable it.
 """
 
 from dataclasses import dataclass, replace
@@ -25,16 +26,16 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Screening:
-    """What a request may ask for and an outcome may cost; None lifts a limit.
+    """Limits on a request's size and an outcome's accuracy loss; None lifts one.
 
     Attributes:
-        max_share: Largest share of an owner's rows within a window, in (0, 1].
-        window: Rounds that count together; requests between which no training took
-            place always do.
-        max_delta: Largest shift that a release may be calibrated to, in parameter
-            units.
-        max_utility_drop: Largest fall of the mean test accuracy, a fraction; an outcome
-            beyond it is held for review. Not for regression, nor without test rows.
+        max_share: Maximum fraction of an owner's samples within a window, in (0, 1].
+        window: Number of rounds over which requests are added up; requests without
+            training in between always are.
+        max_delta: Maximum sensitivity of a release, in parameter units.
+        max_utility_drop: Maximum drop in mean test accuracy, as a fraction; a larger
+            one holds the outcome for review. Ignored for regression or without test
+            data.
     """
 
     max_share: float | None = 0.1
@@ -43,7 +44,7 @@ class Screening:
     max_utility_drop: float | None = 0.05
 
     def __post_init__(self) -> None:
-        """Check the limits."""
+        """Validate the limits."""
         if self.max_share is not None:
             validate.number(max_share=self.max_share, above=0, at_most=1)
         validate.integer(window=self.window, at_least=1)
@@ -55,15 +56,7 @@ class Screening:
             )
 
     def excess(self, run: TrainedRun, request: ForgetRequest) -> str:
-        """Return by how much a request passes ``max_share``; "" if it does not.
-
-        Args:
-            run: The network, with the requests it already carries.
-            request: The resolved request.
-
-        Returns:
-            Of the owner that asks for the largest share, in words.
-        """
+        """Describe the owner most above ``max_share``; "" if there is none."""
         if self.max_share is None:
             return ""
         gone = request.mask(run.data)
@@ -80,33 +73,33 @@ class Screening:
             if (now + before) / held > worst:
                 worst = (now + before) / held
                 words = (
-                    f"{worst:.0%} of peer {owner}'s rows within {self.window} rounds "
-                    f"({now} now and {before} before, of {held}), above max_share "
-                    f"{self.max_share:.0%}"
+                    f"{worst:.0%} of peer {owner}'s samples within {self.window} "
+                    f"rounds ({now} now and {before} before, of {held}), above "
+                    f"max_share {self.max_share:.0%}"
                 )
         return words
 
     def check(
         self, run: TrainedRun, request: ForgetRequest, protocol: "UnlearningProtocol"
     ) -> None:
-        """Refuse a request that passes a limit, before anything is computed.
+        """Reject a request that exceeds a limit, before anything is computed.
 
         Args:
-            run: The network, with the requests it already carries.
+            run: The run, including its earlier requests.
             request: The resolved request.
-            protocol: What would carry it out.
+            protocol: The protocol that would execute it.
 
         Raises:
             RequestRateError: If an owner asks for too much at once.
-            ResidualExceedsCapError: If a release would be calibrated to a larger shift.
-            UnsupportedRequestError: If ``max_delta`` is given and the protocol cannot
-                tell its shift beforehand.
+            ResidualExceedsCapError: If a release's sensitivity exceeds ``max_delta``.
+            UnsupportedRequestError: If ``max_delta`` is set and the protocol cannot
+                predict its sensitivity.
         """
         excess = self.excess(run, request)
         if excess:
             raise RequestRateError(
                 f"request {request.request_id}: asks for {excess}; nothing was sent: "
-                "ask for fewer rows, wait, or raise max_share"
+                "ask for fewer samples, wait, or raise max_share"
             )
         if self.max_delta is None:
             return
@@ -120,21 +113,12 @@ class Screening:
         if not shift <= self.max_delta:
             raise ResidualExceedsCapError(
                 f"request {request.request_id}: its release would be calibrated to a "
-                f"shift of {shift:.3g}, above max_delta {self.max_delta:g}; nothing "
-                "was sent: retrain, or raise max_delta"
+                f"sensitivity of {shift:.3g}, above max_delta {self.max_delta:g}; "
+                "nothing was sent: retrain, or raise max_delta"
             )
 
     def reviewed(self, outcome: "Outcome") -> "Outcome":
-        """Return an outcome, held for review where accuracy fell too far.
-
-        The noise is drawn and charged by then.
-
-        Args:
-            outcome: What the protocol gave back.
-
-        Returns:
-            It, with ``status`` and a note.
-        """
+        """Hold an outcome for review if accuracy fell too far; its budget is spent."""
         run = outcome.run
         if self.max_utility_drop is None or run.data.num_classes == 0:
             return outcome
@@ -149,20 +133,19 @@ class Screening:
         note = (
             f"held for review: mean test accuracy fell from {before:.4f} to "
             f"{after:.4f}, by more than max_utility_drop {self.max_utility_drop:g}; "
-            "what it cost is charged"
+            "its privacy budget is already spent"
         )
         return replace(outcome, status="held_for_review", notes=(*outcome.notes, note))
 
 
 def advised(outcome: "Outcome") -> "Outcome":
-    """Return an outcome with a note where the default screening would have refused.
+    """Add a note if the default screening would have rejected an unscreened request.
 
-    Args:
-        outcome: Of a request that was not screened.
+    Only the fraction of samples is checked, which is free. A request for an entire peer
+    gets no note, since it always asks for all samples.
 
     Returns:
-        It; only the share of rows is looked at, which costs nothing. A request for a
-        whole peer gets no note, since it asks for all rows by its nature.
+        The outcome, with the note if one applies.
     """
     excess = Screening().excess(outcome.run, outcome.request)
     if not excess or outcome.request.kind == "peer":

@@ -1,4 +1,4 @@
-"""Which protocols serve which training; refusals and listings read the same answer."""
+"""Compatibility of protocols with training configurations, for errors and listings."""
 
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.errors import SensitivityUnprovenError, UnsupportedRequestError
@@ -13,19 +13,16 @@ _ONE_MODEL = frozenset(
 
 
 def refusals(config: SimulationConfig) -> dict[str, str]:
-    """Return why each registered protocol, with its defaults, refuses a training.
-
-    Args:
-        config: How the network is trained.
+    """Return why each registered protocol, with its defaults, rejects a training.
 
     Returns:
-        Name -> reason; "" where it serves the training. It may still refuse a model, a
-        network or a kind of request.
+        Name -> reason; "" if the protocol supports the training. It may still reject
+        a model, a topology or a request kind.
     """
     found = {}
     for name in unlearners:
         if required_names(unlearners.get(name)):
-            continue  # it has no defaults to judge by
+            continue  # it has no defaults to check
         protocol = unlearners.build(name)
         found[name] = _lacks_noise(config, protocol, name)
         try:
@@ -38,16 +35,7 @@ def refusals(config: SimulationConfig) -> dict[str, str]:
 def check_training(
     config: SimulationConfig, protocol: UnlearningProtocol, name: str
 ) -> None:
-    """Refuse a protocol that does not serve a training, and name those that do.
-
-    Args:
-        config: How the network is trained.
-        protocol: The protocol.
-        name: What messages call it.
-
-    Raises:
-        UnsupportedRequestError: If it does not.
-    """
+    """Reject a protocol that does not support a training, naming those that do."""
     try:
         _check(config, protocol, name)
     except UnsupportedRequestError as error:
@@ -57,7 +45,7 @@ def check_training(
 def check_private(
     config: SimulationConfig, protocol: UnlearningProtocol, name: str
 ) -> None:
-    """Refuse a claim that rests on the noise of a training which had none."""
+    """Reject a protocol that relies on training noise if training had none."""
     if why := _lacks_noise(config, protocol, name):
         raise SensitivityUnprovenError(f"{why}{_others(config)}")
 
@@ -69,20 +57,24 @@ def _lacks_noise(
         return ""
     return (
         f"run: must be trained by dp-gossip, got {type(config.trainer).__name__}; "
-        f"{name} rests on the noise of training: train with trainer=DpGossip()"
+        f"{name} relies on the training noise: train with trainer=DpGossip()"
     )
 
 
 def _others(config: SimulationConfig) -> str:
     names = ", ".join(name for name, why in refusals(config).items() if not why)
-    return f"; with their defaults these serve this training: {names}" if names else ""
+    return (
+        f"; with their defaults these protocols support this training: {names}"
+        if names
+        else ""
+    )
 
 
 def _check(config: SimulationConfig, protocol: UnlearningProtocol, name: str) -> None:
     if config.local_layers and unlearners.name_of(protocol) in _ONE_MODEL:
         raise UnsupportedRequestError(
-            "request: a network with local_layers must be served by training, got "
-            f"{name}, which averages whole models; use retrain or fine-tune"
+            "request: a run with local_layers must be unlearned by training, got "
+            f"{name}, which averages entire models; use retrain or fine-tune"
         )
     if config.faults.unreliable:
         check_served(protocol, name)

@@ -55,7 +55,7 @@ def test_too_few_steps_are_refused_without_a_measured_number():
 def test_a_network_with_a_hidden_layer_is_refused():
     run, request = case("usual", "server")
     run = simulate("server", run.data, "mlp", replace(run.config, rounds=1))
-    with pytest.raises(UnsupportedModelError, match="not convex"):
+    with pytest.raises(UnsupportedModelError, match="non-convex"):
         unlearn(run, request, "certified-removal")
 
 
@@ -67,7 +67,7 @@ def test_langevin_takes_the_fewest_rounds_that_prove_epsilon(network):
     short = unlearn(run, request, DpGossipBaseline(rounds=fewer)).certificate
     assert outcome.certificate.epsilon <= 0.3 < short.epsilon
     assert outcome.certificate.status == "certified"
-    with pytest.raises(GroupPrivacyError, match=f"got {fewer}, which prove 0.3"):
+    with pytest.raises(GroupPrivacyError, match=f"got {fewer}, which reach 0.3"):
         unlearn(run, request, Langevin(epsilon=0.3, most_rounds=fewer))
 
 

@@ -73,7 +73,7 @@ def test_the_certificate_is_the_cost_of_the_group(run):
     assert certificate.epsilon == curve.to_epsilon(1e-5).epsilon
     assert certificate.group_size == 2
     assert (certificate.sensitivity, certificate.noise_std) == (1.0, 2.0)
-    assert "all messages of training are covered" in str(certificate)
+    assert "all training messages are covered" in str(certificate)
     assert {a.source for a in certificate.assumptions} == {"clipped", "proven"}
 
 
@@ -136,8 +136,8 @@ def test_rounds_that_followed_are_counted_too(run):
     ("broken", "match"),
     [
         (lambda run: plain(), "trained by dp-gossip, got DSgd"),
-        (lambda run: unlearn(run, samples(5), "fine-tune").as_run(), "as training"),
-        (lambda run: brought_in(run), "as training left it"),
+        (lambda run: unlearn(run, samples(5), "fine-tune").as_run(), "since training"),
+        (lambda run: brought_in(run), "unchanged since training"),
         (lambda run: run.replaced(ledger=PrivacyLedger()), "20 private rounds.*got 0"),
         (lambda run: run.replaced(ledger=charged(run)), "nothing else.*in 2 entries"),
         (lambda run: run.replaced(ledger=train(rounds=5).ledger), "got 5 of them"),
@@ -177,7 +177,7 @@ def test_whole_peers_are_refused(run):
     ):
         unlearn(run, ForgetRequest.whole_peer(1), "dp-gossip")
     everything = replace(samples(*range(7)), normalization="fixed")
-    with pytest.raises(UnsupportedRequestError, match="all rows of peer 1"):
+    with pytest.raises(UnsupportedRequestError, match="all samples of peer 1"):
         unlearn(run, everything, "dp-gossip")
 
 

@@ -75,9 +75,9 @@ def test_the_exact_loss_of_linear_dynamics_is_within_the_claim(sizes):
         ({"trainer": DpGossip(rate=1.0, form="cta")}, "form='cta'"),
         ({"trainer": DpGossip(rate=1.0)}, "clip_norm of at least 5.66"),
         ({"local": LocalSteps(learning_rate=0.25)}, "at most 0.243"),
-        ({"local": LocalSteps(lr_schedule="cosine")}, "changing rate"),
+        ({"local": LocalSteps(lr_schedule="cosine")}, "changing learning rate"),
         ({"model": mlp((4,), 3)}, "not convex"),
-        ({"norm_bound": None}, "without a public bound"),
+        ({"norm_bound": None}, "without a public norm bound"),
     ],
 )
 def test_training_that_may_not_contract_is_refused(changes, words):

@@ -183,7 +183,7 @@ def test_a_protocol_that_lacks_its_record_names_it(registered):
     enough = replace(CONFIG, record=RecordPlan.for_protocols(Needy))
     served = simulate("ring", DATA, "logistic", enough)
     assert unlearn(served, REQUEST, Needy()).state.round == 6
-    with pytest.raises(MissingRecordError, match="stayed behind with"):
+    with pytest.raises(MissingRecordError, match="was dropped by"):
         unlearn(unlearn(served, REQUEST, "retrain").as_run(), REQUEST_2, Needy())
 
 

@@ -40,6 +40,6 @@ def test_rows_are_averaged_as_the_model_says():
 def test_a_proof_about_the_mixing_matrix_is_refused():
     certificate = unlearn(trained(None), REQUEST, "newton-fisher").certificate
     assert certificate.status.startswith("certified")
-    with pytest.raises(SensitivityUnprovenError, match="averaged in a way of its own"):
+    with pytest.raises(SensitivityUnprovenError, match="with custom averaging"):
         unlearn(trained(plain), REQUEST, "newton-fisher")
     assert unlearn(trained(plain), REQUEST, "retrain").certificate.status == "exact"

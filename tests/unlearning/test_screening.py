@@ -56,8 +56,8 @@ def test_by_default_a_large_request_is_carried_out_with_a_note(run):
     outcome = unlearn(run, LARGE, "newton-fisher")
     assert outcome.status == "complete"
     assert outcome.notes == (
-        "screening advises against requests like this one: 15% of peer 1's rows within "
-        "100 rounds (3 now and 0 before, of 20), above max_share 10%",
+        "screening advises against requests like this one: 15% of peer 1's samples "
+        "within 100 rounds (3 now and 0 before, of 20), above max_share 10%",
     )
     assert unlearn(run, SMALL, "newton-fisher").notes == ()
 
@@ -194,7 +194,7 @@ def test_a_list_ends_with_a_held_outcome(run):
     limits = Screening(max_share=None)
     outcome = unlearn(run, requests, loud(), screening=limits)
     assert outcome.request.request_id == "r0"
-    assert outcome.notes[0] == "2 later requests of the list were not carried out"
+    assert outcome.notes[0] == "2 later requests in the list were not executed"
 
 
 def test_a_regression_has_no_guard():

@@ -1,1 +1,1 @@
-"""A method for one model at the owners, and what the network makes of its result."""
+"""The ``at-peer`` protocol: run a single-model method at the data's owners."""

@@ -1,25 +1,25 @@
-"""Runs a method for one model at the peers whose data goes; then gossip goes on.
+"""Run a single-model method at the owners of the forget set, then resume gossip.
 
-What a peer's method may look at is its own rows, its own past states and its own
-model; see ``unlearning.one_model.tasks``. What gossip does to a local correction is
-another matter; see ``unlearning.requests.dilution``. What the network does with the
-correction is the field ``reentry``:
+A method may access only its peer's samples, past states and model; see
+``unlearning.one_model.tasks``. For the effect of gossip on a local correction, see
+``unlearning.requests.dilution``. ``reentry`` selects how the correction reaches the
+other peers:
 
 ==================  ================================================================
 ``requester``       only the owners' models change
-``scaled``          the owners' change is taken N times, so that the mean moves by it
+``scaled``          the owners' change is scaled by N, so that the mean moves by it
 ``delta``           the change is broadcast; peer j adds a_j times it
-``all``             every other peer runs a counterpart on its own retained rows
+``all``             every other peer runs a counterpart on its local retain set
 ``notify``          the request is flooded; every peer in reach runs the method too
-``pinned``          the change stays with its owner, beside the model, never mixed
-``maintain``        the owner repeats some steps after a round while it remembers
-``rewind_network``  all peers go back and train again without the data (``r2d``)
+``pinned``          the owner stores the change separately and never mixes it
+``maintain``        the owner repeats steps while its forget accuracy is high
+``rewind_network``  all peers rewind and retrain without the forget set (``r2d``)
 ==================  ================================================================
 
-In a network a method's own claim is ``heuristic`` whatever it is: its proof is about
-one model and its own data, the trajectory was gossip, and mixing hands the forgotten
-rows' influence back. ``rewind_network`` has a proof of its own
-(``unlearning.at_peer.network_rewind``).
+With more than one peer, a method's own certificate always becomes ``heuristic``: its
+proof assumes one model trained on local data, whereas the trajectory came from gossip,
+and mixing reintroduces the influence of the forget set. ``rewind_network`` has its own
+proof (``unlearning.at_peer.network_claim``).
 """
 
 from dataclasses import dataclass
@@ -47,99 +47,96 @@ __all__ = ["GOSSIP", "AtPeer", "without_noise"]
 @protocols.register("at-peer")
 @dataclass(frozen=True, kw_only=True)
 class AtPeer(AtPeerFields):
-    """Let a method for one model run at the owners of the data; gossip follows.
+    """Run a single-model method at the owners of the forget set, then gossip.
 
     Attributes:
-        method: What runs there, or its registered name.
-        reentry: Who does what with its result; see the module. ``delta`` sends a
-            function of the forgotten rows without noise. A change that is ``pinned``
-            is lost when another protocol follows.
-        gossip_rounds: Rounds afterwards.
-        gossip_after: ``mix``: they only average; ``train``: they train on what is kept.
-        budget: Limits of the method, at every peer.
-        counterpart: What other peers run with ``all``; None is the method itself,
-            without noise, where it needs retained rows and the past only, else
-            fine-tune.
+        method: The method, or its registered name.
+        reentry: How the result reaches the other peers; see the module docstring.
+            ``delta`` sends a function of the forget set without noise. A ``pinned``
+            change is lost if another protocol follows.
+        gossip_rounds: Number of gossip rounds afterwards.
+        gossip_after: ``mix`` only averages in those rounds; ``train`` trains on the
+            retain set.
+        budget: Compute limits of the method at each peer.
+        counterpart: Method that the other peers run with ``all``. None selects
+            ``method`` without noise if it needs only the retain set and the training
+            history, and fine-tuning otherwise.
         influence_weights: a_j of ``delta``; see
             ``unlearning.certificates.influence_weights``.
         dissemination: How ``delta`` sends the change.
-        reach: Hops that ``notify`` tells of the request; None is everybody.
-        share_forget: Whether ``notify`` sends the forgotten rows along, which discloses
-            them; methods that use them run at neighbours only with it.
+        reach: Number of hops over which ``notify`` forwards the request; None reaches
+            all peers.
+        share_forget: Whether ``notify`` also sends the forgotten samples, which
+            discloses them. Required for neighbours to run a method that uses them.
         maintain_steps: Optimizer steps that ``maintain`` repeats after a round.
-        maintain_threshold: Share of its forgotten rows above which an owner that still
-            classifies so many right goes on with ``maintain``.
-        rewind_rounds: K of ``rewind_network``; None is what the method says, or all.
-        influence_threshold: Share of the owners' influence above which a peer goes back
-            with ``rewind_network``; at 0 all do, and only then there is a claim.
+        maintain_threshold: Forget accuracy above which an owner repeats steps with
+            ``maintain``.
+        rewind_rounds: K of ``rewind_network``; None uses the method's value, or all
+            rounds.
+        influence_threshold: Fraction of the owners' influence above which a peer
+            rewinds with ``rewind_network``. At 0 all peers rewind; only then is there a
+            certificate.
+
+    Example:
+        >>> from dfl_unlearn import AtPeer, ForgetRequest, PeerData, simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> request = ForgetRequest.samples(1, [0])
+        >>> outcome = unlearn(run, request, AtPeer(method="fine-tune"))
+        >>> outcome.label
+        'at-peer.fine-tune'
     """
 
     def __post_init__(self) -> None:
-        """Check the fields, and what ``reentry`` needs of them."""
+        """Validate the hyperparameters, including those specific to ``reentry``."""
         super().__post_init__()
         choose_variant(self).check_fields()
 
     @property
     def neighbours_method(self) -> UnlearningMethod[TensorBatch]:
-        """What peers other than the owners run, where they run anything."""
+        """The method run by peers other than the owners, if they run one."""
         return choose_variant(self).neighbours_method
 
     @property
     def kinds(self) -> frozenset[ForgetKind]:
-        """What the method serves; whole peers only where it needs no retained rows."""
+        """Supported request kinds; ``peer`` only if no retain set is needed."""
         return choose_variant(self).kinds
 
     @property
     def needs(self) -> frozenset[RecordPart]:
-        """What the method, and what neighbours run, need of the record."""
+        """Parts of the training record that the owners and neighbours need."""
         return choose_variant(self).needs
 
     def held(self, run: TrainedRun, request: ForgetRequest) -> frozenset[RecordPart]:
-        """Return what owners kept in a record's place when an earlier request went.
+        """Return the record parts that the owners saved during an earlier request.
 
         Args:
-            run: The trained network.
+            run: The trained run.
             request: The resolved request.
 
         Returns:
-            All that is needed, where every owner has what the method keeps for later
-            requests and nobody else goes back; else nothing.
+            All of ``needs`` if every owner holds the method's saved state and no other
+            peer rewinds; otherwise the empty set.
         """
         return choose_variant(self).held(run, request)
 
     @property
     def claim(self) -> Literal["exact", "certified"] | None:
-        """What the certificate can be at best, in a network of any size."""
+        """The strongest possible certificate status, for any number of peers."""
         return choose_variant(self).claim
 
     def check_model(self, model: FlatModel, num_classes: int) -> None:
-        """Refuse a model that lacks what the method uses, before training.
-
-        Args:
-            model: The model.
-            num_classes: 0 for a regression.
-
-        Raises:
-            UnsupportedRequestError: If ``maintain`` has no classes to score.
-        """
+        """Reject, before training, a model that the method or variant cannot use."""
         choose_variant(self).check_model(model, num_classes)
 
     def check_training(self, config: SimulationConfig) -> None:
-        """Refuse a training that cannot be taken up where ``reentry`` needs that."""
+        """Reject training that cannot be resumed, if ``reentry`` requires it."""
         choose_variant(self).check_training(config)
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse what is not there at a peer that takes part.
-
-        Args:
-            run: The trained network.
-            request: The resolved request.
-
-        Raises:
-            DflUnlearnError: Naming it.
-        """
+        """Raise if a participating peer lacks something that its method needs."""
         choose_variant(self).check(run, request)
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
-        """Return the state after the method and the rounds that follow."""
+        """Return the state after the method and the subsequent gossip rounds."""
         return choose_variant(self).unlearn(run, request, rng)

@@ -1,4 +1,4 @@
-"""What is left of a method's claim when it runs in a network."""
+"""Certificate of a single-model method that is run within a network of peers."""
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -19,9 +19,9 @@ def claim_in_network(
     violates: Sequence[tuple[str, str]],
     told: tuple[str, ...],
 ) -> Certificate | None:
-    """Return the method's own claim at one peer alone, ``heuristic`` in a network.
+    """Return the method's certificate for one peer, or ``heuristic`` for several.
 
-    There is no claim unless every owner has one.
+    Return None unless every owner has a certificate.
     """
     claims = [claim for claim in certificates if claim is not None]
     if len(claims) < len(certificates):
@@ -33,14 +33,14 @@ def claim_in_network(
     broken += violates
     if not broken:
         return replace(claim, method="at-peer")
-    # Of several owners the weakest claim; all are nominal.
+    # With several owners, report the weakest guarantee; all values are nominal.
     violated = [
         Assumption(
             name=name,
             value=value,
             source="proven",
             state="violated",
-            note="the method's proof is about one model and its own data",
+            note="the method's proof assumes a single model trained on local data",
         )
         for name, value in broken
     ]
@@ -69,7 +69,7 @@ def _first(known: float | None, nominal: float | None) -> float | None:
 
 
 def _most(values: Iterable[float | None]) -> float | None:
-    """Return the largest of some numbers; None where one is not known."""
+    """Return the maximum, or None if any value is None."""
     found = list(values)
     known = [value for value in found if value is not None]
     return max(known) if len(known) == len(found) else None

@@ -1,4 +1,4 @@
-"""The fields of ``at-peer``, and what they may be whatever the variant."""
+"""Hyperparameters of ``at-peer`` and the validation common to all variants."""
 
 from dataclasses import dataclass, field
 from typing import Literal, get_args
@@ -35,7 +35,7 @@ Reentry = Literal[
 
 @dataclass(frozen=True, kw_only=True)
 class AtPeerFields(UnlearningProtocol):
-    """The settings that all variants read; ``AtPeer`` explains each of them."""
+    """Hyperparameters shared by all variants; documented in ``AtPeer``."""
 
     method: UnlearningMethod[TensorBatch] | str = field(default_factory=FineTune)
     reentry: Reentry = "requester"
@@ -53,20 +53,20 @@ class AtPeerFields(UnlearningProtocol):
     influence_threshold: float = 0.0
 
     def __post_init__(self) -> None:
-        """Check the fields, and that none is set that ``reentry`` does not read.
+        """Validate the hyperparameters and reject those that ``reentry`` ignores.
 
         Raises:
-            InvalidHyperparameterError: If fields contradict each other.
-            UnsupportedRequestError: If a method is not for rows.
+            InvalidHyperparameterError: If hyperparameters contradict each other.
+            UnsupportedRequestError: If a method is meant for graphs.
         """
         wrong = InvalidHyperparameterError
         for name in ("method", "counterpart"):
             object.__setattr__(self, name, named(getattr(self, name), name))
             if not takes_rows(getattr(self, name)):
                 raise UnsupportedRequestError(
-                    f"{name}: must be a method for rows, got "
-                    f"{methods.name_of(getattr(self, name))}, which is for graphs; use "
-                    "dfl_unlearn.graph.forget"
+                    f"{name}: must be a method for samples, got "
+                    f"{methods.name_of(getattr(self, name))}, which is for graphs; "
+                    "use dfl_unlearn.graph.forget"
                 )
         methods.name_of(self.method)
         validate.one_of(get_args(Reentry), reentry=self.reentry)
@@ -75,7 +75,7 @@ class AtPeerFields(UnlearningProtocol):
             at_least=1 if self.reentry in ("scaled", "maintain") else 0,
             at_most=MAX_ROUNDS,
             error=wrong,
-            why=f"rounds of gossip belong to reentry={self.reentry!r}"
+            why=f"reentry={self.reentry!r} requires gossip rounds"
             if self.reentry in ("scaled", "maintain")
             else "",
         )
@@ -97,7 +97,7 @@ class AtPeerFields(UnlearningProtocol):
         self._check_reentry()
 
     def _check_reentry(self) -> None:
-        """Refuse fields that another value of ``reentry`` reads."""
+        """Reject hyperparameters that belong to another ``reentry``."""
         belongs = {
             "counterpart": "all",
             "reach": "notify",
@@ -115,16 +115,16 @@ class AtPeerFields(UnlearningProtocol):
 
     @property
     def owners_method(self) -> UnlearningMethod[TensorBatch]:
-        """What the owners run: ``method``, whose name was looked up."""
+        """The method run by the owners: ``method``, resolved to an object."""
         assert not isinstance(self.method, str)
         return self.method
 
     @property
     def label(self) -> str:
-        """What tables call it."""
+        """The name shown in tables."""
         name = f"at-peer.{methods.name_of(self.method)}"
         return name if self.reentry == "requester" else f"{name}.{self.reentry}"
 
     def why_not(self, kind: ForgetKind) -> str:
-        """Return why it does not serve a kind of request, and what to do."""
+        """Explain why a request kind is unsupported and suggest an alternative."""
         return why_not(self.method, kind)

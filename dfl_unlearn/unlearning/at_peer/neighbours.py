@@ -1,4 +1,4 @@
-"""Variants in which other peers run a method too, each on its own rows."""
+"""Variants of ``at-peer`` in which the other peers also run a method locally."""
 
 import json
 from dataclasses import fields, replace
@@ -33,7 +33,7 @@ _FORGOTTEN: frozenset[str] = frozenset({"forget_inputs", "forget_labels"})
 
 
 class AllPeers(Requester):
-    """``reentry="all"``: every other peer runs a counterpart on its retained rows."""
+    """``reentry="all"``: every other peer runs a counterpart on its retain set."""
 
     @property
     def neighbours_method(self) -> UnlearningMethod[TensorBatch]:
@@ -47,29 +47,29 @@ class AllPeers(Requester):
         return without_noise(protocol.owners_method)
 
     def held(self, run: TrainedRun, request: ForgetRequest) -> frozenset[RecordPart]:
-        """Return nothing: other peers kept nothing from earlier requests."""
+        """Return the empty set: other peers save nothing from earlier requests."""
         return frozenset()
 
     def check_fields(self) -> None:
-        """Refuse a counterpart that needs the forgotten rows."""
+        """Reject a counterpart that needs the forget set."""
         protocol = self.protocol
         if protocol.counterpart is not None:
             name = methods.name_of(protocol.counterpart)
             seen = sorted(_FORGOTTEN & uses_of(protocol.counterpart))
             if seen:
                 raise InvalidHyperparameterError(
-                    f"counterpart: must use retained rows only, got {name}, which "
-                    f"uses {', '.join(seen)}; neighbours have none of the forgotten "
-                    "rows: use fine-tune"
+                    f"counterpart: must use only the retain set, got {name}, which "
+                    f"uses {', '.join(seen)}; neighbours do not have the forget set: "
+                    "use fine-tune"
                 )
 
     def check_model(self, model: FlatModel, num_classes: int) -> None:
-        """Also refuse a model that lacks what the other peers' method uses."""
+        """Also reject a model that the other peers' method cannot use."""
         super().check_model(model, num_classes)
         check_model(self.neighbours_method, model, num_classes)
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Also refuse a method whose needs are not met at another peer."""
+        """Also check the method's requirements at the other peers."""
         super().check(run, request)
         method = self.neighbours_method
         for task in self._tasks(run, request).values():
@@ -89,7 +89,7 @@ class AllPeers(Requester):
         start.take(results, transport)
 
     def _reached(self, run: TrainedRun, request: ForgetRequest) -> list[int]:
-        """Return the peers other than owners that take part, ascending."""
+        """Return the participating non-owner peers in ascending order."""
         hops = np.min([run.topology.hops(owner) for owner in request.peers], axis=0)
         far = self.protocol.reach
         inside = hops > 0 if far is None else (hops > 0) & (hops <= far)
@@ -98,10 +98,10 @@ class AllPeers(Requester):
     def _tasks(
         self, run: TrainedRun, request: ForgetRequest
     ) -> dict[int, LocalTask[TensorBatch]]:
-        """Return the work of every such peer that has rows to work with.
+        """Return the task of every participating peer that has the needed samples.
 
-        Each sees its own rows, past and model; with ``share_forget`` also the forgotten
-        rows, as the owners send them. They are counted after the peer's own rows.
+        A task holds the peer's samples, history and model. With ``share_forget`` it
+        also holds the forgotten samples, indexed after the peer's own.
         """
         protocol = self.protocol
         shared: TensorBatch | None = None
@@ -136,15 +136,15 @@ class Notify(AllPeers):
         return without_noise(self.protocol.owners_method)
 
     def check_fields(self) -> None:
-        """Refuse a method that needs the forgotten rows, unless they are sent."""
+        """Reject a method that needs the forget set, unless it is shared."""
         method = self.protocol.method
         seen = sorted(_FORGOTTEN & uses_of(method))
         if seen and not self.protocol.share_forget:
             raise InvalidHyperparameterError(
-                f"share_forget: must be True for {methods.name_of(method)} "
-                f"with reentry='notify', got False; it uses {', '.join(seen)} and "
-                "neighbours have none of the forgotten rows: use reentry='all', or "
-                "send them, which discloses them"
+                f"share_forget: must be True for {methods.name_of(method)} with "
+                f"reentry='notify', got False; it uses {', '.join(seen)} and "
+                "neighbours do not have the forget set: use reentry='all', or send "
+                "the samples, which discloses them"
             )
 
     def reenter(
@@ -155,11 +155,11 @@ class Notify(AllPeers):
         rng: RngTree,
         transport: Transport,
     ) -> None:
-        """Flood the request, with ``share_forget`` the rows too; then all work."""
+        """Flood the request (with ``share_forget``, the samples) and run the method."""
         protocol = self.protocol
         size = len(json.dumps(request_to(request)).encode())
         told = brief(self._reached(run, request)) if run.topology.n > 1 else "nobody"
-        notes = [f"the request (whose rows, and which) was told to {told}"]
+        notes = [f"the request (owner and sample indices) was sent to {told}"]
         for owner in request.peers:
             rows = run.data.rows(owner)
             index = torch.from_numpy(
@@ -172,8 +172,8 @@ class Notify(AllPeers):
             transport.notify(owner, "notice", payload, protocol.reach)
         if protocol.share_forget:
             notes.append(
-                f"disclosure: the {request.size(run.data)} forgotten rows themselves "
-                f"were sent to {told}, who must be trusted to delete them"
+                f"disclosure: the {request.size(run.data)} forgotten samples "
+                f"themselves were sent to {told}, who must be trusted to delete them"
             )
         start.notes = tuple(notes)
         super().reenter(start, run, request, rng, transport)
@@ -182,6 +182,6 @@ class Notify(AllPeers):
 def without_noise(
     method: UnlearningMethod[TensorBatch],
 ) -> UnlearningMethod[TensorBatch]:
-    """Return a method with its noise off: other peers' rows are all retained."""
+    """Return the method with noise disabled, for peers that forget nothing."""
     names = {"epsilon", "noise_std"} & {f.name for f in fields(method)}  # type: ignore[arg-type]
     return replace(method, **dict.fromkeys(names))  # type: ignore[type-var]

@@ -1,25 +1,25 @@
-r"""What a network that was rewound may claim: r2d's bound for all models together.
+r"""Certificate of a rewound network: the r2d bound applied to all models jointly.
 
 One round of D-SGD, :math:`X^+ = W(X - \eta G(X))` (atc) or :math:`X^+ = WX - \eta G(X)`
-(cta) with doubly stochastic W, stretches the distance of two stacks of all peers'
-models by at most :math:`1 + \eta L`, since :math:`\|W\| \le 1`; forgetting :math:`m_u`
-of the :math:`n_u` rows of peer u moves it by at most :math:`2\eta m_u G/n_u` (Frobenius
-norm), several owners by the root of the sum of squares. So the bound for one model
-(``accounting.bounds.trajectory``) holds for the stack with n_u in the place of n, and
-noise of that scale on every peer's model makes the **joint** release of all of them
-certified (``docs/derivations.md`` D19). With s local steps a round counts as s steps:
-for cta the local change of a round is :math:`((1+\eta L)^s - 1)`-Lipschitz.
+(cta) with doubly stochastic W, expands the distance between two stacks of all peers'
+models by at most :math:`1 + \eta L`, since :math:`\|W\| \le 1`. Forgetting :math:`m_u`
+of the :math:`n_u` samples of peer u moves the stack by at most :math:`2\eta m_u G/n_u`
+(Frobenius norm); several owners combine as the root of the sum of squares. The
+single-model bound (``accounting.bounds.trajectory``) therefore holds for the stack with
+n_u in place of n, and noise of that scale on every peer's model certifies their
+**joint** release (``docs/derivations.md`` D19). A round with s local steps counts as s
+steps: for cta its local update is :math:`((1+\eta L)^s - 1)`-Lipschitz.
 
-A convex loss gives c = 1 for atc with :math:`\eta \le 2/L`, as steps on it do not
-stretch and W neither. For cta it does so only with one local step and
-:math:`\eta L \le 1 + \lambda_{min}(W)`, where :math:`W - \eta H` has no eigenvalue
-below -1; strong convexity is used for atc alone.
+A convex loss gives c = 1 for atc with :math:`\eta \le 2/L`, since both the gradient
+step and W are non-expansive. For cta this requires one local step and :math:`\eta L \le
+1 + \lambda_{min}(W)`, so that :math:`W - \eta H` has no eigenvalue below -1. Strong
+convexity is used only for atc.
 
-Rounding moves the stack too, in every step of every peer and in every mixing; the noise
-covers it as for one model (``r2d_rounding``).
+Floating-point rounding also moves the stack, in every local step and every mixing; the
+noise covers it as for a single model (``r2d_rounding``).
 
-Nothing is claimed about messages: those before the request, and the replayed rounds',
-carry no noise. With K = T the result is retraining itself, ``exact`` and noiseless.
+Messages are not covered: neither those before the request nor those of the replayed
+rounds are noised. With K = T the result is retraining, ``exact`` and noiseless.
 """
 
 import math
@@ -80,7 +80,7 @@ def network_sensitivity(
     regime: Regime = "nonconvex",
     strong_convexity: float = 0.0,
 ) -> float:
-    """Return how far a rewound network ends from a retrained one at most."""
+    """Bound the distance between the rewound and the retrained models."""
     if regime != "nonconvex" and form == "cta":
         least = smallest_eigenvalue(topology)
         fits = local_steps == 1 and learning_rate * smoothness <= 1 + least
@@ -91,7 +91,8 @@ def network_sensitivity(
                 f"1 + lambda_min(W) = {1 + least:.6g}, got {regime!r}; train with "
                 "form='atc', or with one step and a smaller rate for 'convex'"
             )
-    # 2 eta (m/n) G as m = 1 of n = 2 with twice the scaled G: the bound is linear.
+    # The bound is linear, so 2 eta (m/n) G equals m = 1 of n = 2 with twice the scaled
+    # G.
     push = math.nextafter(2 * gradient_bound * math.hypot(*forgotten), math.inf)
     return trajectory_sensitivity(
         rewind_steps=rewind_rounds * local_steps,
@@ -109,8 +110,8 @@ def network_sensitivity(
 def smallest_eigenvalue(topology: Topology) -> float:
     """Return a lower bound on the eigenvalues of a symmetric W.
 
-    - returns: The smallest one less a rounding share up to 2000 peers, Gershgorin's
-      bound ``min_i 2 W_ii - 1`` above.
+    Up to 2000 peers this is the smallest eigenvalue minus a rounding margin; beyond
+    that, Gershgorin's bound ``min_i 2 W_ii - 1``.
     """
     weights = topology.weights
     if abs(weights - weights.T).max() > _SLACK:
@@ -125,11 +126,11 @@ def smallest_eigenvalue(topology: Topology) -> float:
 
 @dataclass(frozen=True, kw_only=True)
 class NetworkBound:
-    """How far the rewound network is from a retrained one, and why.
+    """Bound on the distance between the rewound and the retrained models.
 
     Attributes:
-        sensitivity: On the stack of all models, rounding included.
-        rounding: What rounding does to the stack.
+        sensitivity: Bound for the stack of all models, including rounding.
+        rounding: Effect of floating-point rounding on the stack.
         assumptions: Every constant and condition.
     """
 
@@ -141,7 +142,7 @@ class NetworkBound:
 def network_bound(
     method: R2d, run: TrainedRun, request: ForgetRequest, rewind: int
 ) -> NetworkBound:
-    """Return the bound, from fields, run and request alone; nothing is trained."""
+    """Compute the bound from hyperparameters, run and request, without training."""
     constants = _constants(method, run, request)
     smooth, slope = constants.smoothness, constants.gradient_bound
     assert smooth is not None
@@ -181,8 +182,8 @@ def network_bound(
         known = ", ".join(f"{name} {value:.3g}" for name, value in found.items())
         raise SensitivityUnprovenError(
             f"regime: must give a finite bound, got {method.regime!r} with "
-            f"{known or 'none for this model'}; rewind more, all {run.config.rounds} "
-            "rounds in the end, or use epsilon=None"
+            f"{known or 'none for this model'}; rewind further, up to all "
+            f"{run.config.rounds} rounds, or use epsilon=None"
         )
     regime = min(found, key=lambda name: found[name])
     rounding = _rounding(run, request, constants, regime)
@@ -202,7 +203,7 @@ def network_bound(
 def _rounding(
     run: TrainedRun, request: ForgetRequest, constants: Constants, regime: Regime
 ) -> Rounding:
-    """Return what rounding may do to the stack of a rewound and a retrained network."""
+    """Bound the rounding error of the rewound and the retrained stack."""
     config, local = run.config, run.config.local
     smooth, slope = constants.smoothness, constants.gradient_bound
     assert smooth is not None
@@ -235,14 +236,14 @@ def _rounding(
 
 
 def _shares(run: TrainedRun, request: ForgetRequest) -> NDArray[np.float64]:
-    """Return the share of its rows that each peer lacks, all requests together."""
+    """Return the fraction of each peer's samples removed by all requests so far."""
     kept = run.data.without(request).retained
     shares: NDArray[np.float64] = 1 - kept / np.maximum(run.data.sizes, 1)
     return shares
 
 
 def _constants(method: R2d, run: TrainedRun, request: ForgetRequest) -> Constants:
-    """Return L of all peers, G of those who lack rows, and mu of convex losses."""
+    """Return L over all peers, G over those that lost samples, and mu if convex."""
     gone = request.mask(run.data)
     known = [known_constants(run, peer, gone) for peer in range(run.topology.n)]
     lacking = np.flatnonzero(_shares(run, request) > 0)
@@ -260,11 +261,11 @@ def _constants(method: R2d, run: TrainedRun, request: ForgetRequest) -> Constant
             found[field] = each[0 if field == "strong_convexity" else -1]
         elif field != "strong_convexity":
             raise SensitivityUnprovenError(
-                f"{field}: must be known for a claim about the network, got none for "
-                f"this model; give {field} to r2d, train with clip_norm or on a linear "
+                f"{field}: must be known to certify the network, got none for this "
+                f"model; pass {field} to r2d, train with clip_norm or on a linear "
                 "model, or use epsilon=None"
             )
-    # Of a linear model whose rows are clipped nothing convex may be left.
+    # Clipping per-sample gradients can make even a linear model non-convex.
     unproven = any("strong_convexity" not in each for each in known)
     return Constants(
         **found,
@@ -285,7 +286,7 @@ def _conditions(run: TrainedRun, request: ForgetRequest, form: str) -> list[Assu
         (
             "batches",
             local.batch_size is None or local.batch_size >= run.data.sizes.max(),
-            f"{'all' if local.batch_size is None else local.batch_size} rows",
+            f"{'all' if local.batch_size is None else local.batch_size} samples",
         ),
         ("learning rate", local.rates == "constant", local.rates),
         ("momentum", local.momentum == 0, f"{local.momentum:g}"),
@@ -301,14 +302,14 @@ def _conditions(run: TrainedRun, request: ForgetRequest, form: str) -> list[Assu
             value=value,
             source="proven",
             state="held" if fits else "violated",
-            note="the bound is about full-batch D-SGD with steps of one size",
+            note="the bound assumes full-batch D-SGD with a constant learning rate",
         )
         for name, fits, value in checks
     ]
 
 
 def exact_certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
-    """Return the certificate of a network that never had the data."""
+    """Return the certificate of models that were never trained on the forget set."""
     return certify_exact(
         run,
         request,
@@ -316,10 +317,10 @@ def exact_certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
         assumptions=(
             Assumption(
                 name="training data",
-                value="retained rows only",
+                value="retain set only",
                 source="proven",
-                note="all peers started again from the initial parameters; the "
-                "forgotten rows have weight 0 in every step",
+                note="all peers restarted from the initial parameters; the forgotten "
+                "samples have weight 0 in every step",
             ),
             *run.conditions(request),
         ),
@@ -334,7 +335,7 @@ def released(
     state: PeerState,
     rewind: int,
 ) -> tuple[PeerState, Certificate]:
-    """Charge, add noise to every peer's model and certify the joint release."""
+    """Spend budget, add noise to every peer's model and certify the joint release."""
     bound = network_bound(method, run, request, rewind)
     assumptions = [*bound.assumptions]
     noise_std = method.noise_std
@@ -377,15 +378,15 @@ def released(
         observers=("public",),
         exposure=(
             *exposure_of(run, request),
-            f"models that neighbours exchange in the {rewind} replayed rounds carry no "
-            "noise: scope joint covers final models",
-            "the state that training was taken up from, which the forgotten rows went "
-            "into, stays with every peer as secret state: every later release that "
-            "starts there is charged to these rows again (see the ledger)",
+            f"the models that neighbours exchange in the {rewind} replayed rounds are "
+            "not noised: scope joint covers only the final models",
+            "the checkpoint that training resumed from depends on the forget set and "
+            "remains at every peer as secret state: every later release that starts "
+            "from it spends these samples' privacy budget again (see the ledger)",
         ),
         notes=(
-            "compares with a network that was trained without the data, plus the same "
-            "noise; the number of forgotten rows is taken as public",
+            "the reference is a network trained without the forget set, plus the "
+            "same noise; the number of forgotten samples is treated as public",
         ),
         adaptive=request.adaptive,
     )

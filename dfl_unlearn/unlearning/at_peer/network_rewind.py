@@ -1,9 +1,10 @@
-"""All peers go back some rounds and train again without the data.
+"""Rewind all peers by some rounds and retrain without the forget set.
 
-Back at the start of training that is retraining, ``exact``; from a later recorded round
-it is r2d for a network, and ``unlearning.at_peer.network_claim`` says what noise on
-all final models is worth. Batches and rates are those that training drew; momentum and
-trackers begin afresh, as they hold what was learned from the forgotten rows.
+Rewinding to the start of training is retraining, and ``exact``. Rewinding to a later
+checkpoint is r2d for a network; ``unlearning.at_peer.network_claim`` derives the
+guarantee of noise on all final models. Batches and learning rates are those of the
+original training. Momentum and gradient trackers are reset, because they depend on the
+forget set.
 """
 
 from collections.abc import Mapping
@@ -49,48 +50,47 @@ from dfl_unlearn.unlearning.requests.training_messages import (
 from dfl_unlearn.unlearning.rewind.r2d import R2d
 
 START, ROUND = "network-start", "network-round"
-"""Names of personal tensors: the state that later requests begin at, ``(P,)``, and its
-round, ``(1,)`` int64."""
+"""Personal tensors: the checkpoint for later requests, ``(P,)``, and its round."""
 
-_NOTICE = 16  # bytes: the request's number and the round to go back to
+_NOTICE = 16  # bytes: the request's number and the round to rewind to
 
 
 class RewindNetwork(Requester):
-    """``reentry="rewind_network"``: the method only says how far, and what noise."""
+    """``reentry="rewind_network"``: the method only sets the depth and the noise."""
 
     @property
     def kinds(self) -> frozenset[ForgetKind]:
-        """Every request for rows."""
+        """All request kinds that remove samples."""
         return frozenset(get_args(RowKind))
 
     @property
     def needs(self) -> frozenset[RecordPart]:
-        """Nothing: without a record the network goes back to its start."""
+        """Empty: without a record, the peers rewind to the initial parameters."""
         return frozenset()
 
     @property
     def claim(self) -> Literal["exact"]:
-        """Going back to the start is retraining."""
+        """``exact``, since rewinding to the start is retraining."""
         return "exact"
 
     def check_fields(self) -> None:
-        """Refuse settings that contradict each other."""
+        """Reject contradictory hyperparameters."""
         _check_fields(self.protocol)
 
     def check_model(self, model: FlatModel, num_classes: int) -> None:
-        """Take any model: it is trained as before."""
+        """Accept any model, since it is trained as before."""
 
     def check_training(self, config: SimulationConfig) -> None:
-        """Refuse a training that cannot be taken up at an earlier round."""
+        """Reject training that cannot be resumed from an earlier round."""
         check_goes_on(config, "reentry='rewind_network'")
         if why := gaps(config).get("steps"):
             raise UnsupportedRequestError(
                 f"reentry: must not be 'rewind_network' for a run trained with {why}; "
-                "its claims are about plain gradient steps"
+                "its guarantees assume plain gradient steps"
             )
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse a training that cannot be replayed without the data."""
+        """Reject training that cannot be replayed without the forget set."""
         _check_run(self.protocol, run, request)
 
     def unlearn(
@@ -99,10 +99,10 @@ class RewindNetwork(Requester):
         request: ForgetRequest,
         rng: RngTree,
     ) -> Outcome:
-        """Go back and train again without the data.
+        """Rewind and retrain without the forget set.
 
-        The outcome is exact where all peers went back to the start. It has noise and a
-        claim where r2d has them, and otherwise no claim.
+        The outcome is exact if all peers rewind to the start. Otherwise it has noise
+        and a certificate only if r2d asks for them.
         """
         protocol = self.protocol
         rounds = run.config.rounds
@@ -121,19 +121,19 @@ class RewindNetwork(Requester):
             )
         if stays.any():
             notes = [
-                f"{int((~stays).sum())} of {run.topology.n} peers went back to round "
-                f"{start} of {rounds}; the others kept their models, which neighbours "
-                "averaged with in the replayed rounds"
+                f"{int((~stays).sum())} of {run.topology.n} peers rewound to round "
+                f"{start} of {rounds}; the others kept their models, which their "
+                "neighbours averaged with in the replayed rounds"
             ]
         else:
-            notes = [f"all peers went back to round {start} of {rounds}"]
+            notes = [f"all peers rewound to round {start} of {rounds}"]
         if rounds - start > (wanted := _wanted(protocol, run)):
             notes.append(
-                f"{wanted} rounds were asked for; the nearest recorded state before "
-                "that was used"
+                f"{wanted} rounds were requested; the nearest earlier checkpoint was "
+                "used"
             )
         if state.slots and start:
-            notes.append("momentum and trackers began afresh at the recorded state")
+            notes.append("momentum and trackers were reset at the checkpoint")
         return Outcome(
             run=run,
             request=request,
@@ -179,8 +179,8 @@ def _check_fields(protocol: AtPeerFields) -> None:
     if protocol.influence_threshold and _noised(protocol) is not None:
         raise InvalidHyperparameterError(
             "influence_threshold: must be 0 with an epsilon or noise_std, got "
-            f"{protocol.influence_threshold}; no bound is known where some peers do "
-            "not go back: use epsilon=None"
+            f"{protocol.influence_threshold}; no bound is known if some peers do not "
+            "rewind: use epsilon=None"
         )
 
 
@@ -188,13 +188,14 @@ def _check_run(protocol: AtPeerFields, run: TrainedRun, request: ForgetRequest) 
     if request.normalization != "local_mean":
         raise UnsupportedRequestError(
             "normalization: must be 'local_mean' for reentry='rewind_network', got "
-            f"{request.normalization!r}; the bound is about the mean over what is left"
+            f"{request.normalization!r}; the bound assumes the mean over the retain "
+            "set"
         )
     if run.config.private is not None:
         raise UnsupportedRequestError(
             "reentry: must not be 'rewind_network' for a run that was trained "
-            "privately, got it; the same noise twice hides nothing from whoever sees "
-            "both: use retrain with coupled=False"
+            "privately, got it; reusing the noise gives no privacy against an "
+            "observer of both runs: use retrain with coupled=False"
         )
     start, _ = _start(protocol, run)
     asked = _noised(protocol)
@@ -203,21 +204,21 @@ def _check_run(protocol: AtPeerFields, run: TrainedRun, request: ForgetRequest) 
 
 
 def _for_later(params: Tensor, start: int) -> Personal:
-    """Return what every peer keeps, so that later requests begin at the same state."""
-    if start == 0:  # drawn again from its key
+    """Return the personal state that lets later requests use the same checkpoint."""
+    if start == 0:  # the initial parameters are regenerated from the seed
         return {}
     place = torch.tensor([start])
     return {peer: {START: row, ROUND: place} for peer, row in enumerate(params)}
 
 
 def _wanted(protocol: AtPeerFields, run: TrainedRun) -> int:
-    """Return K, the rounds to go back."""
+    """Return K, the number of rounds to rewind."""
     rounds = run.config.rounds
     if protocol.rewind_rounds is not None:
         if protocol.rewind_rounds > rounds:
             raise InvalidHyperparameterError(
                 f"rewind_rounds: must be at most the {rounds} rounds of training, got "
-                f"{protocol.rewind_rounds}; leave it out to go back to the start"
+                f"{protocol.rewind_rounds}; omit it to rewind to the start"
             )
         return protocol.rewind_rounds
     if not isinstance(protocol.method, R2d):
@@ -227,9 +228,10 @@ def _wanted(protocol: AtPeerFields, run: TrainedRun) -> int:
 
 
 def _start(protocol: AtPeerFields, run: TrainedRun) -> tuple[int, Tensor]:
-    """Return the newest recorded round that is early enough, and its models.
+    """Return the latest checkpoint that is early enough, as round and models.
 
-    - raises MissingRecordError: If training kept none; the start is drawn again.
+    Raises:
+        MissingRecordError: If a checkpoint is needed and training recorded none.
     """
     last = run.config.rounds - _wanted(protocol, run)
     known = {} if run.record is None else dict(run.record.checkpoints)
@@ -242,7 +244,7 @@ def _start(protocol: AtPeerFields, run: TrainedRun) -> tuple[int, Tensor]:
             "record: must hold checkpoints for reentry='rewind_network' with fewer "
             f"than all {run.config.rounds} rounds, got nothing; "
             + (
-                "the record stayed behind with an earlier request: "
+                "the record was dropped by an earlier request: "
                 if run.requests
                 else "train here with record=RecordPlan(), or "
             )
@@ -261,7 +263,7 @@ def _each(run: TrainedRun) -> list[Mapping[str, Tensor]]:
 def _stays(
     protocol: AtPeerFields, run: TrainedRun, request: ForgetRequest
 ) -> NDArray[np.bool_]:
-    """Return the peers that the owners' data hardly reached, shape ``(N,)``."""
+    """Return a mask of peers that the owners' data barely influenced, ``(N,)``."""
     if protocol.influence_threshold == 0:
         return np.zeros(run.topology.n, dtype=np.bool_)
     shares = [best_influence(run, owner).shares()[-1] for owner in request.peers]
@@ -278,9 +280,10 @@ def _replayed(
     stays: NDArray[np.bool_],
     transport: Transport,
 ) -> tuple[PeerState, int]:
-    """Train again from a recorded round; some peers' models stay what they were.
+    """Retrain from a checkpoint while the peers in ``stays`` keep their models.
 
-    - returns: The state, and the per-sample gradients of those that trained.
+    Returns:
+        The state, and the number of per-sample gradients of the peers that trained.
     """
     data, rounds = run.data.without(request), run.config.rounds - start
     begun = PeerState(params=params, round=start)
@@ -301,6 +304,6 @@ def _replayed(
 
 
 def _noised(protocol: AtPeerFields) -> R2d | None:
-    """Return the method where it asks for noise."""
+    """Return the method if it adds noise, else None."""
     method = protocol.method
     return method if isinstance(method, R2d) and method.claims else None

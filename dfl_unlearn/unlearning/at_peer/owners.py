@@ -1,4 +1,4 @@
-"""Variants in which only the owners compute: scale, send, pin or repeat the change."""
+"""Variants of ``at-peer`` in which only the owners compute."""
 
 from dataclasses import replace
 
@@ -25,7 +25,7 @@ from dfl_unlearn.unlearning.requests.dilution import right_share
 
 
 class Scaled(Requester):
-    """``reentry="scaled"``: the change is taken N times, so the mean moves by it."""
+    """``reentry="scaled"``: the change is scaled by N, so the mean moves by it."""
 
     def reenter(
         self,
@@ -35,9 +35,9 @@ class Scaled(Requester):
         rng: RngTree,
         transport: Transport,
     ) -> None:
-        """Multiply every owner's change."""
+        """Scale every owner's change."""
         if run.topology.n == 1:
-            return  # what went would be in the rounding of the difference
+            return  # rounding of the difference would leak the forgotten data
         used = used_params(run.state.params, run.personal)
         for peer in request.peers:
             change = start.params[peer] - used[peer]
@@ -48,7 +48,7 @@ class Delta(Requester):
     """``reentry="delta"``: the change is broadcast, and peer j adds a_j times it."""
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Also refuse influence weights that this run cannot give."""
+        """Also reject influence weights that are unavailable for this run."""
         super().check(run, request)
         check_weights(self.protocol.influence_weights, run, request.requester)
 
@@ -80,7 +80,7 @@ class Delta(Requester):
         )
         how = protocol.dissemination
         start.notes = (
-            "the change, which depends on the forgotten rows, was sent to every peer "
+            "the change, which depends on the forget set, was sent to every peer "
             "without noise",
         )
         for owner, change in changes.items():
@@ -98,7 +98,7 @@ class Delta(Requester):
 class Pinned(Requester):
     """``reentry="pinned"``: the change stays with its owner and is never mixed."""
 
-    violates = (("shared model", "as before: the change is kept beside it"),)
+    violates = (("shared model", "unchanged: the change is stored separately"),)
 
     def reenter(
         self,
@@ -116,19 +116,19 @@ class Pinned(Requester):
             params[peer] = run.state.params[peer]
         start.notes = (
             f"the change stays with {brief(request.peers)}: it is added to the shared "
-            "model where that peer uses it and is never sent, so all others are as "
-            "before",
+            "model only for local use and is never sent, so all other peers are "
+            "unchanged",
         )
 
 
 class Maintain(Requester):
-    """``reentry="maintain"``: an owner repeats steps while it remembers."""
+    """``reentry="maintain"``: owners repeat steps while forget accuracy is high."""
 
     violates = (("steps are taken once", "they were repeated"),)
     corrects_once = False
 
     def check_fields(self) -> None:
-        """Refuse to repeat no steps."""
+        """Require at least one repeated step."""
         if not self.protocol.maintain_steps:
             raise InvalidHyperparameterError(
                 "maintain_steps: must be at least 1 with reentry='maintain', got 0; "
@@ -136,12 +136,12 @@ class Maintain(Requester):
             )
 
     def check_model(self, model: FlatModel, num_classes: int) -> None:
-        """Also refuse a regression, which has no classes to score."""
+        """Also reject regression, which has no accuracy."""
         super().check_model(model, num_classes)
         if not num_classes:
             raise UnsupportedRequestError(
                 "reentry: must not be 'maintain' for a regression, got 'maintain', "
-                "which scores classes; use 'requester'"
+                "which measures accuracy; use 'requester'"
             )
 
     def after_round(
@@ -152,7 +152,7 @@ class Maintain(Requester):
         rng: RngTree,
         number: int,
     ) -> tuple[PeerState, Cost]:
-        """Return the state after owners that still remember took some steps."""
+        """Take further steps at owners whose forget accuracy exceeds the threshold."""
         protocol = self.protocol
         params, cost = state.params.clone(), Cost()
         steps = protocol.maintain_steps
@@ -179,6 +179,6 @@ class Maintain(Requester):
         return PeerState(params=params, slots=state.slots, round=state.round), cost
 
     def round_notes(self, cost: Cost) -> tuple[str, ...]:
-        """Count the repeated steps."""
+        """Report the number of repeated steps."""
         repeated = cost.steps_forget + cost.steps_retain
         return (f"{repeated} steps were repeated in the rounds that followed",)

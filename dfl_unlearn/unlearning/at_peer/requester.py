@@ -1,6 +1,6 @@
-"""The plain variant, which the others build on: only the owners' models change.
+"""Base variant of ``at-peer``: only the owners' models change.
 
-All that one peer learns of another passes ``Transport``.
+All communication between peers goes through ``Transport``.
 """
 
 from collections.abc import Mapping
@@ -47,13 +47,13 @@ from dfl_unlearn.unlearning.requests.dissemination import check_goes_on
 
 @dataclass(kw_only=True, eq=False)
 class Corrected:
-    """Where the network stands before gossip goes on; variants change it in place.
+    """State of all peers before gossip resumes; variants modify it in place.
 
     Attributes:
         params: Shared models, shape ``(N, P)``.
-        personal: What each peer keeps to itself.
-        cost: What all peers' methods took.
-        notes: What was told to whom.
+        personal: Each peer's private, unshared state.
+        cost: Total cost of all peers' methods.
+        notes: Notes on what was disclosed to whom.
     """
 
     params: Tensor
@@ -62,10 +62,12 @@ class Corrected:
     notes: tuple[str, ...] = ()
 
     def take(self, results: Mapping[int, LocalOutcome], transport: Transport) -> None:
-        """Let peers take what their methods gave, and tell the clock of their work."""
+        """Apply the peers' local results and log their work on the clock."""
         for peer, result in results.items():
             self.params[peer] = result.params
-            self.personal.pop(peer, None)  # what the method keeps replaces the old
+            self.personal.pop(
+                peer, None
+            )  # the method's saved state replaces the previous one
             if result.personal:
                 self.personal[peer] = result.personal
             self.cost += result.cost
@@ -79,31 +81,31 @@ class Requester:
     """``reentry="requester"``: the method runs at the owners, and gossip follows.
 
     Attributes:
-        protocol: The settings.
-        violates: Names and values of what the variant breaks of a method's proof.
-        corrects_once: Whether nothing but gossip follows the correction.
+        protocol: The hyperparameters.
+        violates: Names and values of the method's assumptions that the variant breaks.
+        corrects_once: Whether only gossip follows the correction.
     """
 
     violates: tuple[tuple[str, str], ...] = ()
     corrects_once = True
 
     def __init__(self, protocol: AtPeerFields) -> None:
-        """Take the settings."""
+        """Store the hyperparameters."""
         self.protocol = protocol
 
     @property
     def neighbours_method(self) -> UnlearningMethod[TensorBatch]:
-        """What peers other than the owners run, where they run anything."""
+        """The method run by peers other than the owners, if they run one."""
         return self.protocol.owners_method
 
     @property
     def kinds(self) -> frozenset[ForgetKind]:
-        """The requests that are served."""
+        """The supported request kinds."""
         return kinds_of(self.protocol.method)
 
     @property
     def needs(self) -> frozenset[RecordPart]:
-        """What the methods need of the record."""
+        """Parts of the training record that the methods need."""
         parts: frozenset[RecordPart] = frozenset()
         for method in (self.protocol.method, self.neighbours_method):
             parts |= getattr(method, "needs", frozenset())
@@ -111,29 +113,29 @@ class Requester:
 
     @property
     def claim(self) -> Literal["exact", "certified"] | None:
-        """What the certificate can be at best."""
+        """The strongest possible certificate status."""
         return getattr(self.protocol.method, "claim", None)
 
     def held(self, run: TrainedRun, request: ForgetRequest) -> frozenset[RecordPart]:
-        """Return all of ``needs`` if every owner kept it from an earlier request."""
+        """Return all of ``needs`` if every owner saved it in an earlier request."""
         keeps: frozenset[str] = getattr(self.protocol.method, "keeps", frozenset())
         has = [keeps <= set(run.personal.get(peer, {})) for peer in request.peers]
         return self.needs if keeps and all(has) else frozenset()
 
     def check_fields(self) -> None:
-        """Refuse settings that this variant cannot work with."""
+        """Reject hyperparameters that this variant does not support."""
 
     def check_model(self, model: FlatModel, num_classes: int) -> None:
-        """Refuse a model that lacks what the method uses."""
+        """Reject a model that the method cannot use."""
         check_model(self.protocol.method, model, num_classes)
 
     def check_training(self, config: SimulationConfig) -> None:
-        """Refuse rounds of a training that cannot go on."""
+        """Reject further training rounds if the trainer cannot resume."""
         if self.protocol.gossip_rounds and self.protocol.gossip_after == "train":
             check_goes_on(config, "gossip_after='train'")
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse what is not there at an owner."""
+        """Raise if an owner lacks something that the method needs."""
         if self.protocol.gossip_rounds and self.protocol.gossip_after == "mix":
             check_mixes(run)
         protocol = self.protocol
@@ -150,7 +152,7 @@ class Requester:
         rng: RngTree,
         transport: Transport,
     ) -> None:
-        """Bring the owners' results into the network, before the first round."""
+        """Propagate the owners' results before the first gossip round."""
 
     def after_round(
         self,
@@ -160,11 +162,11 @@ class Requester:
         rng: RngTree,
         number: int,
     ) -> tuple[PeerState, Cost]:
-        """Return the state after what follows a round of gossip, and its cost."""
+        """Run the variant's per-round step; return the new state and its cost."""
         return state, Cost()
 
     def round_notes(self, cost: Cost) -> tuple[str, ...]:
-        """Say what ``after_round`` did in all rounds together."""
+        """Summarize what ``after_round`` did over all rounds."""
         return ()
 
     def unlearn(
@@ -173,7 +175,7 @@ class Requester:
         request: ForgetRequest,
         rng: RngTree,
     ) -> Outcome:
-        """Run the method and the rounds that follow."""
+        """Run the method and the subsequent gossip rounds."""
         protocol, transport = self.protocol, run.transport()
         results = {}
         for peer in request.peers:
@@ -225,12 +227,12 @@ class Requester:
 def run_at(
     method: UnlearningMethod[TensorBatch], task: LocalTask[TensorBatch], rng: RngTree
 ) -> LocalOutcome:
-    """Run a method on what it says it uses."""
+    """Run a method with access only to the task parts that it declares."""
     outcome = method.unlearn(only(task, uses_of(method)), rng)
     if outcome.params.shape != task.params.shape:
         raise UnsupportedRequestError(
             f"method: must keep the model's {task.params.numel()} parameters in a "
             f"network, got {outcome.params.numel()} from {methods.name_of(method)}; "
-            "peers could not mix any more: use it on a single model"
+            "peers could not average their models: use it on a single model"
         )
     return outcome

@@ -1,4 +1,4 @@
-"""The variant of ``at-peer`` for every value of ``reentry``."""
+"""Lookup of the ``at-peer`` variant for each value of ``reentry``."""
 
 from collections.abc import Mapping
 
@@ -21,5 +21,5 @@ _VARIANTS: Mapping[Reentry, type[Requester]] = {
 
 
 def choose_variant(protocol: AtPeerFields) -> Requester:
-    """Return the variant that the fields ask for."""
+    """Return the variant selected by the hyperparameters."""
     return _VARIANTS[protocol.reentry](protocol)

@@ -1,4 +1,4 @@
-"""Losses on the forgotten rows, and what is left of a correction, round by round."""
+"""Per-round trace of the forget loss and of the remaining size of a correction."""
 
 from collections.abc import Mapping
 
@@ -15,7 +15,7 @@ from dfl_unlearn.unlearning.requests.dilution import forgotten_rows, mean_losses
 
 
 class RoundWatch:
-    """What the simulator sees of the rounds after a correction; no peer sees it."""
+    """Metrics of the rounds after a correction; visible only to the simulator."""
 
     def __init__(
         self,
@@ -26,7 +26,7 @@ class RoundWatch:
         *,
         mixes: bool,
     ) -> None:
-        """Take the figures before the first round; ``mixes``: rounds only average."""
+        """Record the initial metrics; ``mixes`` means that rounds only average."""
         self._model, self._personal, self._mixes = run.model, personal, mixes
         self._changes: list[NDArray[np.float64]] = []
         self._losses: list[NDArray[np.float64]] = []
@@ -36,7 +36,7 @@ class RoundWatch:
         self._note(params)
 
     def add(self, state: PeerState) -> None:
-        """Take the figures after a round."""
+        """Record the metrics after a round."""
         if self._mixes:
             self._alone = average(self._model, self._alone, self._weights)
         self._note(state.params)
@@ -49,7 +49,7 @@ class RoundWatch:
             self._changes.append(change.norm(dim=1).numpy())
 
     def trace(self) -> Mapping[str, NDArray[np.float64]]:
-        """Return the figures, one row per round and one column per peer."""
+        """Return the metrics, with one row per round and one column per peer."""
         found = {"peers_forget_loss": np.array(self._losses)}
         if self._mixes:
             found["peers_change"] = np.array(self._changes)

@@ -1,1 +1,1 @@
-"""What certificates of several protocols share."""
+"""Building blocks shared by the certificates of several protocols."""

@@ -1,24 +1,24 @@
-r"""When a request may depend on released models after all.
+r"""Guarantees for adaptive requests, which may depend on released models.
 
-A claim about a request that was fixed in advance says nothing of one that was chosen
-after looking (Gupta et al. 2021). It is lifted to chosen requests where all that was
-released before was private for any one record. Let P be everything released before the
-request, and for every set S of records that may be asked for
-:math:`P(D) \approx_{(\epsilon_{pub}, \delta_S)} P(D \setminus S)`. The noise of the
-release is fresh, and its shift stays within the cap whatever P was, so given any P = p
-the release is (epsilon, delta)-close to the one of the world without S.
+A guarantee for a request fixed in advance does not cover one chosen after observing the
+models (Gupta et al. 2021). It extends to adaptive requests if everything released
+earlier was differentially private for each sample. Let P be everything released before
+the request, with :math:`P(D) \approx_{(\epsilon_{pub}, \delta_S)} P(D \setminus S)` for
+every possible forget set S. The release uses fresh noise and its sensitivity is within
+the public bound for every P, so given any P = p it is (epsilon, delta)-close to the
+release without S.
 
-Which S is asked for is a function of P. Where S is chosen, P and the release compose to
-:math:`\epsilon + \epsilon_{pub}`, but what may fail adds up over all sets that could
-have been chosen: :math:`\sum_S \delta_S` for P, and delta once for the release, since
-the choices exclude each other. So delta is shared out among the sets: one of m records
-among R gets :math:`\delta / (m (m + 1) {R \choose m})`, and the total is
-:math:`(\epsilon + \epsilon_{pub}, 2 \delta)`; the other way round that holds for
-every S by itself (``docs/derivations.md`` D21).
+The choice of S is a function of P. On the event that S is chosen, P and the release
+compose to :math:`\epsilon + \epsilon_{pub}`, but failure probabilities add up over all
+sets that could have been chosen: :math:`\sum_S \delta_S` for P, and delta once for the
+release, since the choices are mutually exclusive. Delta is therefore split among the
+sets: a set of m out of R samples gets :math:`\delta / (m (m + 1) {R \choose m})`, and
+the total is :math:`(\epsilon + \epsilon_{pub}, 2 \delta)`. The reverse direction holds
+for each S separately (``docs/derivations.md`` D21).
 
-In the world without S every peer divides by the rows it stored with S, as private
-training's divisors are public. Retraining is left out: a coupled one draws again what
-training drew, so nothing of it is fresh given P.
+On the dataset without S, every peer still divides by the number of samples it stored
+with S, since the divisors of private training are public. Retraining is not covered:
+coupled retraining reuses the randomness of training, so nothing in it is fresh given P.
 """
 
 import math
@@ -41,14 +41,20 @@ def private_before(
     delta: float,
     disclosed: bool,
 ) -> list[Assumption]:
-    """Return what lifts a claim with fresh noise to a request chosen after looking.
+    """Return the assumption that extends a guarantee to an adaptive request.
 
-    - delta: Likewise; also that at which what came before is added up.
-    - disclosed: Whether the claim may name the number of forgotten records, on which
-      the total depends.
-    - returns: One assumption with the public epsilon and the total, or none: for a
-      request fixed in advance, where anything before was not private for every record
-      or nothing finite follows for so many, and where their number is a secret.
+    Args:
+        run: The trained run.
+        request: The resolved request.
+        epsilon: Epsilon of the release, which must use fresh noise.
+        delta: Delta of the release, also used to compose the earlier releases.
+        disclosed: Whether the certificate may state the size of the forget set, on
+            which the total depends.
+
+    Returns:
+        One assumption with the public and the total epsilon. Empty if the request is
+        not adaptive, an earlier release was not private for every sample, the total
+        is not finite, or the size of the forget set is secret.
     """
     ledger = run.ledger
     if not request.adaptive or not disclosed or run.config.private is None:
@@ -78,19 +84,19 @@ def private_before(
             name=PRIVATE_BEFORE,
             value=public,
             source="proven",
-            note=f"all of training was private for any one record: epsilon_public "
-            f"{round_up(public):g} for {size} of them, at delta {delta:g} for all sets "
-            "that may be chosen together, so the request may depend on what was "
-            "released; epsilon_total = epsilon + "
-            f"epsilon_public = {total:g} at delta {2 * delta:g}, for all that was "
-            "seen before and after together, against private training on the retained "
-            "rows with the divisors of all",
+            note="all of training was differentially private for each sample: "
+            f"epsilon_public {round_up(public):g} for {size} of them, at delta "
+            f"{delta:g} over all possible forget sets, so the request may depend "
+            "on earlier releases; epsilon_total = epsilon + epsilon_public = "
+            f"{total:g} at delta {2 * delta:g} covers everything observed before "
+            "and after the request, relative to private training on the retain "
+            "set with the original divisors",
         )
     ]
 
 
 def log_choices(rows: int, size: int) -> float:
-    """Return the logarithm of how many sets share a delta: see the module."""
+    """Return the log of the factor by which delta is split; see the module."""
     sets = math.lgamma(rows + 1) - math.lgamma(size + 1) - math.lgamma(rows - size + 1)
     return sets + math.log(size * (size + 1))
 
@@ -98,11 +104,7 @@ def log_choices(rows: int, size: int) -> float:
 def lifted(
     epsilon: float, delta: float, assumptions: Sequence[Assumption]
 ) -> tuple[float, float]:
-    """Return what a claim says in the end, where it was lifted to chosen requests.
-
-    - returns: The total over what was released before and the release, or the pair
-      itself.
-    """
+    """Return the total (epsilon, delta), including earlier releases if adaptive."""
     for a in assumptions:
         if a.name == PRIVATE_BEFORE:
             return round_up(epsilon + float(a.value)), 2 * delta
@@ -110,5 +112,5 @@ def lifted(
 
 
 def still_adaptive(request: ForgetRequest, assumptions: Sequence[Assumption]) -> bool:
-    """Tell whether a request was chosen after looking and nothing makes up for it."""
+    """Return whether the request is adaptive and private training does not cover it."""
     return request.adaptive and all(a.name != PRIVATE_BEFORE for a in assumptions)

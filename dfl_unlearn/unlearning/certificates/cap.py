@@ -1,17 +1,17 @@
-"""The part of a public cap that is set aside for rounding released models."""
+"""The part of a public bound that is reserved for rounding the released model."""
 
 from dfl_unlearn._base.assumption import Assumption
 
 ROUNDING_SHARE = 0.01
-"""Share of the cap by which rounding to the run's dtype may move a released model."""
+"""Fraction of the bound by which rounding to the run's dtype may move the model."""
 
 
 def rounding_within_cap(rounding: float) -> Assumption:
-    """Return the certificate's line on how far rounding may move a released model."""
+    """Return the assumption that bounds the rounding error of the released model."""
     return Assumption(
         name="rounding of the released model",
         value=rounding,
         source="measured",
-        note=f"2 ulp times its norm; at most {ROUNDING_SHARE:.0%} of the cap, "
-        "which the sensitivity includes",
+        note=f"2 ulp times its norm; at most {ROUNDING_SHARE:.0%} of the residual cap, "
+        "and included in the sensitivity",
     )

@@ -1,16 +1,16 @@
-r"""Where D-SGD itself would have come to rest without the data, and the way there.
+r"""The fixed point of D-SGD on the retain set, and a Newton solver for it.
 
-With full batches, one local step and a constant rate, the cta form moves by
+With full batches, one local step and a constant learning rate, the cta form iterates
 :math:`X \leftarrow X - R(X)`,
 
 .. math:: R(X) = (I - W) X + \eta\,\nabla f(X),
 
-and rests where R is 0: not at consensus unless the peers' data are alike. On what is
-kept, Newton's step is :math:`-(I - W + \eta H^-)^{-1} R^-(X)` (``docs/derivations.md``
-D9); the removal itself shows in the owners' blocks of :math:`R^-` alone.
-For a symmetric W and convex losses the Jacobian is at least
-:math:`I - W + \eta\Lambda`, :math:`\Lambda` the peers' strong convexity, with smallest
-eigenvalue :math:`\mu` (:math:`\eta\lambda` where all are equal), so for **any** X
+and is stationary where R is 0, which is not at consensus unless the peers' data are
+identical. On the retain set, the Newton step is :math:`-(I - W + \eta H^-)^{-1} R^-(X)`
+(``docs/derivations.md`` D9); the removal affects only the owners' blocks of
+:math:`R^-`. For a symmetric W and convex losses the Jacobian is at least :math:`I - W +
+\eta\Lambda`, where :math:`\Lambda` is the peers' strong convexity. With its smallest
+eigenvalue :math:`\mu` (:math:`\eta\lambda` if all are equal), **any** X satisfies
 
 .. math:: \|X - X^*_-\|_F \le \|R^-(X)\|_F / \mu,
 
@@ -18,9 +18,9 @@ and R rounds of training from X end within
 :math:`q^R \|R^-(X)\|_F / \mu`, :math:`q = \max(1 - \mu, L - 1)`, L the largest
 eigenvalue (descent to delete). Everything is float64.
 
-The linear system is solved by gossip alone: Chebyshev's iteration on
-:math:`\delta X \leftarrow W\,\delta X - \eta H^-\,\delta X - R^-`, whose factors are
-fixed by :math:`\mu` and L beforehand, so that only neighbours exchange rows.
+The linear system is solved by gossip only: Chebyshev iteration on :math:`\delta X
+\leftarrow W\,\delta X - \eta H^-\,\delta X - R^-`, with coefficients fixed in advance
+by :math:`\mu` and L, so that only neighbours communicate.
 """
 
 import math
@@ -46,11 +46,10 @@ _LARGEST_DENSE = 2000
 
 
 def differing_settings(run: TrainedRun) -> tuple[str, ...]:
-    """Return the settings of a run whose training has no such fixed point.
+    """Return the names of the settings that rule out the fixed-point analysis.
 
-    - returns: Names of settings that differ from full-batch cta with one local step and
-      a constant rate, without momentum and clipping, on one symmetric W, with a
-      strongly convex objective; empty if none does.
+    It requires full-batch cta with one local step, a constant learning rate, no
+    momentum or clipping, one symmetric W and a strongly convex objective.
     """
     config, local, model = run.config, run.config.local, run.model
     weights = run.topology.weights
@@ -72,14 +71,14 @@ def differing_settings(run: TrainedRun) -> tuple[str, ...]:
 
 SETTINGS = (
     "differs from full-batch d-sgd of form 'cta' with one local step and a constant "
-    "rate, no momentum or clipping, on one symmetric network, with a strongly convex "
-    "model"
+    "learning rate, no momentum or clipping, on one symmetric topology, with a "
+    "strongly convex model"
 )
-"""What a refusal says of the settings that ``differing_settings`` names."""
+"""Error text that follows the names returned by ``differing_settings``."""
 
 
 def check_iteration(config: SimulationConfig, rule: str) -> None:
-    """Refuse a training that is not D-SGD at all; ``rule`` begins the message."""
+    """Reject training other than D-SGD; ``rule`` is the start of the message."""
     if found := gaps(config):
         raise UnsupportedRequestError(
             f"{rule} for a run trained with {' and '.join(found.values())}; it is "
@@ -88,7 +87,7 @@ def check_iteration(config: SimulationConfig, rule: str) -> None:
 
 
 def check_fixed_point(run: TrainedRun) -> None:
-    """Refuse runs whose training has no such fixed point."""
+    """Reject runs to which the fixed-point analysis does not apply."""
     found = differing_settings(run)
     if found:
         raise UnsupportedRequestError(
@@ -98,7 +97,7 @@ def check_fixed_point(run: TrainedRun) -> None:
 
 
 class FixedPoint:
-    """The equation R(X) = 0 of a run's training on given data.
+    """The fixed-point equation R(X) = 0 of a run's training on a dataset.
 
     Attributes:
         rate: The constant learning rate.
@@ -107,18 +106,14 @@ class FixedPoint:
     """
 
     def __init__(self, run: TrainedRun, data: PeerData | None = None) -> None:
-        """Prepare the equation.
-
-        - run: Gives network, model and training; see ``check_fixed_point``.
-        - data: What the peers hold; None is the run's own data.
-        """
+        """Set up the equation on ``data``, by default the run's own data."""
         check_fixed_point(run)
         self._run = run
         self._data = run.data if data is None else data
         local = run.config.local
         self.rate = local.learning_rate
         self._scale = peer_scale(self._data, run.config.peer_weighting, run.topology)
-        # A peer without rows only relays: no step, so no decay either.
+        # A peer without samples only relays: it takes no step, so it has no decay.
         self._decay = self._scale * run.model.l2 + np.where(
             self._scale > 0, local.weight_decay, 0.0
         )
@@ -127,37 +122,27 @@ class FixedPoint:
 
     @property
     def rows(self) -> int:
-        """Rows that one evaluation of R takes the gradients of."""
+        """Number of per-sample gradients in one evaluation of R."""
         return int(self._data.keep.sum())
 
     @property
     def factor(self) -> float:
-        """q: each round of training brings the distance down to at most q times it."""
+        """The factor q by which each training round at least shrinks the distance."""
         return max(1 - self.contraction, self.largest - 1)
 
     def residual(self, state: Tensor) -> Tensor:
-        """Return R(X), shape ``(N, P)`` float64.
-
-        - state: X, shape ``(N, P)``.
-        """
+        """Return R(X) in float64; both have shape ``(N, P)``."""
         x = state.double()
         return self._laplacian(x) + self.rate * self._gradient(x, None)
 
     def product(self, state: Tensor, vector: Tensor) -> Tensor:
-        """Return the Jacobian at X times V: (I - W) V + rate H V, ``(N, P)``.
-
-        - state: X, shape ``(N, P)``.
-        - vector: V, shape ``(N, P)`` float64.
-        """
+        """Return the Jacobian-vector product (I - W) V + rate H V, ``(N, P)``."""
         return self._laplacian(vector) + self.rate * self._gradient(
             state.double(), vector
         )
 
     def distance_bound(self, state: Tensor, rounds: int = 0) -> float:
-        """Return a bound on the distance to the fixed point, Frobenius norm.
-
-        - state: X, shape ``(N, P)``.
-        """
+        """Bound the Frobenius distance to the fixed point after ``rounds`` rounds."""
         bound = float(self.residual(state).norm()) / self.contraction
         if rounds == 0:
             return bound
@@ -173,7 +158,7 @@ class FixedPoint:
         return x - torch.from_numpy(self._run.topology.weights @ x.numpy())
 
     def _gradient(self, x: Tensor, along: Tensor | None) -> Tensor:
-        """Return every peer's gradient at its row, or Hessian times a direction."""
+        """Return each peer's gradient, or its Hessian-vector product with ``along``."""
         found = torch.from_numpy(self._decay)[:, None] * (x if along is None else along)
         zero = torch.zeros_like(x) if along is None else along
         for peers, index, weights in self._batches:
@@ -188,7 +173,7 @@ class FixedPoint:
     def _batches(
         self,
     ) -> list[tuple[NDArray[np.int64], NDArray[np.int64], NDArray[np.float64]]]:
-        """Peers, rows and weights of every chunk; peers without rows are left out."""
+        """Peers, sample indices and weights of each chunk; skips empty peers."""
         data, chunks = self._data, []
         counted = np.add.reduceat(data.counted, data.offsets[:-1], dtype=np.int64)
         active = np.flatnonzero(self._scale > 0)
@@ -216,14 +201,14 @@ class FixedPoint:
         if not least > 0:
             raise UnsupportedRequestError(
                 f"target: must be 'consensus' for a network of {topology.n} peers of "
-                "which one holds no rows, got 'dsgd_fixed_point'; the bound is not "
-                "known there"
+                "which one holds no samples, got 'dsgd_fixed_point'; no bound is "
+                "known for this case"
             )
         smooth = float(self._scale.max()) * self._smoothness()
         return least, spread + self.rate * smooth + float(decay.max())
 
     def _smoothness(self) -> float:
-        """Return a bound on the Hessians of the data terms, of what is kept."""
+        """Bound the Hessians of the data terms on the retain set."""
         model, largest = self._run.model, 0.0
         kept = torch.from_numpy(np.flatnonzero(self._data.keep))
         for part in self._data.store.inputs[kept].split(4096):
@@ -236,7 +221,7 @@ class FixedPoint:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class StackedPath:
-    """Where Newton's steps on the stack of all peers' models went.
+    """Result of Newton's method on the stack of all peers' models.
 
     Attributes:
         state: The last point, shape ``(N, P)`` float64.
@@ -255,12 +240,13 @@ class StackedPath:
 def linearized_gossip(
     equation: FixedPoint, state: Tensor, right: Tensor, *, tolerance: float
 ) -> tuple[Tensor, int]:
-    """Solve (I - W + rate H) D = right by exchanges with neighbours alone.
+    """Solve (I - W + rate H) D = right using only exchanges between neighbours.
 
-    - state: Where, shape ``(N, P)``.
-    - right: Shape ``(N, P)`` float64.
-    - returns: D, shape ``(N, P)``, and the number of rounds, which only depends on the
-      bounds and the tolerance.
+    ``state``, ``right`` (float64) and D have shape ``(N, P)``.
+
+    Returns:
+        D and the number of rounds, which depends only on the eigenvalue bounds and
+        the tolerance.
     """
     low, high = equation.contraction, equation.largest
     high = max(high, low * (1 + 1e-9))
@@ -290,14 +276,11 @@ def stacked_newton(
     most_steps: int = 10,
     tolerance: float = 1e-3,
 ) -> StackedPath:
-    """Take Newton steps on R until its norm is at most ``target``.
+    """Take Newton steps on R from ``state`` until its norm is at most ``target``.
 
-    A step that would raise the norm is halved (up to 30 times).
-
-    - state: Start, shape ``(N, P)``.
-    - most_steps: Steps allowed; the caller compares the last residual to the target.
-    - tolerance: Of each linear solve; see ``linearized_gossip``.
-    - returns: The path; its last residual may be above the target.
+    A step that would increase the norm is halved, up to 30 times. ``tolerance``
+    applies to each linear solve. After ``most_steps`` the last residual may still
+    exceed the target; the caller must check it.
     """
     x = state.double().clone()
     rest = equation.residual(x)

@@ -1,16 +1,16 @@
-r"""What part of a correction of the mean model each peer is due.
+r"""Per-peer weights for distributing a correction of the mean model.
 
-All rules give N numbers with sum N (``docs/derivations.md`` D12):
+Every rule returns N weights that sum to N (``docs/derivations.md`` D12):
 
 * ``uniform``: all 1;
-* ``resolvent``: how D-SGD answers a change at the owners, around the mean curvature
-  (``record.influence.resolvent_weights``); K local steps with rate :math:`\eta` count
-  as one of size :math:`1 - (1 - \eta h)^K`, which is what they are around a uniform
-  curvature h;
-* ``empirical``: the norm bounds of the owners' influence, as recorded;
+* ``resolvent``: the response of D-SGD to a change at the owners, linearized at the mean
+  curvature h (``record.influence.resolvent_weights``); K local steps with learning rate
+  :math:`\eta` count as one step of size :math:`1 - (1 - \eta h)^K`, which is exact for
+  uniform curvature;
+* ``empirical``: the recorded norm bounds of the owners' influence;
 * ``exact``: the derivative of the run, :math:`a_i = \langle S_i, \bar S \rangle /
-  \|\bar S\|^2`: the multiple of the mean response that peer i shows. (The
-  matrix-valued response itself is what ``target="dsgd_fixed_point"`` solves for.)
+  \|\bar S\|^2`, i.e. peer i's response as a multiple of the mean response.
+  (``target="dsgd_fixed_point"`` solves for the matrix-valued response itself.)
 """
 
 from typing import Literal
@@ -30,13 +30,13 @@ from dfl_unlearn.errors import MissingRecordError, UnsupportedRequestError
 from dfl_unlearn.record.influence import resolvent_weights
 from dfl_unlearn.rng import RngTree
 
-_TINY = 1e-12  # keeps parameters that no row touches from being refused
+_TINY = 1e-12  # avoids an error for parameters that no sample affects
 
 InfluenceWeights = Literal["resolvent", "uniform", "empirical", "exact"]
 
 
 def check_weights(how: InfluenceWeights, run: TrainedRun, owner: int) -> None:
-    """Refuse a rule that the run does not carry; nothing costly is computed."""
+    """Reject a rule that the run does not support, without costly computation."""
     if how == "resolvent":
         if (
             uncovered(run, despite=("averaging",))
@@ -72,12 +72,10 @@ def correction_weights(
     theta: Tensor,
     rng: RngTree,
 ) -> NDArray[np.float64]:
-    """Return the weights of a request's correction.
+    """Return the weights a of a request's correction, shape ``(N,)`` with sum N.
 
-    - request: The resolved request; several owners share evenly.
-    - objective: What is kept; its curvature sets the resolvent's step.
-    - theta: Where the curvature is taken, shape ``(P,)``.
-    - returns: a, shape ``(N,)`` with sum N; >= 0 but for ``exact``.
+    Several owners contribute equally. The curvature of the retain-set ``objective`` at
+    ``theta`` sets the resolvent's step. Weights are >= 0 except for ``exact``.
     """
     n = run.topology.n
     if how == "uniform":
@@ -122,10 +120,9 @@ def correction_weights(
 def mean_curvature(
     objective: Objective, theta: Tensor, rng: RngTree, request: ForgetRequest
 ) -> float:
-    """Return the mean of the Fisher information's diagonal, l2 included.
+    """Return the mean diagonal of the Fisher information at ``theta``, including l2.
 
-    - theta: Where, shape ``(P,)``.
-    - returns: The trace over P; for linear models it is that of the Hessian as well.
+    For linear models this is also the trace of the Hessian divided by P.
     """
     diagonal = DiagonalFisher.at(
         objective, theta, damping=_TINY, rng=rng, request=request.request_id

@@ -1,4 +1,4 @@
-"""Where noise came from, what it costs then, and what must not be mixed."""
+"""Simulated and secure noise: their assumptions, and the rule against mixing them."""
 
 import math
 
@@ -10,14 +10,14 @@ from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import InsecureNoiseError
 
 NOT_REPEATABLE = (
-    "the noise came from the operating system: this outcome cannot be repeated, not "
+    "the noise came from the operating system: this outcome cannot be reproduced, "
     "even with the same seed"
 )
 """Note of every outcome with secure noise."""
 
 
 def on_grid(release: GaussianRelease, coordinates: int, *, of: str) -> list[Assumption]:
-    """Return what a secure release rests on; nothing for a simulated one."""
+    """Return the grid assumption of a secure release; empty for simulated noise."""
     if release.grid is None:
         return []
     shift = release.shift(coordinates)
@@ -26,15 +26,15 @@ def on_grid(release: GaussianRelease, coordinates: int, *, of: str) -> list[Assu
             name=f"grid of {of}",
             value=release.grid,
             source="proven",
-            note=f"2**{math.frexp(release.grid)[1] - 1}; value and noise are whole "
-            f"multiples of it, exactly; rounding {coordinates} numbers to it raises "
-            f"the shift from {release.sensitivity:.6g} to {shift:.6g}",
+            note=f"2**{math.frexp(release.grid)[1] - 1}; value and noise are exact "
+            f"integer multiples of it; rounding {coordinates} numbers to it "
+            f"raises the sensitivity from {release.sensitivity:.6g} to {shift:.6g}",
         )
     ]
 
 
 def simulated_releases(ledger: PrivacyLedger) -> tuple[str, ...]:
-    """Return the requests whose releases in a ledger have noise from the seed."""
+    """Return the ids of the requests whose releases used noise from the seed."""
     found = {
         e.request_id: None
         for e in ledger.entries
@@ -44,12 +44,12 @@ def simulated_releases(ledger: PrivacyLedger) -> tuple[str, ...]:
 
 
 def refuse_mixed_noise(run: TrainedRun, request: ForgetRequest) -> None:
-    """Refuse secure noise on top of noise that the seed gives away."""
+    """Reject secure noise after noise that can be recomputed from the seed."""
     earlier = simulated_releases(run.ledger)
     if earlier:
         raise InsecureNoiseError(
             f"noise_mode: must be 'simulated' for request {request.request_id}, got "
-            f"'secure' after {len(earlier)} with simulated noise ({earlier[0]}), which "
-            "the seed gives away; nothing was sent: begin with secure noise in a run "
-            "without such releases"
+            f"'secure' after {len(earlier)} with simulated noise ({earlier[0]}), "
+            "which can be recomputed from the seed; nothing was sent: use secure "
+            "noise in a run without such releases"
         )

@@ -1,4 +1,4 @@
-"""What the claims of several protocols share: parties, network, convexity, history."""
+"""Shared parts of certificates: owners, observers, prior exposure and convexity."""
 
 from collections.abc import Iterable, Sequence
 
@@ -19,12 +19,12 @@ from dfl_unlearn.topology.graph import Topology
 
 
 def owners_of(request: ForgetRequest) -> tuple[str, ...]:
-    """Return the ledger's names of the peers whose data goes."""
+    """Return the ledger names of the peers that own the forget set."""
     return tuple(f"peer:{i}" for i in request.peers)
 
 
 def observers_of(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
-    """Return everybody who receives a release but the owners, and the public."""
+    """Return the recipients of a release: all non-owner peers and the public."""
     others = (i for i in range(run.topology.n) if i not in request.peers)
     return (*(f"peer:{i}" for i in others), "public")
 
@@ -35,7 +35,7 @@ def check_budget(
     mechanisms: Iterable[Mechanism],
     scope: Scope,
 ) -> None:
-    """Refuse releases that the budget has no room for, on a copy of the ledger."""
+    """Raise if the releases would exceed the privacy budget; spends nothing."""
     trial = run.ledger.fork()
     for mechanism in mechanisms:
         trial.charge_owners(
@@ -48,11 +48,11 @@ def check_budget(
 
 
 def covered_observers(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
-    """Return who sees what is sent after a request and holds nothing from before.
+    """Return the observers of later messages who hold nothing from before.
 
-    - returns: Peers that no influence of the owners' data had reached, and the public:
-      whoever begins to listen with the request. A peer that holds a model from before
-      is none of them, whatever it sees.
+    These are the peers that the owners' data never influenced, and the public, i.e.
+    anyone who starts listening at the request. A peer that holds a pre-request model
+    is never included.
     """
     rounds = training_rounds(run)
     if rounds == 0:
@@ -63,26 +63,29 @@ def covered_observers(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...
 
 
 def exposure_of(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
-    """Return what observers hold from before the request; no claim covers it.
+    """Return a certificate's ``exposure``: pre-request information it cannot cover.
 
-    - returns: Lines for a certificate's ``exposure``: who got how many messages of the
-      owners in training, and who can compare a model from before with one from after.
+    The lines state who received how many of the owners' training messages, and who
+    can compare a pre-request model with a later one.
     """
     rounds = training_rounds(run)
     if rounds == 0:
         return (
-            "what was sent before the request is not known: the models were not "
-            "trained here",
+            "messages sent before the request are unknown: the models were trained "
+            "elsewhere",
         )
     known = sent_in_training(run.topology, run.config, owners_of(request), rounds)
     parts = []
     if known is None:
-        parts.append("the owners sent at their own times; run.messages() lists them")
+        parts.append("the owners sent asynchronously; run.messages() lists them")
         known = {}
     if run.topology.server:
-        # A strategy of its own may ask some peers only.
+        # A custom strategy may select only some peers.
         sent = f"up to {rounds}" if "trainer" in gaps(run.config) else rounds
-        parts.append(f"every owner sent {sent} to the server, and all got the means")
+        parts.append(
+            f"every owner sent {sent} to the server, and all peers received the "
+            "averages"
+        )
         known = {}
     if len(known) > 3:
         most = max(max(counts.values(), default=0) for counts in known.values())
@@ -98,20 +101,21 @@ def exposure_of(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
         f"messages of {rounds} training rounds, sent before the request: "
         + ("; ".join(parts) or none)
         + (
-            " (private for any one record: account * of the ledger)"
+            " (differentially private for each sample: account * of the ledger)"
             if any(entry.owner == EVERYONE for entry in run.ledger.entries)
-            else " (no epsilon is attached to them)"
+            else " (they have no privacy guarantee)"
         )
     ]
     if run.topology.server:
         lines.append(
-            "the server has seen every peer's own updates and sees all messages after "
-            "the request: it is trusted to delete them, and no claim is made against it"
+            "the server has observed every peer's individual updates and observes "
+            "all messages after the request: it is trusted to delete them, and the "
+            "guarantee does not hold against it"
         )
     if run.topology.left:
         lines.append(
-            f"{brief(run.topology.left)} left the network earlier, with all that had "
-            "been sent there; those messages are not counted above"
+            f"{brief(run.topology.left)} left the network earlier, with everything "
+            "received until then; those messages are not counted above"
         )
     known_to = {
         entry.release_id: entry.request_id
@@ -126,27 +130,28 @@ def exposure_of(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
         releases = "release" if len(known_to) == 1 else "releases"
         requests = "request" if len(ids) == 1 else "requests"
         lines.append(
-            f"{len(known_to)} earlier noised {releases}, for {requests} {named}: made "
-            "from data that the rows were still in, so nothing here covers that"
+            f"{len(known_to)} earlier noised {releases}, for {requests} {named}: "
+            "computed from data that still contained the forget set, and not covered "
+            "by this certificate"
         )
     if run.carried_out:
         lines.append(
-            "messages of earlier requests were made with these rows and may carry no "
-            "noise; who keeps them can compare them with what comes after"
+            "messages of earlier requests depend on this forget set and may not be "
+            "noised; anyone who stored them can compare them with later ones"
         )
     reached = _reached(run, request.peers, rounds)
     if reached:
         lines.append(
             f"before/after exposure: model released at round {rounds} to "
-            f"{brief(reached)}; who keeps it can compare it with what comes after"
+            f"{brief(reached)}; anyone who stored it can compare it with later models"
         )
     return tuple(lines)
 
 
 def _reached(run: TrainedRun, owners: Sequence[int], rounds: int) -> list[int]:
-    """Return the peers that got a model which some other owner's data had reached."""
+    """Return the peers that received a model influenced by another owner's data."""
     n = run.topology.n
-    # An earlier request may have sent what these rows made to everybody.
+    # An earlier request may have sent a function of these samples to every peer.
     changed = run.topology.left or run.carried_out
     if rounds >= n - 1 or changed or not one_hop_a_round(run.config):
         return [i for i in range(n) if len(owners) > 1 or i not in owners]
@@ -161,12 +166,12 @@ def _reached(run: TrainedRun, owners: Sequence[int], rounds: int) -> list[int]:
 
 
 def training_rounds(run: TrainedRun) -> int:
-    """Return the rounds of training behind a state, those after requests left out."""
+    """Return the number of training rounds, excluding those after requests."""
     return min(run.state.round, run.config.rounds)
 
 
 def brief(peers: Sequence[int]) -> str:
-    """Return peers as words; of many the first, the last and how many."""
+    """Format a list of peers, abbreviating a long one."""
     if len(peers) == 1:
         return f"peer {peers[0]}"
     if len(peers) <= 6:
@@ -182,7 +187,7 @@ def convexity(model: FlatModel) -> list[Assumption]:
             value=model.loss_label if model.convex else "not convex",
             source="proven",
             state="held" if model.convex else "violated",
-            note="by the model's registered type",
+            note="known from the model's registered type",
         ),
         Assumption(
             name="strong convexity (lambda)",
@@ -195,7 +200,7 @@ def convexity(model: FlatModel) -> list[Assumption]:
 
 
 def stacked_convexity(run: TrainedRun) -> Assumption:
-    """Return what bounds the distance of all peers' models to D-SGD's fixed point."""
+    """Return the assumption that bounds the distance to D-SGD's fixed point."""
     return Assumption(
         name="strong convexity (lambda)",
         value=run.model.l2 + run.config.local.weight_decay,
@@ -209,20 +214,20 @@ def stacked_convexity(run: TrainedRun) -> Assumption:
 def held_multiples(
     run: TrainedRun, source: int, how: Dissemination, what: str
 ) -> tuple[str, ...]:
-    """Return what a certificate says where peers hold multiples of what was sent."""
+    """Return the certificate note for peers that receive multiples of a broadcast."""
     if how != "gossip_average":
         return ()
     held = multiples(run.topology, source, how)
     return (
-        f"after {run.topology.mixing_rounds()} rounds of averaging, peer i holds "
-        f"N [W^J]_iu times {what}, between {held.min():.6g} and {held.max():.6g}: "
-        "numbers of the network alone, so this is post-processing, of the reference "
-        "world's release too",
+        f"after {run.topology.mixing_rounds()} rounds of averaging, peer i holds N "
+        f"[W^J]_iu times {what}, between {held.min():.6g} and {held.max():.6g}; these "
+        "factors depend only on the topology, so this is post-processing, also of "
+        "the reference release",
     )
 
 
 def refuse_single(topology: Topology, protocol: str) -> None:
-    """Refuse a network of one peer."""
+    """Reject a network with a single peer."""
     if topology.n < 2:
         raise TopologyError(
             f"{protocol}: needs a network of at least 2 peers, got 1; use retrain or "

@@ -1,4 +1,4 @@
-"""The network's objective on what is kept, and its exact minimizer."""
+"""The global objective on the retain set and its exact minimizer."""
 
 from dfl_unlearn.curvature.newton import NewtonPath, newton_minimize
 from dfl_unlearn.curvature.operators import Objective
@@ -10,16 +10,15 @@ from dfl_unlearn.errors import UnsupportedRequestError
 
 
 def network_objective(run: TrainedRun, data: PeerData | None = None) -> Objective:
-    """Return F = sum_i p_i f_i over the rows that are kept.
+    """Return the global objective F = sum_i p_i f_i over the retained samples.
 
     Args:
-        run: Gives the model and how peers are weighted.
-        data: What the peers hold; None is the run's own data. A peer without rows
-            has p_i = 0.
+        run: Provides the model and the peer weighting.
+        data: The peers' data; None uses the run's. A peer without samples has p_i = 0.
 
     Returns:
-        The objective: row r of peer i weighs ``p_i / n_i``, where n_i is the divisor
-        of the peer's mean (see ``PeerData.counted``).
+        The objective, in which each sample of peer i has weight ``p_i / n_i``; n_i is
+        the divisor of the peer's mean (see ``PeerData.counted``).
     """
     data = run.data if data is None else data
     return objective_of(run.model, data, run.config.peer_weighting)
@@ -28,16 +27,16 @@ def network_objective(run: TrainedRun, data: PeerData | None = None) -> Objectiv
 def exact_minimizer(
     run: TrainedRun, data: PeerData | None = None, *, gradient_norm: float = 1e-10
 ) -> NewtonPath:
-    """Return the minimizer of the network's objective, solved in float64.
+    """Return the minimizer of the global objective, computed in float64.
 
     Args:
-        run: Gives model, weighting and a starting point.
-        data: What the peers hold; None is the run's own data.
-        gradient_norm: Solve until the gradient is at most this long.
+        run: Provides the model, the peer weighting and the starting point.
+        data: The peers' data; None uses the run's.
+        gradient_norm: Stop once the gradient norm is at most this value.
 
     Returns:
-        Newton's path; ``theta`` is the minimizer up to ``residuals[-1]``, which may
-        stay above ``gradient_norm`` where float64 does not reach it.
+        The Newton path. ``theta`` has gradient norm ``residuals[-1]``, which may exceed
+        ``gradient_norm`` if float64 precision is insufficient.
 
     Raises:
         UnsupportedRequestError: If the objective is not strongly convex.

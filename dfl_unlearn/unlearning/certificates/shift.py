@@ -1,27 +1,27 @@
-r"""How far a model is from the minimizer without some data, as its owners can tell.
+r"""Bound on the distance to the retain-set minimizer, computable by the owners alone.
 
-With weights :math:`p_i`, data gradients :math:`D_i` of the peers (means over their
-rows) and :math:`\kappa` the common factor by which a removal changes the weights of
-peers that lose nothing, for any :math:`\theta`
+Let :math:`p_i` be the peer weights, :math:`D_i` the peers' mean data gradients, and
+:math:`\kappa` the common factor by which a removal scales the weights of peers that
+lose no samples. For any :math:`\theta`
 
 .. math:: \nabla F^-(\theta) = \kappa \nabla F(\theta) + r(\theta), \qquad
           r = \sum_{o\ \mathrm{owners}} (p_o^- D_o^- - \kappa p_o D_o)
               - (\kappa - 1) \lambda \theta,
 
-and for a :math:`\lambda`-strongly convex :math:`F^-` its minimizer lies within
-:math:`(\kappa \|\nabla F(\theta)\| + \|r(\theta)\|) / \lambda`. Everything in r is at
-the owners; :math:`\|\nabla F\|` was recorded in training. So nothing has to be sent
-after a request to know it (``docs/derivations.md`` D5).
+and if :math:`F^-` is :math:`\lambda`-strongly convex, its minimizer is within
+:math:`(\kappa \|\nabla F(\theta)\| + \|r(\theta)\|) / \lambda`. The owners hold
+everything in r, and :math:`\|\nabla F\|` was recorded during training, so the bound
+needs no communication after the request (``docs/derivations.md`` D5).
 
-Several owners each know their own part of r only. The room under a public cap is shared
-out among them by public numbers, and everybody compares its own part with its share: if
-all parts fit, their sum is within the cap, and nobody had to tell a norm.
+Each of several owners knows only its own part of r. The margin below the public bound
+is split among them using public values, and each compares its part with its allowance.
+If all parts fit, their sum is within the bound, and no owner had to reveal a norm.
 
-In the worst case every per-sample gradient is as long as its bound L: with :math:`c_z`
-the coefficient of sample z in r, its data part is at most :math:`L \sum_z |c_z|`.
+In the worst case every per-sample gradient has norm L, its bound. With :math:`c_z` the
+coefficient of sample z in r, the data part is at most :math:`L \sum_z |c_z|`.
 
-None of this is needed where a start is first put into a public ball of radius R: two
-models there are at most 2 R apart, whatever they are and however they were trained.
+None of this is needed if the starting point is first projected onto a public ball of
+radius R: any two models in it are at most 2 R apart, however they were trained.
 """
 
 from dataclasses import dataclass
@@ -40,12 +40,12 @@ from dfl_unlearn.models.flat import FlatModel
 
 @dataclass(frozen=True, kw_only=True)
 class Removal:
-    """What a request takes out of the network's gradient.
+    """The change that a request makes to the global gradient.
 
     Attributes:
-        kappa: Factor on the gradient of before, >= 1.
-        coefficients: Coefficient of every stored row in r, shape ``(R,)``; 0 but at the
-            owners. Sizes and requests being public, so are these.
+        kappa: Factor on the pre-request gradient, >= 1.
+        coefficients: Coefficient of every stored sample in r, shape ``(R,)``; 0 except
+            at the owners. They are public, because sizes and requests are.
     """
 
     kappa: float
@@ -53,7 +53,7 @@ class Removal:
 
     @classmethod
     def of(cls, data: PeerData, request: ForgetRequest, weighting: str) -> "Removal":
-        """Return what a request takes out."""
+        """Compute the change caused by a request."""
         owners = np.isin(data.owner, request.peers)
         before = row_weights(data, weighting)
         after = row_weights(data.without(request), weighting)
@@ -63,24 +63,20 @@ class Removal:
         return cls(kappa=kappa, coefficients=coefficients)
 
     def norm(self, model: FlatModel, data: PeerData, theta: Tensor) -> float:
-        """Return ``|r(theta)|`` in float64; only rows of the owners are read.
-
-        - theta: The point, shape ``(P,)``.
-        """
+        """Return ``|r(theta)|`` in float64, reading only the owners' samples."""
         theta = theta.double()
         decay = -(self.kappa - 1) * model.l2 * theta
         vector = decay + self._data_part(model, data, theta, self.coefficients)
         return float(torch.linalg.vector_norm(vector))
 
     def least_cap(self, model: FlatModel, data: PeerData, theta: Tensor) -> float:
-        r"""Return the least ``|r|`` that the owners can vouch for without a message.
+        r"""Return the smallest bound on ``|r|`` that the owners can verify locally.
 
-        One owner knows its r. Of several, owner o is given the share :math:`w_o` of the
-        room for data, by the public sizes of its coefficients, and all
+        A single owner knows r. With several, owner o gets the fraction :math:`w_o` of
+        the margin, from the public magnitudes of its coefficients. Then all
         :math:`\lVert r_o\rVert \le w_o R` hold for
-        :math:`R = \max_o \lVert r_o\rVert / w_o`, never below the sum of the norms.
-
-        - theta: The point, shape ``(P,)``; public.
+        :math:`R = \max_o \lVert r_o\rVert / w_o`, which is at least the sum of the
+        norms. ``theta`` must be public.
         """
         owners = np.unique(data.owner[self.coefficients != 0])
         if len(owners) <= 1:
@@ -98,11 +94,7 @@ class Removal:
     def owner_parts(
         self, model: FlatModel, data: PeerData, theta: Tensor
     ) -> dict[int, Tensor]:
-        """Return each owner's part of r, without the l2 term, by owner.
-
-        - theta: The point, shape ``(P,)`` float64.
-        - returns: Vectors of shape ``(P,)``; each reads rows of its owner only.
-        """
+        """Return each owner's local part of r, ``(P,)``, without the l2 term."""
         return {
             int(owner): self._data_part(
                 model, data, theta, np.where(data.owner == owner, self.coefficients, 0)
@@ -111,10 +103,7 @@ class Removal:
         }
 
     def decay(self, model: FlatModel, theta: Tensor) -> Tensor:
-        """Return the l2 term of r at a public point, known to everybody, ``(P,)``.
-
-        - theta: The point, shape ``(P,)`` float64.
-        """
+        """Return the l2 term of r at a public float64 point, shape ``(P,)``."""
         return -(self.kappa - 1) * model.l2 * theta
 
     @staticmethod
@@ -140,7 +129,7 @@ class Removal:
     def worst(
         self, data: PeerData, request: ForgetRequest, gradient_bound: float
     ) -> float:
-        """Return how long r can be by public numbers, the l2 term left out.
+        """Return a public worst-case bound on ``|r|``, excluding the l2 term.
 
         For samples under ``local_mean`` the sum of coefficients, 2 m / (N n_u), is
         taken as 2 m / (N (n_u - m)), which leaves room for the recorded gradient.

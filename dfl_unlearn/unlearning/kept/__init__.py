@@ -1,1 +1,1 @@
-"""Attempts on disk: found again, made again, committed."""
+"""Storage of unlearning attempts: saving, resuming, replaying and committing."""

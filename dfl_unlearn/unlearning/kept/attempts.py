@@ -1,10 +1,10 @@
-"""Attempts in a run folder: named, begun, and begun again after an interruption.
+"""Attempts in a run folder: naming, creating, and resuming after an interruption.
 
-``outcomes/<request>.<protocol>`` holds one attempt. What was asked, by which protocol
-and on which state is written first, then the ledger, then each release before it is
-sent, and ``outcome.json`` last. An attempt without the last was interrupted: asking for
-the same request by the same protocol on the same state carries it out again, with the
-same noise, and finds its charges and its releases already written.
+``outcomes/<request>.<protocol>`` holds one attempt. The request, protocol and base
+state are written first, then the ledger, then each release before it is sent, and
+``outcome.json`` last. An attempt without that file was interrupted. Repeating the same
+request with the same protocol on the same state executes it again with the same noise,
+reusing the ledger entries and releases already written.
 """
 
 import shutil
@@ -37,11 +37,11 @@ OUTCOME_FORMAT = 2
 
 @dataclass(frozen=True)
 class OutcomeFolder:
-    """Where one attempt is kept: ``outcomes/<request>.<protocol>`` of a run folder.
+    """The directory of one attempt: ``outcomes/<request>.<protocol>``.
 
     Attributes:
         folder: The run folder.
-        rel: The attempt's place in it.
+        rel: The attempt's path relative to the run folder.
     """
 
     folder: RunFolder
@@ -55,23 +55,23 @@ class OutcomeFolder:
         protocol: UnlearningProtocol,
         run: TrainedRun,
     ) -> "OutcomeFolder":
-        """Return the place of an attempt that was interrupted, or a new one.
+        """Return the directory of a matching interrupted attempt, or a new one.
 
-        Attempts that came to an end are never overwritten.
+        Finished attempts are never overwritten.
         """
         wanted = _attempt_identity(protocol, run, request)
         base = f"outcomes/{request.request_id}.{wanted['protocol']['use']}"
         rel, number = base, 1
         while folder.path(rel).exists():
             if not folder.path(f"{rel}/request.json").is_file():
-                break  # killed while it was made, or removed: nothing was drawn
+                break  # killed during creation or removal: no noise was drawn
             if _interrupted(folder, rel, request, wanted):
                 folder.remove_leftovers(rel)
                 return cls(folder, rel)
             number += 1
             rel = f"{base}-{number}"
-        # At once: should the attempt crash after its noise was drawn, the id, which is
-        # part of the noise's key, is not given to another request.
+        # Written immediately: if the attempt crashes after drawing noise, its id, which
+        # is part of the noise key, must not be given to another request.
         with together():
             folder.write_json(f"{rel}/{ATTEMPT}", wanted)
             asked = {"format": 1, **request_to(request)}
@@ -87,8 +87,7 @@ class OutcomeFolder:
     def ledger(self, run: TrainedRun) -> PrivacyLedger:
         """Return a fork of the run's ledger that is bound to the attempt.
 
-        - returns: The fork; of an interrupted attempt it goes through what was charged
-          again.
+        For an interrupted attempt, the fork replays the existing entries.
         """
         if self.ledger_path.exists():
             ledger = run.ledger.again(self.ledger_path)
@@ -98,11 +97,9 @@ class OutcomeFolder:
         return ledger
 
     def with_kept_state(self, outcome: Outcome) -> Outcome:
-        """Return a trial that says how many files hold the run's state from before.
+        """Add the number of files with pre-request state to the ``exposure``.
 
-        - outcome: What the protocol gave back; not written yet.
-        - returns: It, with a line under its certificate's ``exposure``. The status is
-          that of the claim: a simulator's evidence is not kept by peers.
+        The status does not change: files of the simulator are not held by peers.
         """
         known = outcome.certificate
         if known is None:
@@ -110,14 +107,14 @@ class OutcomeFolder:
         files = len(pre_request_files(self.folder, final=True, attempts=False))
         then = "keeps" if outcome.keep_checkpoints else "removes"
         line = (
-            f"{KEPT} {files} files, the run's own: a trial leaves the run as it is, a "
-            f"commit {then} them"
+            f"{KEPT} {files} files of the original run: a trial leaves the run "
+            f"unchanged, a commit {then} them"
         )
         noted = replace(known, exposure=(*known.exposure, line))
         return replace(outcome, certificate=noted)
 
     def discard_unless_charged(self, charges: int) -> None:
-        """Remove the place of an attempt that was refused before any charge."""
+        """Remove the directory of an attempt that failed before spending budget."""
         if charges == 0:
             shutil.rmtree(self.folder.path(self.rel))
 
@@ -125,9 +122,9 @@ class OutcomeFolder:
         """Write an outcome, ``outcome.json`` last."""
         if outcome.ledger.ahead:
             raise ReplayDivergedError(
-                f"{self.ledger_path}: must be charged as in the attempt before, got "
-                f"{outcome.ledger.ahead} lines fewer; use the version that began it, "
-                "or ask again under another request_id"
+                f"{self.ledger_path}: must get the same entries as in the earlier "
+                f"attempt, got {outcome.ledger.ahead} lines fewer; use the version "
+                "that started it, or repeat the request under another request_id"
             )
         at, folder, spent = self.rel, self.folder, outcome.preparation
         with together():
@@ -162,7 +159,7 @@ class OutcomeFolder:
         )
 
     def _write_parts(self, outcome: Outcome) -> None:
-        """Write all of an outcome but its entry."""
+        """Write all files of an outcome except ``outcome.json``."""
         at, folder = self.rel, self.folder
         if outcome.certificate is not None:
             folder.write_text(f"{at}/certificate.json", outcome.certificate.to_json())
@@ -186,12 +183,11 @@ def named_in(
     protocol: UnlearningProtocol,
     run: TrainedRun,
 ) -> ForgetRequest:
-    """Return a request with an id that is its own in a run folder.
+    """Return the request with an id that is unique within the run folder.
 
-    - run: What it is carried out on; the ids begin with its number of requests.
-    - returns: The request: under the id it was tried with before, or the next free one.
-      The id of an attempt that was interrupted is used again for the same attempt only:
-      its noise may have been drawn.
+    A request keeps the id under which it was tried before, or gets the next free one,
+    counting from the run's number of requests. The id of an interrupted attempt is
+    reused only for the same attempt, because its noise may have been drawn.
     """
     known: dict[str, ForgetRequest] = {}
     interrupted: set[str] = set()
@@ -225,14 +221,14 @@ def named_in(
 
 
 def same_protocol(one: UnlearningProtocol, other: UnlearningProtocol) -> bool:
-    """Tell whether two protocols are equal as they are written down."""
+    """Return whether two protocols have the same serialized form."""
     return to_json("", form_of(one)) == to_json("", form_of(other))
 
 
 def _attempt_identity(
     protocol: UnlearningProtocol, run: TrainedRun, request: ForgetRequest
 ) -> dict[str, Any]:
-    """Return what makes an attempt the same one: protocol, state, ledger, refusals."""
+    """Return the identity of an attempt: protocol, state, ledger and rejections."""
     attempt: dict[str, Any] = {
         "format": 1,
         "protocol": form_of(protocol),
@@ -249,7 +245,7 @@ def _attempt_identity(
 def _interrupted(
     folder: RunFolder, rel: str, request: ForgetRequest, wanted: dict[str, Any]
 ) -> bool:
-    """Tell whether a place holds this very attempt, without its end."""
+    """Return whether a directory holds this same attempt, unfinished."""
     return (
         not folder.path(f"{rel}/outcome.json").is_file()
         and folder.path(f"{rel}/{ATTEMPT}").is_file()

@@ -1,9 +1,9 @@
-"""A run whose state with its committed requests is lost: made again, checked in bits.
+"""Bitwise recovery of a run whose state after committed requests was lost.
 
-From a checkpoint from before the requests, or from the first round, training is run
-again to where each request was made; the request is carried out again by its own keys,
-and every state on the way must have the digest that was written down. Nothing is
-charged and nothing is sent a second time: the same noise makes the same bytes.
+Training is repeated from a pre-request checkpoint, or from the first round, up to each
+request. The request is then replayed with its original keys, and every intermediate
+state must match its stored digest. No budget is spent and nothing is sent again: the
+same noise produces the same bytes.
 """
 
 import os
@@ -46,7 +46,7 @@ def resume_replaying(
     model: FlatModel | None = None,
     execution: ExecutionConfig | None = None,
 ) -> TrainedRun:
-    """Resume a run; carry its committed requests out again where that is needed.
+    """Resume a run, replaying its committed requests if necessary.
 
     Also restores a finished run whose final state is lost or damaged.
     """
@@ -110,11 +110,7 @@ def _trained(
     rounds: int,
     execution: ExecutionConfig,
 ) -> TrainedRun:
-    """Train to the round of the next request, in memory.
-
-    - returns: The run: from its keys or a checkpoint, or from a state with earlier
-      requests.
-    """
+    """Train in memory up to the next request, from ``run``, ``start`` or scratch."""
     committed = before.manifest["committed"]
     rounds = rounds or int(committed[0]["round"])
     config = replace(before.config, rounds=rounds)
@@ -143,7 +139,7 @@ def _trained(
 
 
 def _data_before(data: PeerData, requests: list[ForgetRequest]) -> PeerData:
-    """Return the data with the requests' rows as if they had never been asked for."""
+    """Return the data with the requests' forgotten samples restored."""
     bare = replace(data, dropped=None, vacated=None)
     asked = np.zeros(len(data.store), dtype=np.bool_)
     for request in requests:

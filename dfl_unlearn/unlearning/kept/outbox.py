@@ -1,4 +1,4 @@
-"""The releases of one attempt, noted in its folder before they are sent."""
+"""Durable log of an attempt's releases, written before they are sent."""
 
 from contextlib import nullcontext
 
@@ -15,25 +15,22 @@ RELEASED = "released-*.safetensors"
 
 
 class FolderOutbox:
-    """Keeps releases in an attempt's folder, readable by the owner only.
+    """Store releases in an attempt's directory, readable only by the owner.
 
-    ``releases.jsonl`` has the SHA-256 of each; a value with secure noise, which cannot
-    be drawn again, lies beside it in ``released-<n>.safetensors``. Both are durable
-    before the value is given back, and so before it is sent.
+    ``releases.jsonl`` holds the SHA-256 of each release. A value with secure noise
+    cannot be regenerated, so it is also stored in ``released-<n>.safetensors``. Both
+    are durable before the value is returned, and hence before it is sent.
     """
 
     def __init__(self, folder: RunFolder, rel: str, *, read_only: bool = False) -> None:
-        """Open the notes of an attempt.
-
-        - read_only: Note nothing new; compare with what was noted.
-        """
+        """Open the log; with ``read_only``, only compare against existing entries."""
         self._folder, self._rel, self._read_only = folder, rel, read_only
         place = folder.path(f"{rel}/{RELEASES}")
         self._notes = LineFile(place, nullcontext, private=True)
         self._known = {row["release"]: row for row in self._notes.records()}
 
     def kept(self, entry: LedgerEntry) -> Tensor | None:
-        """Return the noised value that was kept for a release, None where none was."""
+        """Return the stored noised value of a release, or None."""
         note = self._known.get(entry.release_id)
         if note is None or note["file"] is None:
             return None
@@ -46,15 +43,15 @@ class FolderOutbox:
         return value
 
     def keep(self, entry: LedgerEntry, value: Tensor) -> None:
-        """Note a noised value; durable when this returns."""
+        """Record a noised value; it is durable when this returns."""
         digest, note = fingerprint(value), self._known.get(entry.release_id)
         if note is not None:
             if note["sha256"] != digest:
                 raise ReplayDivergedError(
                     f"{self._folder.path(self._rel)}: release {entry.release_id} must "
-                    f"have the bytes {note['sha256'][:16]}... that were noted before, "
+                    f"have the previously recorded bytes {note['sha256'][:16]}..., "
                     f"got {digest[:16]}...; nothing was sent: use the versions that "
-                    "began it, or ask again under another request_id"
+                    "started it, or repeat the request under another request_id"
                 )
             return
         if self._read_only:

@@ -1,9 +1,9 @@
-"""Committed requests, carried out again from what the run folder wrote down.
+"""Replay of committed requests from the records in a run folder.
 
-A state that was lost can be made again where training is run again to the request: the
-same protocol on the same state with the same keys gives the same charges, the same
-released bytes and the same state, each compared with what was noted. Nothing is charged
-and nothing is written; a value with secure noise is the kept one.
+A lost state can be recovered by repeating training up to the request. The same protocol
+on the same state with the same keys gives the same ledger entries, released bytes and
+state, each of which is compared with the stored record. No budget is spent and nothing
+is written; values with secure noise are read from storage.
 """
 
 from collections.abc import Sequence
@@ -32,12 +32,12 @@ from dfl_unlearn.unlearning.protocol_json import protocol_of
 
 @dataclass(frozen=True, kw_only=True)
 class CommittedRequest:
-    """What a run folder says of a request that its state carries.
+    """A run folder's record of a committed request.
 
     Attributes:
         request_id: Its id.
-        at: Place of its attempt in the folder.
-        round: Round of the state that it was carried out on.
+        at: Path of its attempt within the folder.
+        round: Round of the state to which it was applied.
         base: Digest of that state.
         state: Digest of the state after it.
     """
@@ -51,7 +51,9 @@ class CommittedRequest:
 
 def committed_requests(folder: str | Path) -> tuple[CommittedRequest, ...]:
     """Return the requests that were committed to a run folder, oldest first."""
-    known = read_manifest(RunFolder(folder)).get("committed", ())  # none in older ones
+    known = read_manifest(RunFolder(folder)).get(
+        "committed", ()
+    )  # absent in older folders
     return tuple(
         CommittedRequest(
             request_id=entry["request"],
@@ -65,12 +67,13 @@ def committed_requests(folder: str | Path) -> tuple[CommittedRequest, ...]:
 
 
 def replay_request(run: TrainedRun, folder: str | Path, request_id: str) -> Outcome:
-    """Carry out a committed request again, on a run that is as it was then.
+    """Replay a committed request on the run as it was before that request.
 
-    - run: The run as it was when the request was made, e.g. trained again; its data
-      still hold what was forgotten.
-    - returns: The outcome; its state, its charges and what it releases are the
-      committed ones, bit for bit. ``outcome.as_run()`` is the run after the request.
+    ``run``, e.g. trained again, must still contain the forget set.
+
+    Returns:
+        The outcome, whose state, ledger entries and releases are bitwise identical to
+        the committed ones. ``outcome.as_run()`` is the run after the request.
     """
     place = RunFolder(folder)
     found = [x for x in committed_requests(folder) if x.request_id == request_id]
@@ -80,7 +83,7 @@ def replay_request(run: TrainedRun, folder: str | Path, request_id: str) -> Outc
             "its requests are named in manifest.json under committed"
         )
     entry = found[-1]
-    before = f"the state that {request_id} was on"
+    before = f"the state before {request_id}"
     _compare(run, before, state_digest(run.state), entry.base)
     known = place.read_json(f"{entry.at}/outcome.json")
     attempt = place.read_json(f"{entry.at}/attempt.json")
@@ -107,7 +110,7 @@ def replay_request(run: TrainedRun, folder: str | Path, request_id: str) -> Outc
     )
     if ledger.head != charged.head:
         raise ReplayDivergedError(
-            f"{request_id}: must be charged with {len(charged.entries)} entries as "
+            f"{request_id}: must produce {len(charged.entries)} ledger entries as "
             f"before, got {len(ledger.entries)}; use the version that committed it"
         )
     _compare(run, f"{request_id}: the result", state_digest(outcome.state), entry.state)
@@ -115,10 +118,10 @@ def replay_request(run: TrainedRun, folder: str | Path, request_id: str) -> Outc
 
 
 def _attempt_in(entries: Sequence[LedgerEntry], key: str, request_id: str) -> Attempt:
-    """Return what an attempt's releases had in common, from what it was charged.
+    """Reconstruct an attempt's identity from its ledger entries and stored key.
 
-    Its key is the one that was written down. What it was made from may be told in other
-    words by now: another version has other fields, a trained run another record.
+    The key is not recomputed, because its inputs may have changed: another version has
+    other fields, and a retrained run has another record.
     """
     own = [entry for entry in entries if entry.key == key]
     again = ((e.owner, name) for e in own for name in e.about or ())
@@ -130,10 +133,10 @@ def _attempt_in(entries: Sequence[LedgerEntry], key: str, request_id: str) -> At
 
 
 def _compare(run: TrainedRun, what: str, found: str, expected: str) -> None:
-    """Refuse a state that is not the one that was written down."""
+    """Raise if a state's digest differs from the stored one."""
     if found != expected:
         raise ReplayDivergedError(
             f"replay: {what} must have the digest {expected[:16]}..., got "
             f"{found[:16]}... after round {run.state.round}; it was made with other "
-            "libraries, data or seeds, so it cannot be made again here"
+            "libraries, data or seeds, so it cannot be reproduced here"
         )

@@ -1,4 +1,4 @@
-"""Outcomes in a run folder: kept as trials, read again, or made the run's own state."""
+"""Saving, loading and committing outcomes in a run folder."""
 
 import math
 from collections.abc import Mapping
@@ -39,14 +39,14 @@ from dfl_unlearn.unlearning.requests.progress import pending_from
 
 
 def save_outcome(outcome: Outcome, folder: str | Path) -> Path:
-    """Keep an outcome that was made in memory; ``unlearn(folder=...)`` does it itself.
+    """Save an in-memory outcome; ``unlearn(folder=...)`` does this automatically.
 
     Args:
         outcome: The outcome.
         folder: The run folder.
 
     Returns:
-        Where it lies.
+        The directory of the stored outcome.
     """
     run_folder = RunFolder(folder)
     with run_folder.locked():
@@ -56,17 +56,16 @@ def save_outcome(outcome: Outcome, folder: str | Path) -> Path:
 def _save(outcome: Outcome, folder: RunFolder) -> str:
     run = outcome.run
     place = OutcomeFolder.open(folder, outcome.request, outcome.protocol, run)
-    place.ledger_path.unlink(missing_ok=True)  # of a saving that was interrupted
+    place.ledger_path.unlink(missing_ok=True)  # left by an interrupted save
     outcome.ledger.save(place.ledger_path)
     place.write(outcome)
     return place.rel
 
 
 def load_outcomes(run: TrainedRun) -> list[Outcome]:
-    """Read the attempts that were made on a run's present state.
+    """Load the outcomes of attempts on a run's current state, oldest first.
 
-    - returns: The outcomes in the order they were made; attempts on a state that a
-      committed request has replaced are left out.
+    Attempts on a state that a committed request has replaced are omitted.
     """
     if run.folder is None:
         raise MissingInputError(
@@ -92,18 +91,21 @@ def load_outcomes(run: TrainedRun) -> list[Outcome]:
 def commit_outcome(
     outcome: Outcome, *, keep_checkpoints: bool | None = None, reviewed: bool = False
 ) -> TrainedRun:
-    """Make a stored attempt the run's own state, for good.
+    """Permanently make an outcome the state of its run.
 
-    The record, the states of all attempts and the references of other requests, which
-    were made with the forgotten data, are removed from the folder once the new state is
-    durable there.
+    Once the new state is durable, everything that depends on the forget set is removed
+    from the folder: the training record, the states of all attempts and the references
+    of other requests.
 
-    - outcome: An attempt of a run that has a folder; it is kept there first where it
-      was made in memory.
-    - keep_checkpoints: Leave that state on disk; the certificate then says so and is at
-      most ``certified_conditional``. None is what the outcome says.
-    - returns: The run as it is now in its folder; the same one where nothing was asked
-      for.
+    Args:
+        outcome: Outcome of a run that has a folder; saved first if it is in memory.
+        keep_checkpoints: Leave that pre-request state on disk. The certificate then
+            says so and is at most ``certified_conditional``. None uses the outcome's
+            setting.
+        reviewed: Commit even if the outcome is held for review.
+
+    Returns:
+        The run as now stored in its folder; the same run for an empty request.
     """
     if outcome.request.is_nothing:
         return outcome.run
@@ -112,16 +114,16 @@ def commit_outcome(
     if outcome.status == "held_for_review" and not reviewed:
         raise RefusedError(
             f"outcome of {outcome.request.request_id}: must be complete to be "
-            f"committed, got held for review ({outcome.notes[-1]}); the run is as it "
-            "was: pass reviewed=True after looking at it, or retrain"
+            f"committed, got held for review ({outcome.notes[-1]}); the run is "
+            "unchanged: pass reviewed=True after reviewing it, or retrain"
         )
     if outcome.run.folder is None:
         raise MissingInputError(
             "outcome: must be of a run with a folder, got one in memory; use "
             "outcome.as_run() there"
         )
-    ahead = outcome.as_run().ahead  # refuses where a peer is still waited for
-    # A record says nothing about another network than the one that it was made on.
+    ahead = outcome.as_run().ahead  # raises if a peer is still pending
+    # A record is valid only for the topology on which it was made.
     keeps_record = keep_checkpoints and not outcome.request.leaves
     folder = RunFolder(outcome.run.folder)
     with folder.locked():
@@ -178,7 +180,7 @@ def _refuse_stale(
     present: PeerState,
     noted: tuple[int, str] | None,
 ) -> None:
-    """Refuse an attempt on a state or a ledger that is not the folder's any more."""
+    """Reject an attempt whose base state or ledger differs from the folder's."""
     head = PrivacyLedger.load(folder.path(LEDGER), expected_head=noted).entries
     if (
         state_digest(present) != state_digest(outcome.run.state)
@@ -191,7 +193,7 @@ def _refuse_stale(
 
 
 def _kept(outcome: Outcome, folder: RunFolder) -> str:
-    """Return where the attempt lies in the folder; it is written where it does not."""
+    """Return the attempt's path in the folder, saving it first if necessary."""
     path = outcome.ledger.path
     if path is not None and path.resolve().parent.parent == folder.path("outcomes"):
         return f"outcomes/{path.parent.name}"
@@ -199,14 +201,14 @@ def _kept(outcome: Outcome, folder: RunFolder) -> str:
 
 
 def kept_certificate(outcome: Outcome) -> Certificate | None:
-    """Read a stored outcome's certificate as it is now in the run folder.
+    """Read the current certificate of a stored outcome from the run folder.
 
-    - returns: After a commit it no longer speaks of a trial, and says what was kept.
+    After a commit it lists the retained files instead of describing a trial.
     """
     path = outcome.ledger.path
     if path is None:
         raise MissingInputError(
-            "outcome: must be kept in a run folder, got one in memory; use "
+            "outcome: must be stored in a run folder, got one in memory; use "
             "outcome.certificate"
         )
     folder, at = RunFolder(path.parents[2]), f"outcomes/{path.parent.name}"
@@ -216,10 +218,7 @@ def kept_certificate(outcome: Outcome) -> Certificate | None:
 
 
 def read_evidence(folder: RunFolder, at: str) -> Evidence | None:
-    """Return the evidence behind a stored certificate.
-
-    - returns: None where nothing was measured.
-    """
+    """Return the evidence of a stored certificate; None if nothing was measured."""
     if folder.path(f"{at}/evidence.json").is_file():
         return Evidence.from_json(folder.read_text(f"{at}/evidence.json"))
     if folder.path(f"{at}/certificate.json").is_file():  # of version 0.1.0
@@ -241,7 +240,7 @@ def _read(
         messages.append_row(from_json(line))
     state = PeerState(params=tensors.pop("params"), slots=tensors, round=known["round"])
     digest = state_digest(state)
-    if known.get("state", digest) != digest:  # none in older folders
+    if known.get("state", digest) != digest:  # absent in older folders
         raise StoreCorruptError(
             f"{folder.path(at)}/state.safetensors: must be the state that was written, "
             "got another one; the file was changed, unlearn again"
@@ -255,7 +254,7 @@ def _read(
     validate.one_of(get_args(OutcomeStatus), status=status)
     trace = {k: np.array(v) for k, v in known["trace"].items()}
     if any(values.dtype.kind not in "biuf" for values in trace.values()):
-        raise ValueError("a trace of other values than numbers")
+        raise ValueError("a trace with non-numeric values")
     return Outcome(
         run=run,
         request=request,
@@ -282,7 +281,7 @@ def _read(
         personal=read_personal(
             folder,
             f"{at}/personal.safetensors",
-            known.get("personal"),  # none in older folders
+            known.get("personal"),  # absent in older folders
             peers=run.topology.n,
             size=run.model.size,
         ),
@@ -293,7 +292,7 @@ def _cost_from(known: Mapping[str, Any]) -> Cost:
     for name, value in known.items():
         if (name, value) != ("computing_peers", None):
             validate.number(at_least=0, **{name: value})
-    return Cost(**{"simulated_seconds": math.nan, **known})  # none in older folders
+    return Cost(**{"simulated_seconds": math.nan, **known})  # absent in older folders
 
 
 def _read_reference(

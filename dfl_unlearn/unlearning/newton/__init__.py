@@ -1,1 +1,1 @@
-"""Newton/Fisher: one corrected model for all, with noise that fits."""
+"""The Newton/Fisher protocol: a second-order correction with calibrated noise."""

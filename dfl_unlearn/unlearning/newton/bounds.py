@@ -1,4 +1,4 @@
-r"""How far a correction can be off, told before it is taken.
+r"""A priori bounds on the error of a Newton correction.
 
 With :math:`F^-` :math:`\lambda`-strongly convex and its Hessian M-Lipschitz, one Newton
 step from :math:`\hat\theta`, solved exactly, ends within
@@ -8,16 +8,16 @@ step from :math:`\hat\theta`, solved exactly, ends within
 .. math:: g_{max} = \min(\kappa\tau + L \sum_z |c_z|
           + (\kappa - 1) \lambda \|\hat\theta\|,\; L + \lambda \|\hat\theta\|)
 
-with :math:`\tau` the gradient norm that training recorded, L the bound on every
-sample's gradient and :math:`c_z, \kappa` as in ``unlearning.certificates.shift``. A
-curvature other than the exact one, but at least :math:`\lambda` as well, adds
-:math:`g_{max}/\lambda`; damping :math:`\gamma` of the exact one adds :math:`\gamma
+where :math:`\tau` is the gradient norm recorded in training, L bounds every per-sample
+gradient, and :math:`c_z, \kappa` are as in ``unlearning.certificates.shift``. An
+approximate curvature that is also at least :math:`\lambda` adds
+:math:`g_{max}/\lambda`; damping the exact one by :math:`\gamma` adds :math:`\gamma
 g_{max} / (\lambda (\lambda + \gamma))`.
 
-These bounds are often vacuous, and nothing rests on them: the noise goes by the public
-cap, and the cap is compared with the distance measured **after** the correction. They
-are part of the evidence, which shows how much is owed to the measurement: what was
-recorded in training and the stored rows went into them.
+These bounds are often vacuous, and the certificate does not use them: the noise is
+calibrated to the public ``residual_cap``, which is compared with the distance measured
+**after** the correction. They belong to the evidence, because they depend on the
+training record and the stored samples, and show how much the measurement gains.
 """
 
 import math
@@ -36,15 +36,15 @@ _UNKNOWN = "bound before the correction: none is known "
 
 @dataclass(frozen=True, kw_only=True)
 class PriorBound:
-    """What public numbers say of the corrected model before it is computed.
+    """A priori bounds for the corrected model.
 
     Attributes:
-        gradient: gmax, on the gradient of what is kept at the mean model; inf where
-            the loss has no bound on its samples' gradients.
-        shift: On the distance of the uncorrected mean model, ``gradient / lambda``.
-        newton: On the distance after one step, solved exactly.
-        curvature: What curvature other than the exact one may add.
-        sentence: All of it with every constant's source, for the evidence.
+        gradient: gmax, the bound on the retain-set gradient at the mean model; inf if
+            per-sample gradients are unbounded.
+        shift: Bound on the uncorrected mean model's distance, ``gradient / lambda``.
+        newton: Bound on the distance after one exactly solved step.
+        curvature: Additional error from an approximate curvature.
+        sentence: The bounds and the source of every constant, for the evidence.
     """
 
     gradient: float
@@ -55,27 +55,27 @@ class PriorBound:
 
     @property
     def total(self) -> float:
-        """Delta_pri: Newton's part and the curvature's."""
+        """Delta_pri: the Newton term plus the curvature term."""
         return self.newton + self.curvature
 
     @property
     def numbers(self) -> dict[str, float]:
-        """What is finite of it, by the name that an outcome's info gives it."""
+        """The finite bounds, keyed as in ``Outcome.info``."""
         found = {"prior_shift_bound": self.shift, "prior_bound": self.total}
         return {name: value for name, value in found.items() if value < math.inf}
 
 
 def why_no_bound(run: TrainedRun) -> str:
-    """Say why no variant has a bound on this run; empty where one may."""
+    """Return why no variant has a bound on this run, or an empty string."""
     if run.config.faults:
-        return "in a network with faults: it rests on what training recorded"
+        return "in a network with faults: it relies on the training record"
     if not (run.model.convex and run.model.l2 > 0):
         return "for a model that is not strongly convex"
     return ""
 
 
 def no_bound(why: str) -> PriorBound:
-    """Return a bound that is infinite, with the reason as its sentence."""
+    """Return an infinite bound whose sentence gives the reason."""
     return PriorBound(
         gradient=math.inf,
         shift=math.inf,
@@ -101,17 +101,18 @@ def bound_after_step(
     extra = factor * gradient if factor else 0.0
     total = newton + extra
     verdict = _verdict(total, protocol.residual_cap)
-    added = " + what the curvature is off by" if extra else ""
+    added = " + curvature error" if extra else ""
     return PriorBound(
         gradient=gradient,
         shift=gradient / model.l2,
         newton=newton,
         curvature=extra,
-        sentence="bound before the correction, on which nothing rests: Delta_pri = M "
-        f"gmax^2 / (2 lambda^3){added} = {verdict} after one step solved exactly; "
-        f"lambda = {model.l2:g} (l2, proven), M = {change:.6g} ({model.loss_name}, "
-        f"proven for B), beta = {float(constants['smoothness'].value):.6g} (likewise), "
-        f"gmax = {gradient:.6g} ({parts})",
+        sentence="bound before the correction, not used by the certificate: Delta_pri "
+        f"= M gmax^2 / (2 lambda^3){added} = {verdict} after one step solved exactly; "
+        f"lambda = {model.l2:g} (l2, proven), M = {change:.6g} "
+        f"({model.loss_name}, proven for B), beta = "
+        f"{float(constants['smoothness'].value):.6g} (likewise), gmax = "
+        f"{gradient:.6g} ({parts})",
     )
 
 
@@ -132,19 +133,19 @@ def bound_without_messages(
         shift=gradient / l2,
         newton=total,
         curvature=0.0,
-        sentence="bound before the correction, on which nothing rests: Delta_pri = "
-        f"(gmax - removed / 2) / lambda = {verdict} with one owner; lambda = {l2:g} "
-        f"(l2, proven), gmax = {gradient:.6g} ({parts})",
+        sentence="bound before the correction, not used by the certificate: Delta_pri "
+        f"= (gmax - removed / 2) / lambda = {verdict} with one owner; lambda = "
+        f"{l2:g} (l2, proven), gmax = {gradient:.6g} ({parts})",
     )
 
 
 def _constants(run: TrainedRun) -> tuple[dict[str, Assumption], str]:
-    """Return the model's proven constants, and where their input radius comes from."""
+    """Return the model's proven constants and the source of their input radius."""
     if (bound := run.model.jacobian_bound) is not None:
         return dict(run.model.constants(bound)), f"; B = {bound:.6g} of the Jacobian"
     bias = any(name.endswith("bias") for name in run.model.segments)
     radius, public = run.data.input_radius(bias=bias)
-    origin = "the public range of the features" if public else "the stored rows"
+    origin = "the public range of the features" if public else "the stored samples"
     return dict(run.model.constants(radius)), f"; B = {radius:.6g} from {origin}"
 
 
@@ -156,7 +157,7 @@ def _gradient(
     *,
     recorded_only: bool,
 ) -> tuple[float, float, str]:
-    """Return gmax, its part that is removed, and how they were got."""
+    """Return gmax, the removed part of it, and a description of both."""
     model, found = run.model, constants.get("gradient_bound")
     if found is None:
         return (
@@ -182,24 +183,24 @@ def _gradient(
         near,
         taken,
         (
-            f"kappa tau + what is removed, tau = {tau:.3g} (recorded in training), "
-            f"removed {taken:.6g}, L = {slope:.6g} (proven for B)"
+            f"kappa tau + removed, tau = {tau:.3g} (recorded in training), removed "
+            f"{taken:.6g}, L = {slope:.6g} (proven for B)"
         ),
     )
 
 
 def _verdict(total: float, cap: float) -> str:
-    """Return a bound in words."""
+    """Format a bound, marking it if it is vacuous."""
     if not math.isfinite(total):
         return "none, since L is unknown"
     return f"{total:.6g}" + (" (vacuous: above the cap)" if total > cap else "")
 
 
 def _curvature(protocol: NewtonFields, l2: float) -> float:
-    """Return a bound on how far the inverse curvature is from the exact one."""
+    """Bound the difference between the approximate and the exact inverse curvature."""
     if protocol.curvature == "exact_cg":
         return protocol.damping / (l2 * (l2 + protocol.damping))
-    if protocol.sparsify is not None:  # dropped entries are the damping alone
+    if protocol.sparsify is not None:  # dropped entries equal the damping
         return 1 / min(l2, protocol.damping)
-    # Lissa's series over changing rows is no symmetric matrix; its norm is bounded.
+    # LiSSA's series over changing samples is not symmetric, but its norm is bounded.
     return (2 if protocol.curvature == "lissa" else 1) / l2

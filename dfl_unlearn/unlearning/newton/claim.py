@@ -1,7 +1,7 @@
-"""The claim of the Newton/Fisher correction: constants first, certificate after.
+"""Assumptions and certificate of the Newton/Fisher correction.
 
-The constants are read before the release is charged, so that the ledger's entry says
-what it rests on; the certificate follows once the release is in the ledger.
+The assumptions are collected before the release, so that its ledger entry can list
+them. The certificate is built once the release is in the ledger.
 """
 
 import math
@@ -29,11 +29,12 @@ from dfl_unlearn.unlearning.requests.membership import fault_notes
 def hold_against_cap(
     variant: Variant, run: TrainedRun, correction: Correction
 ) -> Bound:
-    """Return how far the distance carries a claim, or refuse one above the cap.
+    """Return the kind of bound that the distance supports; raise above the cap.
 
-    ``capped``: it is within the public cap that the noise goes by; ``a_posteriori``:
-    the noise goes by the distance itself; ``none``: there is no bound, or with
-    ``assume_stationary`` one above the cap. Nothing has been charged or released yet.
+    ``capped``: the distance is within ``residual_cap``, to which the noise is
+    calibrated. ``a_posteriori``: the noise is calibrated to the distance itself.
+    ``none``: there is no bound or, with ``assume_stationary``, it exceeds the cap.
+    Nothing has been spent or released yet.
     """
     protocol, rounding = variant.protocol, variant.rounding(run, correction)
     slack = ROUNDING_SHARE * protocol.residual_cap
@@ -45,12 +46,12 @@ def hold_against_cap(
     if not near:
         raise variant.cap_missed(correction)
     raise ResidualExceedsCapError(
-        "residual_cap: must be at least 100 times what rounding the released model "
-        f"to {run.state.params.dtype} may move it by, got "
-        f"{protocol.residual_cap:g}; nothing was sent. Train in float64, or fix a "
-        f"larger cap for all requests in advance; {HINDSIGHT}",
-        evidence=f"rounding may move the model by {rounding:.3g}, {slack:.3g} is "
-        "set aside",
+        "residual_cap: must be at least 100 times the error of rounding the released "
+        f"model to {run.state.params.dtype}, got {protocol.residual_cap:g}; nothing "
+        "was sent. Train in float64, or choose a larger cap for all requests in "
+        f"advance; {HINDSIGHT}",
+        evidence=f"rounding may move the model by {rounding:.3g}, but only "
+        f"{slack:.3g} is reserved",
     )
 
 
@@ -61,7 +62,7 @@ def list_assumptions(
     correction: Correction,
     bound: Bound,
 ) -> list[Assumption]:
-    """Return every constant of the claim; read before the release is charged."""
+    """Return all assumptions of the guarantee; called before the release."""
     protocol = variant.protocol
     assumptions = [
         *variant.model_assumptions(run),
@@ -69,7 +70,7 @@ def list_assumptions(
             name="residual cap (Delta_max)",
             value=protocol.residual_cap,
             source="set",
-            note="public; the noise is calibrated to it and to nothing else"
+            note="public; the noise is calibrated to this bound only"
             if protocol.calibration != "oracle_residual"
             else "public; the noise is calibrated to the measured distance instead",
         ),
@@ -96,7 +97,7 @@ def list_assumptions(
                 if above
                 else "assumed within the cap; "
                 + (
-                    "training is taken as converged"
+                    "training is assumed to have converged"
                     if protocol.assume_stationary
                     else "no bound is known for this model"
                 ),
@@ -110,8 +111,8 @@ def list_assumptions(
                 value="from the measured distance",
                 source="measured",
                 state="violated",
-                note="how much noise there is depends on the forgotten data, and "
-                "whoever sees it learns from it; for experiments only",
+                note="the noise scale depends on the forget set and leaks information "
+                "about it; for experiments only",
             )
         )
     assumptions += [
@@ -137,7 +138,7 @@ def write_certificate(
     *,
     bound: Bound,
 ) -> Certificate:
-    """Return the claim about this request's own releases, after they were charged."""
+    """Return the certificate of this request's releases, already in the ledger."""
     protocol, curve = variant.protocol, plan.curve
     secure = protocol.noise_mode == "secure"
     epsilon, delta = lifted(protocol.epsilon, protocol.delta, assumptions)
@@ -161,20 +162,21 @@ def write_certificate(
             *variant.exposure(),
             *(
                 [
-                    "the corrected models before the noise stay at the peers as secret "
-                    "state (and in a stored outcome): whoever sees them is not "
-                    "covered, and every later release that starts there is charged to "
-                    "these rows again (see the ledger)"
+                    "the corrected models before noise remain at the peers as secret "
+                    "state (and in a stored outcome): an observer of them is not "
+                    "covered, and every later release that starts from them spends "
+                    "these samples' privacy budget again (see the ledger)"
                 ]
                 if protocol.state_policy == "secret_state"
                 else []
             ),
         ),
         notes=(
-            f"compares with the exact {variant.target_in_full} plus the same noise and "
-            "recovery rounds, not with a finite retraining run",
-            "how many rows each peer stores, and which of them are gone (their places "
-            "in the batches of recovery rounds stay empty), is taken as public",
+            f"the reference is the exact {variant.target_in_full} plus the same noise "
+            "and recovery rounds, not a finite retraining run",
+            "the number of samples at each peer and the indices of the forgotten "
+            "ones (their positions in recovery batches stay empty) are treated as "
+            "public",
             *variant.notes(run, request),
             *fault_notes(run),
             *([NOT_REPEATABLE] if secure else []),
@@ -187,7 +189,7 @@ def write_certificate(
 def evidence_sentences(
     prior: PriorBound, correction: Correction, run: TrainedRun, *, missed: bool
 ) -> tuple[str, ...]:
-    """Return what the evidence says of the bounds before and after."""
+    """Return the evidence notes on the bounds before and after the correction."""
     told = [prior.sentence]
     if missed and correction.distance < math.inf:
         told.append(
@@ -199,7 +201,7 @@ def evidence_sentences(
     first, last = correction.residuals[0], correction.residuals[-1]
     return (
         *told,
-        f"|grad F-| / lambda was {first / run.model.l2:.7g} at the mean model "
-        f"before the correction and {last / run.model.l2:.6g} after it, both measured "
-        "by sums over all peers",
+        f"|grad F-| / lambda was {first / run.model.l2:.7g} at the mean model before "
+        f"the correction and {last / run.model.l2:.6g} after it, both measured by "
+        "all-reduce",
     )

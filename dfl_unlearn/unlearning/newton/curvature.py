@@ -1,25 +1,25 @@
-r"""Which curvature the Newton/Fisher correction of the mean model divides by.
+"""Curvature options of the Newton/Fisher correction of the mean model.
 
 ============================  ====================================================
-``curvature``                 what stands for the Hessian of the retained objective
+``curvature``                 estimate of the Hessian of the retain-set objective
 ============================  ====================================================
-``exact_cg``                  itself, by conjugate gradients on exact products
-``lissa``                     itself, by a Neumann series over random rows
+``exact_cg``                  exact, by conjugate gradients on exact products
+``lissa``                     a Neumann series over random samples
 ``diag_fisher``               diagonal of the Fisher information
-``empirical_fisher``          the same with the labels of the data
+``empirical_fisher``          the same with the observed labels
 ``block``                     a dense block of the Fisher information per layer
 ``kfac``                      a Kronecker product per layer
-``full_empirical_fisher``     all of the empirical Fisher information
-``local``                     the Hessian of the requester's own retained rows
+``full_empirical_fisher``     the full empirical Fisher information
+``local``                     the Hessian on the requester's local retain set
 ============================  ====================================================
 
-All have l2 and ``damping`` on the diagonal. None but ``exact_cg`` comes with a bound on
-its error; where the model is convex none is needed, since the gradient at the corrected
-model bounds the distance however the model was found (``docs/derivations.md``
-D4). There a line search keeps bad surrogates from diverging and steps go on until the
-cap is met or ``newton_steps_max`` is reached. Elsewhere ``newton_steps`` steps are
-taken as they come, and the claim is heuristic. With the default fields ``path`` takes
-cheaper steps in place of these.
+All add l2 and ``damping`` to the diagonal. Only ``exact_cg`` has an error bound. A
+convex model needs none, since the gradient at the corrected model bounds the distance
+however the model was found (``docs/derivations.md`` D4). In that case a line search
+keeps poor estimates from diverging, and steps continue until ``residual_cap`` is met or
+``newton_steps_max`` is reached. Otherwise ``newton_steps`` steps are taken without a
+line search, and the certificate is heuristic. With the default hyperparameters,
+``path`` takes cheaper steps instead.
 """
 
 from dfl_unlearn._base.assumption import Assumption
@@ -35,7 +35,7 @@ from dfl_unlearn.unlearning.newton.fields import NewtonFields
 def check_curvature(
     protocol: NewtonFields, run: TrainedRun, request: ForgetRequest
 ) -> None:
-    """Refuse a model or request that the curvature is not defined for."""
+    """Reject a model or request for which the curvature is not defined."""
     how, model = protocol.curvature, run.model
     if how == "kfac":
         check_kfac(model)
@@ -46,16 +46,16 @@ def check_curvature(
         check_blocks(whole_block(model))
     elif how == "local" and not run.data.without(request).retained[request.requester]:
         raise UnsupportedRequestError(
-            "curvature: must not be 'local' for a requester that keeps no rows, got "
-            f"peer {request.requester}; use 'exact_cg' or 'diag_fisher'"
+            "curvature: must not be 'local' for a requester that retains no samples, "
+            f"got peer {request.requester}; use 'exact_cg' or 'diag_fisher'"
         )
 
 
 def curvature_claim(protocol: NewtonFields, *, bounded: bool) -> list[Assumption]:
-    """Return what the curvature adds to the claim; nothing where it is exact."""
+    """Return the assumptions added by an approximate curvature."""
     if protocol.curvature == "exact_cg":
         return []
-    exact = protocol.curvature in ("lissa", "local")  # Hessians, of other rows
+    exact = protocol.curvature in ("lissa", "local")  # true Hessians, of other samples
     value = f"{protocol.curvature}, damping {protocol.damping:g}"
     if protocol.sparsify is not None:
         value += f", {protocol.sparsify:g} of it kept"
@@ -65,8 +65,8 @@ def curvature_claim(protocol: NewtonFields, *, bounded: bool) -> list[Assumption
                 name="curvature",
                 value=value,
                 source="set",
-                note="how far it is from the Hessian is not bounded and need not be: "
-                "the distance is measured where the corrections led",
+                note="its error relative to the Hessian is not bounded and need not "
+                "be: the distance is measured after the correction",
             )
         ]
     return [
@@ -74,8 +74,9 @@ def curvature_claim(protocol: NewtonFields, *, bounded: bool) -> list[Assumption
             name="curvature error" if exact else "Fisher error",
             value=value,
             source="estimated",
-            note="how far the requester's Hessian is from everybody's is not bounded"
+            note="the difference between the requester's Hessian and the global one "
+            "is not bounded"
             if protocol.curvature == "local"
-            else "how far it is from the Hessian is not bounded",
+            else "its error relative to the Hessian is not bounded",
         )
     ]

@@ -1,4 +1,4 @@
-"""The fields of Newton/Fisher, and what they may be, alone and together."""
+"""Hyperparameters of Newton/Fisher and their validation."""
 
 from dataclasses import dataclass
 from typing import Literal, get_args
@@ -38,7 +38,7 @@ DIAGONALS = ("diag_fisher", "empirical_fisher")
 
 @dataclass(frozen=True, kw_only=True)
 class NewtonFields(UnlearningProtocol):
-    """The settings that all variants read; ``NewtonFisher`` explains each of them."""
+    """Hyperparameters shared by all variants; documented in ``NewtonFisher``."""
 
     epsilon: float = 1.0
     delta: float = 1e-5
@@ -65,7 +65,7 @@ class NewtonFields(UnlearningProtocol):
     solver: Solver = "auto"
 
     def __post_init__(self) -> None:
-        """Check the fields, each alone and then together."""
+        """Validate the hyperparameters individually and in combination."""
         wrong = InvalidHyperparameterError
         validate.number(
             epsilon=self.epsilon, above=0, error=InvalidPrivacyParameterError
@@ -116,23 +116,23 @@ class NewtonFields(UnlearningProtocol):
 
     @property
     def views(self) -> bool:
-        """Whether the claim is about all messages after the request."""
+        """Whether the guarantee covers all messages after the request."""
         return self.scope in ("view", "view_joint")
 
     @property
     def alone(self) -> bool:
-        """Whether the requester corrects without a message."""
+        """Whether the requester corrects the model without communication."""
         return self.views and not (self.assume_secure_aggregation or self.from_zero)
 
     @property
     def from_zero(self) -> bool:
-        """Whether sums are in view, and so must owe nothing to the trained models."""
+        """Whether sums are observed and so must not depend on the trained models."""
         in_view = self.views and not self.assume_secure_aggregation
         return in_view and self.curvature == "exact_cg"
 
     @property
     def steps_are_open(self) -> bool:
-        """Whether no field asks for Newton steps of a certain kind or number."""
+        """Whether the hyperparameters leave the kind and number of steps open."""
         return (
             (self.solver, self.curvature) == ("auto", "exact_cg")
             and (self.damping, self.newton_steps) == (0, 1)
@@ -142,12 +142,12 @@ class NewtonFields(UnlearningProtocol):
 
     @property
     def stacked(self) -> bool:
-        """Whether every peer has a target of its own."""
+        """Whether every peer has its own target."""
         return self.target == "dsgd_fixed_point"
 
 
 def _check_together(protocol: NewtonFields) -> None:
-    """Refuse fields that contradict each other."""
+    """Reject contradictory hyperparameters."""
     stacked = {
         "curvature": "linearized_gossip",
         "noise_placement": "independent",
@@ -186,57 +186,55 @@ def _check_together(protocol: NewtonFields) -> None:
     own = protocol.noise_placement != "broadcast_model" and not protocol.stacked
     if protocol.align_to is not None and not own:
         raise InvalidHyperparameterError(
-            "align_to: must be None unless peers add a correction to models of their "
-            f"own, got {protocol.align_to:g} with target={protocol.target!r} and "
-            f"noise_placement={protocol.noise_placement!r}; gossip keeps the mean model"
+            "align_to: must be None unless peers add a correction to their local "
+            f"models, got {protocol.align_to:g} with target={protocol.target!r} and "
+            f"noise_placement={protocol.noise_placement!r}; gossip preserves the mean "
+            "model"
         )
     if protocol.noise_placement == "broadcast_correction" and protocol.scope == "joint":
         raise InvalidHyperparameterError(
             "scope: must be 'release' with noise_placement='broadcast_correction', "
-            "got 'joint'; the differences of two peers' models carry no noise "
-            "there: use 'broadcast_model' or 'independent' for a joint claim"
+            "got 'joint'; the difference between two peers' models is not noised: "
+            "use 'broadcast_model' or 'independent' for a joint guarantee"
         )
 
 
 def _check_secure(protocol: NewtonFields) -> None:
-    """Refuse secure noise where what is released does not lie on its grid."""
+    """Reject secure noise if the released values would not be on its grid."""
     if protocol.noise_mode != "secure":
         return
     if protocol.noise_placement == "broadcast_correction":
         raise InvalidHyperparameterError(
             "noise_placement: must be 'broadcast_model' or 'independent' with "
             "noise_mode='secure', got 'broadcast_correction'; each peer adds its "
-            "noised part to a model that is on no grid, and the last bits tell which"
+            "noised part to a model that is not on the grid, and the low-order bits "
+            "reveal that model"
         )
     if protocol.calibration not in ("analytic", "rdp"):
         raise InvalidHyperparameterError(
             "calibration: must be 'analytic' or 'rdp' with noise_mode='secure', got "
-            f"{protocol.calibration!r}; secure noise is calibrated by Rényi's measure"
+            f"{protocol.calibration!r}; secure noise is calibrated by Rényi DP"
         )
 
 
 def _check_views(protocol: NewtonFields) -> None:
-    """Refuse what would send something without noise under a claim about all messages.
-
-    Raises:
-        InvalidHyperparameterError: Naming one field and what it must be.
-    """
+    """Reject settings that send un-noised messages under a view scope."""
     if not protocol.views:
         if protocol.assume_secure_aggregation:
             raise InvalidHyperparameterError(
                 "assume_secure_aggregation: must be False unless scope is 'view' or "
-                f"'view_joint', got True with {protocol.scope!r}; claims about final "
+                f"'view_joint', got True with {protocol.scope!r}; guarantees on final "
                 "models do not need it"
             )
         return
-    why = "a message without noise would be in view"
+    why = "a message without noise would be observed"
     needed: dict[str, tuple[object, str]] = {
         "target": ("consensus", why),
         "noise_placement": (
             "broadcast_model",
             "other placements send more than one noised vector, or some without noise",
         ),
-        "assume_stationary": (False, "what training recorded of its residual is used"),
+        "assume_stationary": (False, "the residual recorded in training is used"),
     }
     if protocol.from_zero:
         needed |= {
@@ -249,8 +247,11 @@ def _check_views(protocol: NewtonFields) -> None:
                 "local",
                 why + "; or use 'exact_cg', or set assume_secure_aggregation=True",
             ),
-            "state_policy": ("published_state", "only the requester knows the other"),
-            "damping": (0.0, "the claim needs the correction as derived"),
+            "state_policy": (
+                "published_state",
+                "only the requester knows the secret state",
+            ),
+            "damping": (0.0, "the guarantee needs the undamped correction"),
             "newton_steps": (1, "a second step would need a message"),
         }
     for name, (value, reason) in needed.items():

@@ -1,8 +1,8 @@
-"""The variant that corrects the mean model and hands one noised model to all peers.
+"""Variant that corrects the mean model and broadcasts one noised model.
 
-The target is the minimizer of the network's objective on what is kept. Gradients and
-curvature are sums over all peers (``path``), and the gradient at the corrected model
-bounds its distance (``docs/derivations.md`` D4).
+The target is the minimizer of the global objective on the retain set. Gradients and
+curvature are all-reduced (``path``), and the gradient at the corrected model bounds its
+distance to the target (``docs/derivations.md`` D4).
 """
 
 import math
@@ -29,7 +29,7 @@ from dfl_unlearn.unlearning.newton.variant import (
 )
 
 GRADIENT_BOUND = (
-    "|grad F-| / lambda at the corrected model, in float64 over all retained rows"
+    "|grad F-| / lambda at the corrected model, in float64 over the entire retain set"
 )
 
 
@@ -37,15 +37,15 @@ class MeanModel(Variant):
     """Newton steps from the mean of all models; the default.
 
     Attributes:
-        cap_share: Share of the cap that the corrected mean model may use up.
-        also_exposed: What is sent without noise besides the sums.
+        cap_share: Fraction of ``residual_cap`` available to the corrected mean model.
+        also_exposed: Description of other messages that are sent without noise.
     """
 
     cap_share = 1.0
     also_exposed = ""
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse a model or request that the curvature is not defined for."""
+        """Reject a model or request for which the curvature is not defined."""
         check_curvature(self.protocol, run, request)
 
     def correct(
@@ -92,7 +92,7 @@ class MeanModel(Variant):
     def common_start(
         self, run: TrainedRun, request: ForgetRequest, transport: Transport
     ) -> Tensor:
-        """Return the point that the steps start from, ``(P,)`` float64."""
+        """Return the starting point of the steps, ``(P,)`` float64."""
         payload = FLOAT_BYTES * run.model.size
         transport.all_reduce("mean model", payload, request.requester)
         return self.starting_models(run).mean(0)
@@ -110,7 +110,7 @@ class MeanModel(Variant):
         rng: RngTree,
         transport: Transport,
     ) -> Correction:
-        """Return what peers make of the corrected mean model: they take it."""
+        """Distribute the corrected mean model; here every peer adopts it."""
         return mean
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
@@ -119,15 +119,15 @@ class MeanModel(Variant):
         return bound_after_step(self.protocol, run, request, theta)
 
     def distance_note(self, request: ForgetRequest) -> str:
-        """Say how the bound on the distance was measured."""
+        """Describe how the bound on the distance was measured."""
         return f"{GRADIENT_BOUND}; at most the cap"
 
     def curvature_assumptions(self, *, bounded: bool) -> list[Assumption]:
-        """Return what an inexact curvature adds to the claim."""
+        """Return the assumptions added by an approximate curvature."""
         return curvature_claim(self.protocol, bounded=bounded)
 
     def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
-        """Add secure aggregation, which a claim about all messages rests on."""
+        """Add the secure-aggregation assumption, if it is made."""
         assumptions = super().release_assumptions(run)
         if self.protocol.assume_secure_aggregation:
             assumptions.append(
@@ -135,40 +135,40 @@ class MeanModel(Variant):
                     name="secure aggregation",
                     value="sums over all peers before the release",
                     source="assumed",
-                    note="what is summed, the sums and the points they are taken at "
-                    "stay hidden from everybody but the requester; the simulator does "
-                    "not do this",
+                    note="the summands, the sums and the points at which they are "
+                    "evaluated are hidden from everyone but the requester; the "
+                    "simulator does not implement this",
                 )
             )
         return assumptions
 
     def exposure(self) -> tuple[str, ...]:
-        """Name the sums over all peers, unless the claim covers them."""
+        """List the all-reduced sums, unless the guarantee covers them."""
         if self.protocol.views:
             return ()
         return (
-            "sums over all peers of models, and of the gradients and curvature "
-            f"that the correction takes, carry no noise: scope {self.protocol.scope} "
-            f"covers final models{self.also_exposed}",
+            "the all-reduced models, gradients and curvature used by the correction "
+            f"are not noised: scope {self.protocol.scope} covers only the final "
+            f"models{self.also_exposed}",
         )
 
 
 class FromZero(MeanModel):
-    """The same steps from zero, for claims about all messages.
+    """Newton steps from zero, for guarantees that cover all messages.
 
-    Every point and every sum follows from retained rows and public sizes, so they are
-    the same without the forgotten rows. The minimizer does not depend on the start, and
-    the number of steps only as the logarithm of its distance.
+    Every iterate and sum depends only on the retain set and public sizes, so it is the
+    same without the forget set. The minimizer does not depend on the starting point,
+    and the number of steps grows only logarithmically with its distance.
     """
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse a model whose result would depend on the start."""
+        """Reject a model whose result would depend on the starting point."""
         check_viewable(run)
 
     def common_start(
         self, run: TrainedRun, request: ForgetRequest, transport: Transport
     ) -> Tensor:
-        """Return zeros, which takes no message."""
+        """Return zeros, which needs no communication."""
         return torch.zeros(run.model.size, dtype=torch.float64)
 
     def correct(
@@ -179,35 +179,36 @@ class FromZero(MeanModel):
         rng: RngTree,
         transport: Transport,
     ) -> Correction:
-        """Solve, and tell the user that this is no correction of what was trained."""
+        """Solve from zero, and note that the trained models were not used."""
         return replace(
             super().correct(run, kept, request, rng, transport),
             move=None,
             note=f"Under scope {self.protocol.scope}, Newton/Fisher does not use the "
-            "trained models: it solves again from zero on the retained rows, so that "
-            "no message tells of the forgotten ones.",
+            "trained models: it solves from zero on the retain set, so that no "
+            "message reveals the forget set.",
         )
 
     def exposure(self) -> tuple[str, ...]:
-        """Say what the sums give away of the rows that stay."""
+        """Describe what the sums reveal about the retain set."""
         return (
-            "sums over the retained rows carry no noise: with those of a later "
-            "request they give away the rows that it forgets",
+            "sums over the retain set are not noised: combined with those of a later "
+            "request, they reveal that request's forget set",
         )
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
-        """Say why there is none."""
+        """Return an infinite bound, with the reason."""
         return no_bound("for steps that start from zero")
 
     def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
-        """Add why the sums before the release tell nothing."""
+        """Add the assumption that messages before the release reveal nothing."""
         return [
             *super().release_assumptions(run),
             Assumption(
                 name="messages before the release",
-                value="sums over retained rows, from a start at zero",
+                value="sums over the retain set, starting from zero",
                 source="proven",
-                note="neither forgotten rows nor trained models enter them, so the "
-                "reference sends the same; retained rows are not hidden",
+                note="they depend on neither the forget set nor the trained models, "
+                "so the reference sends the same messages; the retain set is not "
+                "protected",
             ),
         ]

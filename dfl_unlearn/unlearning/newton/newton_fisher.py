@@ -1,4 +1,4 @@
-r"""Newton/Fisher correction with calibrated noise, handed to all peers.
+r"""Newton/Fisher correction with calibrated noise, broadcast to all peers.
 
 A rigorous reconstruction after Wu, Tao, Zhou, Chen, Dressler and Yu, *Certified
 Unlearning in Decentralized Federated Learning* (arXiv 2601.06436, 2026), whose theorems
@@ -17,18 +17,19 @@ symbol                          name here
 :math:`\sigma`                  ``noise_std``
 ==============================  ==================================================
 
-Steps: correct the average model by Newton steps on :math:`F^-` (or the stack of all
-models towards where D-SGD itself would rest, ``target="dsgd_fixed_point"``) until a
-bound on the distance to the target is at most a **public** cap; add Gaussian noise
-calibrated to the cap (never to the measured bound, which depends on the forgotten
-data); hand it to everybody; train a few more rounds on retained data.
+The protocol corrects the mean model by Newton steps on :math:`F^-` (or, with
+``target="dsgd_fixed_point"``, moves the stack of all models towards the fixed point of
+D-SGD) until a bound on the distance to the target is at most the **public**
+``residual_cap``. It then adds Gaussian noise calibrated to that cap (never to the
+measured bound, which depends on the forget set), sends the result to all peers, and
+trains a few more rounds on the retain set.
 
-``steps`` has what all variants do in that order, ``noise`` the calibration. Each
-variant has its correction, its noise and its sentences in one module: ``mean``,
-``own_models``, ``stack`` and ``requester_alone``.
+``steps`` implements this sequence and ``noise`` the calibration. Each variant defines
+its correction, noise and certificate text in one module: ``mean``, ``own_models``,
+``stack`` and ``requester_alone``.
 
-The claim compares with the exact target plus the same noise (and the same
-post-processing), not with a finite retraining run.
+The guarantee is relative to the exact target plus the same noise and post-processing,
+not to a finite retraining run.
 """
 
 from dataclasses import dataclass
@@ -53,86 +54,98 @@ from dfl_unlearn.unlearning.newton.variant import Variant
 class NewtonFisher(NewtonFields):
     """Newton correction of all peers' models, released with calibrated noise.
 
-    Certified for strongly convex models (linear or linearized, l2 > 0); on networks
-    the result is ``heuristic``, and its numbers are nominal only. ``docs/newton.md``
-    says what the defaults do and cost.
+    Certified for strongly convex models (linear or linearized, l2 > 0). For neural
+    networks the result is ``heuristic`` and its privacy parameters are only nominal.
+    ``docs/newton.md`` describes the defaults and their cost.
 
     Attributes:
         epsilon: Privacy loss of the release.
-        delta: Failure probability of the claim.
-        scope: ``joint``: an observer of all peers' final models; ``release``: of one;
-            ``view_joint``: of all messages after the request to all peers but the
-            owners, ``view``: to one of them. Under the views the peers solve from zero
-            on retained rows, so that no message tells of the others. With
-            ``curvature="local"`` the requester corrects alone instead, from the
-            residual that training recorded, which takes a far larger cap.
-        target: ``consensus``: the minimizer of the network's objective, for all peers;
-            ``dsgd_fixed_point``: where D-SGD itself would rest, a model per peer (for
-            full-batch cta with one local step and a constant rate; with
+        delta: Failure probability of the guarantee.
+        scope: The observer that the guarantee covers. ``joint`` sees all peers' final
+            models, and ``release`` one of them. ``view_joint`` sees all messages to
+            non-owner peers after the request, and ``view`` those to one such peer.
+            Under the view scopes the peers solve from zero on the retain set, so that
+            no message reveals the forget set. With ``curvature="local"`` the requester
+            instead corrects alone, from the residual recorded in training, which needs
+            a much larger ``residual_cap``.
+        target: ``consensus``: the minimizer of the global objective, for all peers.
+            ``dsgd_fixed_point``: the fixed point of D-SGD, one model per peer (for
+            full-batch cta with one local step and a constant learning rate; requires
             ``curvature="linearized_gossip"`` and ``noise_placement="independent"``).
-        curvature: ``exact_cg``: conjugate gradients on exact Hessian products;
-            ``lissa``: the Hessian by random rows; ``diag_fisher``,
-            ``empirical_fisher`` (labels of the data), ``block`` (dense per layer),
+        curvature: ``exact_cg``: conjugate gradients on exact Hessian-vector products;
+            ``lissa``: a stochastic Hessian estimate; ``diag_fisher``,
+            ``empirical_fisher`` (observed labels), ``block`` (dense per layer),
             ``kfac`` (Kronecker-factored) and ``full_empirical_fisher``: Fisher
-            information; ``local``: the requester's own Hessian, without messages
-            (under the views as in ``unlearning.newton.requester_alone``);
-            ``linearized_gossip``: exact, by messages to neighbours alone. See
+            information; ``local``: the requester's local Hessian, without messages (for
+            the view scopes see ``unlearning.newton.requester_alone``);
+            ``linearized_gossip``: exact, using only messages between neighbours. See
             ``unlearning.newton.curvature``.
         damping: Added to the curvature's diagonal. At 0, ``solver="auto"`` adapts it
-            for a network; plain Newton steps on one need about 0.1 to 1.
-        sparsify: Share of the Fisher diagonal that is kept, the largest entries; the
+            for a neural network; plain Newton steps on one need about 0.1 to 1.
+        sparsify: Fraction of the Fisher diagonal to keep (the largest entries); the
             others become ``damping``. None keeps all.
-        newton_steps: Corrections taken at least.
-        newton_steps_max: Corrections taken at most to get under the cap.
-        residual_cap: Public cap on the distance of every peer's model to its target
-            (in parameter units; for ``dsgd_fixed_point`` of all at once); the noise is
-            calibrated to it.
-        assume_stationary: Take only the removed data's gradient, as if training had
-            converged, which costs no communication. Where a claim could follow, one
-            sum over all peers then checks the result; above the cap it is heuristic.
-        influence_weights: Part of the mean model's correction that each peer takes,
-            where peers keep models of their own: ``resolvent``, ``uniform``,
+        newton_steps: Minimum number of Newton steps.
+        newton_steps_max: Maximum number of Newton steps for reaching ``residual_cap``.
+        residual_cap: Public bound on the distance of every peer's model to its target,
+            in parameter units (of all models jointly for ``dsgd_fixed_point``). The
+            noise is calibrated to it.
+        assume_stationary: Use only the gradient of the forget set, as if training had
+            converged, which needs no communication. If a certificate is possible, one
+            all-reduce then checks the result; above ``residual_cap`` it is heuristic.
+        influence_weights: Multiple of the mean model's correction that each peer
+            applies if peers keep their local models: ``resolvent``, ``uniform``,
             ``empirical`` or ``exact``; see
             ``unlearning.certificates.influence_weights``.
-        calibration: Noise for one unit of the cap: ``analytic`` is the least that
-            does; ``rdp`` goes through Rényi's measure and adds more; ``classic`` is the
-            textbook formula, for epsilon below 1 only; ``oracle_residual`` scales by
-            the measured bound in place of the cap: for experiments, always heuristic,
-            since that noise tells about the forgotten data.
-        noise_placement: ``broadcast_model``: all peers take one noised model;
+        calibration: Noise calibration. ``analytic`` gives the least sufficient noise;
+            ``rdp`` uses Rényi DP and adds more; ``classic`` is the textbook formula,
+            only for epsilon below 1; ``oracle_residual`` scales by the measured bound
+            instead of the cap. The last is for experiments and always heuristic, since
+            its noise scale leaks information about the forget set.
+        noise_placement: ``broadcast_model``: all peers adopt one noised model;
             ``broadcast_correction``: each adds its multiple of one noised correction
-            (scope ``release`` only); ``independent``: each adds its part and noise of
-            its own.
-        dissemination: ``tree`` (N-1 messages), ``flood`` (2|E|-N+1), ``push`` (a
-            rumour, about N times its rounds) or ``gossip_average`` (2|E| a round, and
-            every peer holds a public multiple near 1); see
-            ``engine.messages.transport``.
-        align_to: Where peers add to models of their own, let them gossip first until
-            these are at most this far from their mean (Frobenius norm of all), which
-            allows a smaller cap; None goes without.
-        noise_mode: ``simulated``: drawn from the seed, repeatable, not for deployment;
-            ``secure``: from the operating system, exactly on a grid, never the same
-            twice, and calibrated by Rényi's measure: a tenth more noise, and more in
-            large models, where rounding to the grid adds up to sqrt(P) / 1024 of the
-            noise to the cap.
-        recovery_rounds: Rounds of ordinary training on retained data afterwards; free
-            post-processing only where all models together are covered.
-        state_policy: What the next request starts from: ``published_state``, the
-            noised models, so that nothing else is kept; ``secret_state``, the corrected
-            models before the noise, which every peer keeps to itself: these lie closer
-            together, but whoever gets to see them is not covered.
-        convex_head: Certify the linear head of a network whose extractor is frozen:
-            the run's data are its features (``data.features``), and the certificate
-            covers ``head`` alone and says what the extractor saw.
-        disclose_m: Whether the certificate names the number of forgotten rows.
-        assume_secure_aggregation: Let sums over all peers be taken under a view, as if
-            nobody but the requester could tell them or the points they are taken at;
-            the simulator hides nothing, so the claim is conditional on it.
-        solver: ``auto``: quasi-Newton steps to the cap for a strongly convex model,
-            and Fisher steps with bounded work for any other. ``newton``: plain Newton
-            steps, which are also taken where ``curvature``, ``damping``,
+            (scope ``release`` only); ``independent``: each adds its part and its own
+            noise.
+        dissemination: ``tree`` (N-1 messages), ``flood`` (2|E|-N+1), ``push`` (rumour
+            spreading, about N per round) or ``gossip_average`` (2|E| per round; every
+            peer ends with a public multiple near 1); see ``engine.messages.transport``.
+        align_to: If peers correct their local models, first gossip until these are
+            within this distance of their mean (joint Frobenius norm), which allows a
+            smaller ``residual_cap``. None skips this step.
+        noise_mode: ``simulated``: drawn from the seed, reproducible, not for
+            deployment. ``secure``: drawn from the operating system, exactly on a grid,
+            not reproducible, and calibrated by Rényi DP. That adds about 10% more
+            noise, and more for large models, where rounding to the grid adds up to
+            sqrt(P) / 1024 of the noise to the cap.
+        recovery_rounds: Rounds of ordinary training on the retain set afterwards. They
+            are free post-processing only if all models are covered jointly.
+        state_policy: Starting point of the next request. ``published_state``: the
+            noised models, so nothing else is stored. ``secret_state``: the corrected
+            models before noise, which every peer keeps private; they are closer
+            together, but an observer of them is not covered.
+        convex_head: Certify the linear head of a neural network with a frozen feature
+            extractor. The run's data are its features (``data.features``); the
+            certificate covers only ``head`` and states what the extractor was trained
+            on.
+        disclose_m: Whether the certificate states the size of the forget set.
+        assume_secure_aggregation: Allow all-reduce under a view scope, assuming that
+            only the requester learns the sums and the points at which they are
+            evaluated. The simulator does not implement this, so the certificate is
+            conditional.
+        solver: ``auto``: quasi-Newton steps down to ``residual_cap`` for a strongly
+            convex model, and Fisher steps with bounded work for any other. ``newton``:
+            plain Newton steps, which are also used if ``curvature``, ``damping``,
             ``newton_steps`` or ``assume_stationary`` is changed, or
-            ``newton_steps_max`` lowered.
+            ``newton_steps_max`` is lowered.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, NewtonFisher, PeerData
+        >>> from dfl_unlearn import simulate, unlearn
+        >>> data = PeerData.load("gaussian-classes", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> request = ForgetRequest.whole_peer(1)
+        >>> outcome = unlearn(run, request, NewtonFisher(epsilon=0.5))
+        >>> outcome.certificate.status, outcome.certificate.epsilon
+        ('certified', 0.5)
     """
 
     claim: ClassVar[Literal["certified"]] = "certified"
@@ -140,17 +153,17 @@ class NewtonFisher(NewtonFields):
 
     @property
     def noised_only(self) -> bool:
-        """Whether the transport holds messages back until the noised release."""
+        """Whether the transport blocks messages until the noised release."""
         return self.views
 
     @property
     def needs(self) -> frozenset[RecordPart]:
-        """What training must have recorded, before any request."""
+        """Parts of the training record that the protocol needs."""
         return frozenset({"training_residual"} if self.alone else ())
 
     @property
     def _variant(self) -> Variant:
-        """The variant that the fields ask for."""
+        """The variant selected by the hyperparameters."""
         if self.alone:
             return RequesterAlone(self)
         if self.from_zero:
@@ -165,15 +178,16 @@ class NewtonFisher(NewtonFields):
 
     @classmethod
     def preset(cls, name: str) -> "NewtonFisher":
-        """Return a named choice of fields.
+        """Return a named set of hyperparameters.
 
         Args:
-            name: ``rigorous``: the defaults. ``wu2026``: as far as it is known, the
-                protocol of the source: the removed data's gradient alone, a sparsified
-                Fisher diagonal, even weights, one noise vector on a correction that is
-                flooded, one round of training after; ``heuristic``. Its share of kept
-                entries and damping are ours. Without that round, on a strongly convex
-                model, it is certified per peer if all are measured within the cap.
+            name: ``rigorous`` gives the defaults. ``wu2026`` gives the protocol of the
+                source paper as far as it is known: only the forget set's gradient, a
+                sparsified Fisher diagonal, uniform weights, one noise vector on a
+                flooded correction, and one recovery round; it is ``heuristic``. Its
+                ``sparsify`` and ``damping`` are our choices. Without the recovery
+                round, on a strongly convex model, it is certified per peer if all
+                measured distances are within ``residual_cap``.
 
         Returns:
             The protocol.
@@ -193,35 +207,30 @@ class NewtonFisher(NewtonFields):
         )
 
     def check_training(self, config: SimulationConfig) -> None:
-        """Refuse fields that follow training, where it cannot be followed."""
+        """Reject hyperparameters that the training configuration cannot support."""
         steps.check_training(self, config)
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse what cannot work, and a release that the budget has no room for.
-
-        Args:
-            run: The trained network.
-            request: The resolved request.
-        """
+        """Reject an unsupported run or request, or a release over budget."""
         steps.check_run(self._variant, run, request)
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
-        """Return the public shift that the noise will be calibrated to."""
+        """Return the public sensitivity to which the noise will be calibrated."""
         return self._variant.noise(run).sensitivity
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
-        """Correct the models, release them with noise, overwrite every peer.
+        """Correct the models, add noise and overwrite every peer's model.
 
         Args:
-            run: The trained network.
+            run: The trained run.
             request: The resolved request.
-            rng: The run's draws.
+            rng: The run's random streams.
 
         Returns:
             The outcome; its certificate lists every constant and its origin.
 
         Raises:
-            ResidualExceedsCapError: If the cap is missed, or a solver fails under a
-                claim; nothing was released then.
+            ResidualExceedsCapError: If ``residual_cap`` is not reached, or a solver
+                fails for a certifiable model. Nothing is released in that case.
         """
         return steps.unlearn(self._variant, run, request, rng)

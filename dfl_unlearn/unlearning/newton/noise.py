@@ -1,23 +1,22 @@
-r"""Calibration of the noise of Newton/Fisher.
+r"""Noise calibration for Newton/Fisher.
 
-With the public cap :math:`\Delta` on every peer's distance to its target (1 % more for
-rounding) and s the noise that (epsilon, delta) asks for at distance 1
+Let :math:`\Delta` be the public bound on every peer's distance to its target (plus 1 %
+for rounding) and s the noise that (epsilon, delta) requires at sensitivity 1
 (``docs/derivations.md`` D8):
 
-=======================  =========================  ==============================
-placement                noise                      distance of what is seen
-=======================  =========================  ==============================
-``broadcast_model``      one vector                 :math:`\Delta`, by all together
-``broadcast_correction`` one vector, times a_i      :math:`\Delta / a_i`, by one peer
-``independent``          one vector per peer        joint :math:`\sqrt N \Delta`,
-                                                    of one peer :math:`\Delta`
-stack                    one vector of N P numbers  :math:`\Delta`, by all together
-=======================  =========================  ==============================
+========================  =========================  ===============================
+placement                 noise                      sensitivity
+========================  =========================  ===============================
+``broadcast_model``       one vector                 :math:`\Delta`, jointly
+``broadcast_correction``  one vector, times a_i      :math:`\Delta / a_i`, per peer
+``independent``           one vector per peer        :math:`\sqrt N \Delta` jointly,
+                                                     :math:`\Delta` per peer
+stack                     one vector of N P numbers  :math:`\Delta`, jointly
+========================  =========================  ===============================
 
-The cap of a stack (``target="dsgd_fixed_point"``) is on the distance of all models at
-once, so its release is one vector too. Secure noise lies on a grid of step g: every
-distance grows by :math:`g \sqrt P` for the P numbers of a release, and s goes by
-Rényi's measure.
+For a stack (``target="dsgd_fixed_point"``) the bound applies to all models jointly, so
+the release is a single vector too. Secure noise uses a grid of step g: the sensitivity
+of a release of P numbers grows by :math:`g \sqrt P`, and s is calibrated by Rényi DP.
 """
 
 import math
@@ -29,18 +28,18 @@ from dfl_unlearn.accounting.noise.release import GaussianRelease
 from dfl_unlearn.accounting.rdp import RdpCurve, curve_of
 from dfl_unlearn.unlearning.newton.fields import NewtonFields
 
-_SAFE = 1 + 1e-9  # on secure noise, for sums of curves that round up
+_SAFE = 1 + 1e-9  # margin on secure noise, since sums of RDP curves round up
 
 
 @dataclass(frozen=True, kw_only=True)
 class ReleasePlan:
-    """Which Gaussian releases make up the outcome; from public numbers alone.
+    """The Gaussian releases of an outcome, determined by public values only.
 
     Attributes:
-        release: One of them, with its noise.
-        count: How many there are, all alike and independent.
-        seen: How many of them the claim's observer sees.
-        coordinates: Numbers in each.
+        release: A single release, with its noise scale.
+        count: Number of identical, independent releases.
+        seen: Number of releases that the covered observer sees.
+        coordinates: Dimension of each release.
     """
 
     release: GaussianRelease
@@ -50,17 +49,17 @@ class ReleasePlan:
 
     @property
     def mechanism(self) -> Mechanism:
-        """What one release costs."""
+        """The mechanism of one release."""
         return self.release.mechanism(self.coordinates)
 
     @property
     def sensitivity(self) -> float:
-        """Shift of all that the claim's observer sees, for this noise."""
+        """Joint sensitivity of the releases that the observer sees."""
         return self.release.shift(self.coordinates) * math.sqrt(self.seen)
 
     @property
     def curve(self) -> RdpCurve | None:
-        """What the claim's observer sees by Rényi's measure; None for plain noise."""
+        """RDP curve of the observed releases; None unless the noise is secure."""
         if self.release.grid is None:
             return None
         return self.seen * curve_of(self.mechanism)
@@ -74,7 +73,7 @@ def calibrate(
     count: int = 1,
     seen: int = 1,
 ) -> ReleasePlan:
-    """Return releases that hide ``shift`` each; ``seen`` of them cost the epsilon."""
+    """Calibrate releases of sensitivity ``shift`` so that ``seen`` meet epsilon."""
     method = protocol.calibration
     if method == "oracle_residual":
         method = "analytic"
@@ -94,10 +93,10 @@ def calibrate(
 
 
 def charged_for_all(protocol: NewtonFields) -> tuple[str, ...]:
-    """Say what the ledger holds where all peers draw noise and one is observed."""
+    """Return the ledger note for per-peer noise under scope ``release``."""
     if protocol.scope != "release":
         return ()
     return (
-        "the ledger charges every observer with all peers' releases, as if all "
-        "were published",
+        "the ledger accounts all peers' releases to every observer, as if all were "
+        "published",
     )

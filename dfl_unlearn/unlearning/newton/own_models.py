@@ -1,7 +1,7 @@
-"""Variants in which peers add a part of the mean's correction to their own models.
+"""Variants in which peers add a multiple of the correction to their local models.
 
-The noise is either on the one correction that is sent (``NoisedCorrection``) or drawn
-by every peer (``IndependentNoise``); ``docs/derivations.md`` D8 has what each costs.
+The noise is either added to the broadcast correction (``NoisedCorrection``) or drawn by
+every peer (``IndependentNoise``); ``docs/derivations.md`` D8 derives the cost of each.
 """
 
 from dataclasses import replace
@@ -31,31 +31,31 @@ from dfl_unlearn.unlearning.newton.variant import FLOAT_BYTES, Correction, Relea
 class _OwnModels(MeanModel):
     """Peer i adds a_i times the correction, a_i being its influence weight."""
 
-    cap_share = 0.1  # the rest is for how far the peers' models lie from their mean
-    distance_includes = "; that includes how far the peers' models lie apart"
+    cap_share = 0.1  # the rest covers the peers' distance from their mean
+    distance_includes = "; this includes the disagreement between the peers' models"
 
     @property
     def recovers_within_claim(self) -> bool:
-        """False where recovery would mix models that are covered one at a time only."""
+        """False if recovery would mix models that are only covered individually."""
         return not (self.protocol.scope == "release" and self.protocol.recovery_rounds)
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Also refuse influence weights that this run cannot give."""
+        """Also reject influence weights that are unavailable for this run."""
         super().check(run, request)
         for owner in request.peers:
             check_weights(self.protocol.influence_weights, run, owner)
 
     def measures(self, run: TrainedRun) -> bool:
-        """With ``assume_stationary``, measure only where a claim can rest on it."""
+        """With ``assume_stationary``, measure only if a certificate is possible."""
         wanted = not self.protocol.assume_stationary or self.can_be_certified()
         return super().measures(run) and wanted
 
     def can_be_certified(self) -> bool:
-        """Tell whether the settings allow a claim."""
+        """Return whether the hyperparameters allow a certificate."""
         return self.recovers_within_claim
 
     def aligned_models(self, run: TrainedRun, transport: Transport) -> Tensor:
-        """Return the models after the rounds of gossip that bring them together."""
+        """Return the models after the gossip rounds that ``align_to`` requires."""
         protocol, models = self.protocol, self.starting_models(run)
         if protocol.align_to is None:
             return models
@@ -88,7 +88,7 @@ class _OwnModels(MeanModel):
         rng: RngTree,
         transport: Transport,
     ) -> Correction:
-        """Add every peer's part; the bound grows by the farthest peer's distance."""
+        """Add every peer's part; the bound grows by the largest peer distance."""
         assert mean.move is not None
         how = self.protocol.influence_weights
         weights = self.weights(run, kept, request, rng)
@@ -119,14 +119,14 @@ class _OwnModels(MeanModel):
         return FLOAT_BYTES
 
     def distance_note(self, request: ForgetRequest) -> str:
-        """Say how the bound on the distance was measured."""
+        """Describe how the bound on the distance was measured."""
         return (
             f"{GRADIENT_BOUND}, plus the largest distance of a peer's corrected model "
             "from it; at most the cap"
         )
 
     def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
-        """Name recovery rounds that void the claim."""
+        """Add a violated assumption if recovery rounds void the guarantee."""
         if self.recovers_within_claim:
             return []
         return [
@@ -135,8 +135,8 @@ class _OwnModels(MeanModel):
                 value=self.protocol.recovery_rounds,
                 source="proven",
                 state="violated",
-                note="a peer mixes several peers' models in them, and together those "
-                "are not covered; set recovery_rounds=0",
+                note="these rounds mix several peers' models, which are not covered "
+                "jointly; set recovery_rounds=0",
             )
         ]
 
@@ -147,12 +147,12 @@ class NoisedCorrection(_OwnModels):
     sent = "noised correction"
     held = "its part of the noised correction"
     also_exposed = (
-        "; two peers' final models differ by no noise, so whoever sees both is not "
-        "covered"
+        "; the difference between two peers' final models is not noised, so an "
+        "observer of both is not covered"
     )
 
     def can_be_certified(self) -> bool:
-        """Tell whether, besides, the weights that scale the noise are public."""
+        """Also require that the weights which scale the noise are public."""
         return (
             super().can_be_certified() and self.protocol.influence_weights == "uniform"
         )
@@ -160,7 +160,7 @@ class NoisedCorrection(_OwnModels):
     def weights(
         self, run: TrainedRun, kept: Objective, request: ForgetRequest, rng: RngTree
     ) -> NDArray[np.float64]:
-        """Refuse a weight that would leave a peer without noise."""
+        """Reject a weight that would leave a peer without noise."""
         weights = super().weights(run, kept, request, rng)
         if weights.min() <= 0:
             peer, how = int(weights.argmin()), self.protocol.influence_weights
@@ -172,7 +172,7 @@ class NoisedCorrection(_OwnModels):
         return weights
 
     def shift(self, run: TrainedRun, correction: Correction | None) -> float:
-        """Return the distance as the peer with the least noise sees it."""
+        """Return the sensitivity for the peer with the least noise."""
         least = 1.0 if correction is None else float(correction.weights.min())
         return super().shift(run, correction) / least
 
@@ -194,28 +194,28 @@ class NoisedCorrection(_OwnModels):
         return float(np.sqrt(np.mean(correction.weights**2)))
 
     def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
-        """Say whether the weights depend on the data."""
+        """Add the assumption that the weights do not depend on the data."""
         uniform = self.protocol.influence_weights == "uniform"
         return [
             Assumption(
                 name="influence weights",
                 value=self.protocol.influence_weights,
                 source="proven" if uniform else "estimated",
-                note="the same whatever the data"
+                note="independent of the data"
                 if uniform
-                else "they come from the data and scale the noise, so the noise is "
-                "not the same with and without them",
+                else "they depend on the data and scale the noise, so the noise "
+                "differs with and without the forget set",
             ),
             *super().release_assumptions(run),
         ]
 
 
 class IndependentNoise(_OwnModels):
-    """``noise_placement="independent"``: every peer draws noise of its own."""
+    """``noise_placement="independent"``: every peer draws its own noise."""
 
     sent = "correction"
     held = "its part of the correction"
-    also_exposed = "; so does the correction that every peer is sent"
+    also_exposed = "; the correction sent to every peer is not noised either"
 
     def noise(
         self, run: TrainedRun, correction: Correction | None = None
@@ -236,27 +236,27 @@ class IndependentNoise(_OwnModels):
         correction: Correction,
         release: Release,
     ) -> Tensor:
-        """Release every peer's model by itself."""
+        """Release every peer's model separately."""
         return torch.stack([release(row) for row in correction.rows])
 
     def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
-        """Say how far the releases shift together."""
+        """Add the assumption on the joint sensitivity of the releases."""
         joint = self.protocol.scope == "joint"
         return [
             Assumption(
                 name="independent releases",
                 value=run.topology.n,
                 source="proven",
-                note="one per peer, noise of its own; "
+                note="one per peer, with independent noise; "
                 + (
-                    "all together shift by at most sqrt(N) times the cap"
+                    "their joint sensitivity is at most sqrt(N) times the cap"
                     if joint
-                    else "one of them shifts by at most the cap"
+                    else "the sensitivity of each is at most the cap"
                 ),
             ),
             *super().release_assumptions(run),
         ]
 
     def notes(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
-        """Also say why the ledger charges more than one peer's claim."""
+        """Also explain why the ledger records more than one peer's guarantee."""
         return (*charged_for_all(self.protocol), *super().notes(run, request))

@@ -1,8 +1,8 @@
-"""The way of the mean model under corrections, its messages and its cost.
+"""Solvers that correct the mean model, with their messages and cost.
 
-Messages: sums over all peers, along a tree; P numbers
-per gradient, per curvature product and for a diagonal, the squared sides of blocks,
-factors or the whole matrix once per step; ``local`` sends nothing for curvature.
+All messages are all-reduces along a tree: P numbers per gradient, per curvature product
+and per diagonal, and once per step all entries of the blocks, factors or full matrix.
+``local`` sends nothing for curvature.
 """
 
 import math
@@ -34,13 +34,13 @@ from dfl_unlearn.unlearning.newton.fields import DIAGONALS, NewtonFields
 from dfl_unlearn.unlearning.newton.variant import FLOAT_BYTES
 
 _QUASI_NEWTON_STEPS = 1000
-# Of a network's correction: its share of retraining's per-sample gradients, and the
-# fewest that it can do with.
+# Work budget for correcting a neural network: its fraction of retraining's per-sample
+# gradients, and its minimum.
 _WORK_SHARE = 1 / 3
 _LEAST_WORK = 2000
 _POOR_FIT = (
-    "Newton/Fisher did not regain the fit within its bound on work: the loss on "
-    "retained rows went from {:.3g} to {:.3g}. Raise recovery_rounds, or retrain."
+    "Newton/Fisher did not recover the fit within its work budget: the loss on the "
+    "retain set went from {:.3g} to {:.3g}. Raise recovery_rounds, or retrain."
 )
 _TOLERATED_DROP = 0.01  # in test accuracy; half of the 2 points that must be reported
 _LOST_ACCURACY = (
@@ -48,26 +48,26 @@ _LOST_ACCURACY = (
     "model went from {:.1%} to {:.1%}. Compare with retraining, or raise "
     "recovery_rounds."
 )
-# Of lissa: rows per product, runs that are averaged, and most products of one run. A
-# run stops where the rest of its series is below a tenth.
+# LiSSA: samples per product, number of averaged runs, and maximum products per run. A
+# run stops once the remainder of its series is below 0.1.
 _BATCH_ROWS = 64
 _RUNS = 2
 _MOST_PRODUCTS = 1000
-# Where smoothness is not proven: products of the power iteration, and how far above
-# its result, which is a lower bound, the scale is set.
+# If smoothness is not proven: the number of power iterations, and the factor by which
+# the scale exceeds their result, which is a lower bound.
 _POWER_PRODUCTS = 20
 _POWER_SLACK = 2.0
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class MeanPath:
-    """Where the corrections of the mean model lead, and what they cost.
+    """Result and cost of correcting the mean model.
 
     Attributes:
         theta: The last point, shape ``(P,)`` float64.
         residuals: Gradient norm at the start and after every step.
-        solver_residuals: Of the linear solver, where there is one.
-        solver_iterations: Its products.
+        solver_residuals: Residuals of the linear solver, if one is used.
+        solver_iterations: Number of its matrix-vector products.
         sample_gradients: Per-sample gradients taken.
         hvps: Per-sample Hessian-vector products taken.
         note: A sentence for the user; empty for none.
@@ -94,16 +94,14 @@ def mean_path(
     target: float | None,
     measures: bool,
 ) -> MeanPath:
-    """Return where the corrections of the mean model lead; counts their messages.
+    """Correct the mean model ``start``, shape ``(P,)``, and log the messages.
 
-    - start: The mean model, shape ``(P,)``.
-    - target: Gradient norm to reach, or None to take ``newton_steps`` as they come.
-    - measures: Whether all peers add up the gradient where the steps end, with
-      ``assume_stationary`` too.
-    - returns: The path; its last residual may be above the target.
+    ``target`` is the gradient norm to reach, which the last residual may still exceed;
+    None takes ``newton_steps`` fixed steps. With ``measures``, the final gradient is
+    all-reduced even under ``assume_stationary``.
     """
     data, root = run.data.without(request), request.requester
-    # Runs of version 0.1.0 go on to the numbers that they would have had.
+    # Runs from version 0.1.0 use that version's solver, to reproduce its results.
     quick = protocol.steps_are_open and run.keyed
     if target is not None and protocol.curvature == "exact_cg":
         sums = _Sums(transport, data, root, FLOAT_BYTES)
@@ -128,7 +126,7 @@ def mean_path(
     else:
         theta, norms, gradients = _fixed_steps(protocol, run, kept, start, steps)
     summed = int(measures) if protocol.assume_stationary else gradients
-    transport.work((gradients - summed) * share)  # of these nobody is told
+    transport.work((gradients - summed) * share)  # these gradients are not communicated
     for _ in range(summed):
         transport.work(share)
         transport.all_reduce("gradient", payload, root)
@@ -144,7 +142,7 @@ def mean_path(
 
 @dataclass
 class _Sums:
-    """Sends sums over all peers and counts the work that goes with them."""
+    """Log all-reduces and count the work that precedes them."""
 
     transport: Transport
     data: PeerData
@@ -161,7 +159,7 @@ class _Sums:
 def _newton_path(
     protocol: NewtonFields, kept: Objective, start: Tensor, target: float, sums: _Sums
 ) -> MeanPath:
-    """Go to the target by Newton steps, each solved by conjugate gradients."""
+    """Reach the target by Newton steps, each solved by conjugate gradients."""
     path = newton_minimize(
         kept,
         start,
@@ -187,7 +185,7 @@ def _newton_path(
 def _quasi_newton_path(
     protocol: NewtonFields, kept: Objective, start: Tensor, target: float, sums: _Sums
 ) -> MeanPath:
-    """Go to the target by quasi-Newton steps; Newton's finish where they fall short."""
+    """Reach the target by quasi-Newton steps, finishing with Newton if needed."""
     theta, norms = quasi_newton_minimize(
         kept, start, target=target, most_steps=_QUASI_NEWTON_STEPS, spend=sums
     )
@@ -204,7 +202,7 @@ def _network_path(
     generator: np.random.Generator,
     sums: _Sums,
 ) -> MeanPath:
-    """Refit a model that is not strongly convex, for a share of retraining's work."""
+    """Refit a non-strongly-convex model with a fraction of retraining's work."""
     config = run.config
     retraining = config.rounds * samples_per_round(sums.data, config)
     if not run.info.get("sample_gradients"):  # trained elsewhere, at an unknown cost
@@ -258,10 +256,7 @@ def _fixed_steps(
     start: Tensor,
     steps: "_Steps",
 ) -> tuple[Tensor, tuple[float, ...], int]:
-    """Take ``newton_steps`` corrections as they come; nothing is proven of them.
-
-    - returns: The last point, the gradient norms, and the gradients taken.
-    """
+    """Take ``newton_steps`` unchecked steps; return point, norms and gradient count."""
     theta = start.double().clone()
     full = network_objective(run) if protocol.assume_stationary else None
     norms: list[float] = []
@@ -280,7 +275,7 @@ def _fixed_steps(
 
 
 class _Steps:
-    """Minus the inverse curvature times a gradient; counts what that costs."""
+    """Compute Newton steps for the chosen curvature and count their cost."""
 
     def __init__(
         self,
@@ -291,7 +286,7 @@ class _Steps:
         rng: RngTree,
         transport: Transport,
     ) -> None:
-        """Take what every step needs."""
+        """Store the inputs shared by all steps."""
         self._protocol = protocol
         self._kept = kept
         self._run = run
@@ -373,7 +368,7 @@ class _Steps:
         return move
 
     def _local(self) -> Objective:
-        """Return the requester's own objective, as heavy as that of all peers."""
+        """Return the requester's local objective, scaled to the global weight."""
         kept, rows = self._kept, self._run.data.rows(self._request.requester)
         weights = np.zeros_like(kept.weights)
         weights[rows] = kept.weights[rows]
@@ -424,7 +419,7 @@ class _Steps:
         return -solution.x
 
     def _unplaced(self) -> int:
-        """Return the gradients that the simulated clock has not been told of."""
+        """Return the gradient count not yet logged on the simulated clock."""
         spent = self.sample_gradients + 2 * self.hvps
         rest, self._placed = spent - self._placed, spent
         return rest
@@ -434,6 +429,6 @@ class _Steps:
             self._reduce("curvature product", self._run.model.size)
 
     def _reduce(self, kind: str, floats: int) -> None:
-        """Count a sum over all peers of so many numbers, and the work before it."""
+        """Log an all-reduce of ``floats`` numbers and the work before it."""
         self._transport.work(split_over_peers(self._unplaced(), self._data))
         self._transport.all_reduce(kind, FLOAT_BYTES * floats, self._request.requester)

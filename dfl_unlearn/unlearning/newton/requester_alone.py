@@ -1,37 +1,38 @@
-r"""The variant in which the requester corrects alone, before any message is sent.
+r"""Variant in which the requester corrects the model before any message is sent.
 
-All that is known without a message are records made before the request: the common
-model :math:`\hat\theta` of the last training round and :math:`\tau = \|\nabla
-F(\hat\theta)\|`, and at every owner its own part of the removed gradient r
-(``unlearning.certificates.shift``). With K the inverse of the retained Hessian averaged
-between :math:`\hat\theta` and the minimizer :math:`\theta^*_-`,
+Without communication, only pre-request information is available: the common model
+:math:`\hat\theta` of the last training round, :math:`\tau = \|\nabla F(\hat\theta)\|`,
+and each owner's part of the removed gradient r (``unlearning.certificates.shift``).
+With K the inverse of the retain-set Hessian averaged between :math:`\hat\theta` and the
+minimizer :math:`\theta^*_-`,
 
 .. math:: \hat\theta - \theta^*_- = K\,(\kappa\,\nabla F(\hat\theta) + r), \qquad
           0 \prec K \preceq I / \lambda .
 
-The requester u can tell more of K from its own retained rows. Along the way the
-curvature of its data term, weighted :math:`p_u`, stays above s times what it is at
-:math:`\hat\theta`, with :math:`s = (1 - e^{-cD}) / (cD)`, D the bound
-:math:`(\kappa\tau + \|r\|) / \lambda` on the way's length, and c = 0 for squared
-errors, B for binary logistic and :math:`\sqrt 2 B` for softmax, B the largest norm of
-its rows: a third central moment is at most the range times the variance. So
+The requester u can bound K more tightly from its local retain set. Along the path, the
+curvature of its data term, weighted by :math:`p_u`, is at least s times its value at
+:math:`\hat\theta`, with :math:`s = (1 - e^{-cD}) / (cD)`. Here D is the bound
+:math:`(\kappa\tau + \|r\|) / \lambda` on the path length, and c is 0 for squared error,
+B for binary logistic and :math:`\sqrt 2 B` for softmax, where B is the largest norm of
+its inputs (a third central moment is at most the range times the variance). So
 
 .. math:: 0 \prec K \preceq A^{-1}, \qquad A = \lambda I + s\,p_u H_u(\hat\theta),
 
-and :math:`K r` is :math:`A^{-1/2} S A^{-1/2} r` with :math:`0 \prec S \preceq I`,
-which lies around its middle :math:`A^{-1} r / 2` within
-:math:`\tfrac12 \|A^{-1/2}\| \|A^{-1/2} r\|`. After :math:`\delta = -A^{-1} r / 2`
+and :math:`K r` is :math:`A^{-1/2} S A^{-1/2} r` with :math:`0 \prec S \preceq I`, which
+is within :math:`\tfrac12 \|A^{-1/2}\| \|A^{-1/2} r\|` of the midpoint :math:`A^{-1} r /
+2`. After the step :math:`\delta = -A^{-1} r / 2`
 
 .. math:: \|\hat\theta + \delta - \theta^*_-\| \le \frac{\kappa\tau}{\lambda}
           + \frac12 \sqrt{\frac{r^T A^{-1} r}{\lambda}}
           \le \frac{\kappa\tau + \tfrac12 \|r\|}{\lambda} ,
 
-at most half the shift of no correction where training had converged:
-``docs/derivations.md`` D7.
+which is at most half the uncorrected bound if training had converged
+(``docs/derivations.md`` D7).
 
-With several owners the requester corrects its own part, with A = lambda I but for
-squared errors, since it does not know D; the others' parts count in full. Every owner
-compares its part with a public share of the cap, so that nobody has to tell a norm.
+With several owners, the requester corrects only its own part. It does not know D, so it
+uses A = lambda I except for squared error; the other owners' parts count in full. Every
+owner compares its part with a public fraction of ``residual_cap``, so that none has to
+reveal a norm.
 """
 
 import math
@@ -65,13 +66,13 @@ class RequesterAlone(Variant):
     """Scopes ``view`` and ``view_joint``: the noised model is the first message."""
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse a run whose owners could not bound their correction alone."""
+        """Reject a run whose owners cannot bound the correction locally."""
         check_viewable(run)
         if run.record is None or run.state.round not in run.record.training_residual:
             raise MissingRecordError(
-                "record: must hold training_residual of the last round for a view, got "
-                "none (after another request there is none any more); use "
-                "scope='joint', or retrain"
+                "record: must hold training_residual of the last round for a view "
+                "scope, got none (it is dropped after a request); use scope='joint', "
+                "or retrain"
             )
 
     def correct(
@@ -82,24 +83,24 @@ class RequesterAlone(Variant):
         rng: RngTree,
         transport: Transport,
     ) -> Correction:
-        """Correct without the transport and without other peers' rows."""
+        """Correct without communication and without other peers' samples."""
         return correct_alone(run, request)
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
-        """Return the bound that half the removed gradient leaves."""
+        """Return the bound left by half of the removed gradient."""
         theta = self.starting_models(run).mean(0)
         return bound_without_messages(self.protocol, run, request, theta)
 
     def distance_note(self, request: ForgetRequest) -> str:
-        """Say how the bound on the distance was measured."""
+        """Describe how the bound on the distance was measured."""
         several = len(request.peers) > 1
         return (
-            "kappa tau / lambda plus half the removed gradient r divided by the bounds "
-            "on the curvature, sqrt(r A^-1 r / lambda) / 2: tau was recorded before "
-            "the request, the rest is at the "
+            "kappa tau / lambda plus half the removed gradient r divided by the "
+            "bounds on the curvature, sqrt(r A^-1 r / lambda) / 2: tau was recorded "
+            "before the request, the rest is computed at the "
             + (
-                "owners, each of whom checks a public share; parts of others than the "
-                "requester count in full"
+                "owners, each of whom checks a public fraction of the cap; the parts "
+                "of owners other than the requester count in full"
                 if several
                 else "owner"
             )
@@ -107,15 +108,15 @@ class RequesterAlone(Variant):
         )
 
     def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
-        """Add that no message precedes the release."""
+        """Add the assumption that no message precedes the release."""
         return [
             *super().release_assumptions(run),
             Assumption(
                 name="messages before the release",
                 value="none",
                 source="proven",
-                note="the transport holds them back; later ones are post-processing: "
-                "they follow from the noised model and from retained rows",
+                note="the transport blocks them; later ones are post-processing of "
+                "the noised model and the retain set",
             ),
         ]
 
@@ -127,22 +128,21 @@ class RequesterAlone(Variant):
         )
 
     def cap_missed(self, correction: Correction) -> ResidualExceedsCapError:
-        """Return a refusal that advises more training: more steps are not possible."""
+        """Return an error that advises more training; no further step is possible."""
         return ResidualExceedsCapError(
             "residual_cap: the corrected model could not be shown to lie within "
-            f"{self.protocol.residual_cap:g} of the exact minimizer without the "
-            "data; nothing was sent. Train for more rounds or with a falling "
-            "learning rate, use curvature='exact_cg', or fix a larger cap for all "
-            "requests in advance; "
-            f"{HINDSIGHT}",
+            f"{self.protocol.residual_cap:g} of the exact minimizer on the retain "
+            "set; nothing was sent. Train for more rounds or with a decaying "
+            "learning rate, use curvature='exact_cg', or choose a larger cap for all "
+            f"requests in advance; {HINDSIGHT}",
             evidence=f"the bound on the distance is {correction.distance:.3g}",
         )
 
 
 def correct_alone(run: TrainedRun, request: ForgetRequest) -> Correction:
-    """Correct the common model with what the owners know, without a message.
+    """Correct the common model from the owners' local information only.
 
-    The distance of the result is the least cap that the owners can vouch for.
+    The result's distance is the smallest bound that the owners can verify locally.
     """
     model, data, record = run.model, run.data, run.record
     assert record is not None
@@ -178,7 +178,7 @@ def correct_alone(run: TrainedRun, request: ForgetRequest) -> Correction:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class _Guess:
-    """The requester's correction; ``error`` bounds lambda times what it is off by."""
+    """The requester's step; ``error`` bounds lambda times its error."""
 
     move: Tensor
     error: float
@@ -189,7 +189,7 @@ class _Guess:
 def _guess(
     run: TrainedRun, request: ForgetRequest, theta: Tensor, own: Tensor, way: float
 ) -> _Guess:
-    """Return -A^-1 r / 2 and its error, from rows of the requester alone."""
+    """Return -A^-1 r / 2 and its error, using only the requester's samples."""
     model, data = run.model, run.data.without(request)
     size = float(own.norm())
     mine = (data.owner == request.requester) & data.keep
@@ -218,7 +218,7 @@ def _guess(
 
 
 def _least_share(run: TrainedRun, mine: NDArray[np.bool_], way: float) -> float:
-    """Return s: what is left at least of the requester's curvature along the way."""
+    """Return s, the least fraction of the requester's curvature along the path."""
     model = run.model
     if model.structure is None:  # convex, but not linear in the inputs that B bounds
         return 0.0
@@ -244,9 +244,9 @@ def _room(
     request: ForgetRequest,
     owner: NDArray[np.int64],
 ) -> float:
-    """Return the least bound on the uncorrected part that all owners can vouch for.
+    """Return the smallest bound on the uncorrected part that all owners can verify.
 
-    The requester's error counts half its share, what it knows of the others' in full.
+    The requester's error counts for half of its allowance, the others' parts in full.
     """
     sizes = np.abs(removal.coefficients)
     shares = {o: float(sizes[owner == o].sum()) for o in parts}

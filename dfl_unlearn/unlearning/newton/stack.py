@@ -1,8 +1,8 @@
-"""The variant that corrects all peers' models towards where D-SGD itself would rest.
+"""Variant that moves all peers' models towards the fixed point of D-SGD.
 
-Rows go to neighbours only, and one number goes all around per evaluation, to know when
-to stop. The cap is on the Frobenius distance of all models at once, so they are one
-release.
+Models are sent only to neighbours; one scalar is all-reduced per evaluation to decide
+when to stop. ``residual_cap`` bounds the Frobenius distance of all models jointly, so
+they form one release.
 """
 
 import numpy as np
@@ -28,13 +28,13 @@ from dfl_unlearn.unlearning.newton.variant import (
 
 
 class StackOfModels(Variant):
-    """``target="dsgd_fixed_point"``: every peer has a target of its own."""
+    """``target="dsgd_fixed_point"``: every peer has its own target."""
 
     target = "fixed point"
-    target_in_full = "fixed point of D-SGD on what is kept"
+    target_in_full = "fixed point of D-SGD on the retain set"
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse a training whose fixed point is not known."""
+        """Reject training whose fixed point is unknown."""
         FixedPoint(run, run.data.without(request))
 
     def correct(
@@ -79,7 +79,7 @@ class StackOfModels(Variant):
         )
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
-        """Say why there is none."""
+        """Return an infinite bound, with the reason."""
         why = "for the stack (training records no residual of it)"
         return no_bound(why_no_bound(run) or why)
 
@@ -107,38 +107,38 @@ class StackOfModels(Variant):
     def send(
         self, run: TrainedRun, request: ForgetRequest, transport: Transport
     ) -> None:
-        """Send nothing: every peer made its own model."""
+        """Send nothing: every peer computed its own model."""
 
     def distance_note(self, request: ForgetRequest) -> str:
-        """Say how the bound on the distance was measured."""
+        """Describe how the bound on the distance was measured."""
         return (
-            "|R-| / mu over the stack of all peers' models, R- the residual of D-SGD "
-            "on all retained rows, in float64; at most the cap"
+            "|R-| / mu over the stack of all peers' models, where R- is the residual "
+            "of D-SGD on the retain set, in float64; at most the cap"
         )
 
     def model_assumptions(self, run: TrainedRun) -> list[Assumption]:
-        """Return what makes D-SGD contract."""
+        """Return the assumptions under which D-SGD contracts."""
         return [convexity(run.model)[0], stacked_convexity(run)]
 
     def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
-        """Say that the cap covers all models together."""
+        """Return the assumption that the cap covers all models jointly."""
         return [
             Assumption(
                 name="one release",
-                value="all peers' models at once, noise of its own on each",
+                value="all peers' models at once, with independent noise on each",
                 source="proven",
-                note="the cap bounds the shift of all models together; recovery "
-                "rounds use retained rows only and are post-processing",
+                note="the cap bounds the joint sensitivity of all models; recovery "
+                "rounds use only the retain set and are post-processing",
             )
         ]
 
     def exposure(self) -> tuple[str, ...]:
-        """Name what neighbours exchange."""
+        """List the messages between neighbours."""
         return (
-            "models and corrections that neighbours exchange carry no noise: scope "
-            f"{self.protocol.scope} covers final models",
+            "the models and corrections that neighbours exchange are not noised: "
+            f"scope {self.protocol.scope} covers only the final models",
         )
 
     def notes(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
-        """Speak of the ledger alone: no result is sent."""
+        """Return only the ledger note, since no result is sent."""
         return charged_for_all(self.protocol)

@@ -1,4 +1,4 @@
-"""What every variant of Newton/Fisher goes through: check, correct, noise, send."""
+"""Steps shared by all Newton/Fisher variants: check, correct, add noise, send."""
 
 import math
 from collections.abc import Iterator
@@ -54,11 +54,11 @@ from dfl_unlearn.unlearning.requests.membership import (
 )
 from dfl_unlearn.unlearning.requests.progress import request_progress
 
-_DROWNING = 0.5  # norm of the noise over that of the released models
+_DROWNING = 0.5  # ratio of the noise norm to the norm of the released models
 
 
 def check_training(protocol: NewtonFields, config: SimulationConfig) -> None:
-    """Refuse fields that follow training; the default claim rests on none of it."""
+    """Reject hyperparameters that the training configuration cannot support."""
     if config.faults.unreliable:
         _check_faults(protocol, config)
     if protocol.recovery_rounds:
@@ -68,7 +68,7 @@ def check_training(protocol: NewtonFields, config: SimulationConfig) -> None:
 
 
 def check_run(variant: Variant, run: TrainedRun, request: ForgetRequest) -> None:
-    """Refuse what cannot work, and a release that the budget has no room for."""
+    """Reject an unsupported run or request, or a release over budget."""
     protocol = variant.protocol
     refuse_single(run.topology, variant.method)
     check_training(protocol, run.config)
@@ -77,8 +77,8 @@ def check_run(variant: Variant, run: TrainedRun, request: ForgetRequest) -> None
     if protocol.calibration == "oracle_residual" and not variant.measures(run):
         raise UnsupportedRequestError(
             "calibration: must not be 'oracle_residual' where no bound is measured "
-            "(it takes a convex model with l2 > 0), got 'oracle_residual'; use "
-            "'analytic', which goes by residual_cap"
+            "(that needs a convex model with l2 > 0), got 'oracle_residual'; use "
+            "'analytic', which calibrates to residual_cap"
         )
     if protocol.convex_head and (run.data.extractor is None or not run.model.convex):
         raise UnsupportedRequestError(
@@ -99,7 +99,7 @@ def unlearn(
     request: ForgetRequest,
     rng: RngTree,
 ) -> Outcome:
-    """Correct, release with noise and overwrite every peer."""
+    """Correct the models, add noise and overwrite every peer's model."""
     protocol, transport, whole = variant.protocol, run.transport(), run
 
     def correct(run: TrainedRun) -> tuple[PeerData, Objective, Correction]:
@@ -177,7 +177,7 @@ def unlearn(
 
 
 def _check_faults(protocol: NewtonFields, config: SimulationConfig) -> None:
-    """Refuse fields that take every peer to be there."""
+    """Reject hyperparameters that require every peer to be available."""
     own_mass = method_of(config.trainer, "network") is not None
     pushed = config.faults.weight_policy == "push_sum" and not own_mass
     wrong: list[tuple[bool, str, object]] = [
@@ -204,9 +204,9 @@ def _check_faults(protocol: NewtonFields, config: SimulationConfig) -> None:
 
 @contextmanager
 def _discreet_solvers(protocol: NewtonFields, run: TrainedRun) -> Iterator[None]:
-    """Let a solver that fails under a claim tell no numbers.
+    """Keep numbers out of solver errors for a certifiable model.
 
-    How far it came depends on the forgotten rows, as a distance above the cap does.
+    The solver's progress depends on the forget set, as does a distance above the cap.
     """
     try:
         yield
@@ -225,18 +225,19 @@ def _discreet_solvers(protocol: NewtonFields, run: TrainedRun) -> Iterator[None]
 def _notes(
     variant: Variant, correction: Correction, rows: Tensor, plan: ReleasePlan
 ) -> dict[str, str]:
-    """Return sentences for the user; that on noise reads released models only."""
+    """Return notes for the user; the one on noise reads only released models."""
     notes = {"note_steps": correction.note} if correction.note else {}
     noise = plan.release.noise_std * math.sqrt(rows.numel())
     if noise * variant.noise_share(correction) > _DROWNING * float(rows.norm()):
         remedy = (
-            "Use curvature='exact_cg' and the default residual_cap: the scope stays."
+            "Use curvature='exact_cg' and the default residual_cap; the scope is "
+            "unchanged."
             if variant.protocol.alone
             else "Lower residual_cap or raise epsilon."
         )
         notes["note_noise"] = (
             "The noise of Newton/Fisher is more than half as large as the released "
-            f"model, and may drown what it has learned. {remedy}"
+            f"model and may destroy its accuracy. {remedy}"
         )
     return notes
 
@@ -248,7 +249,7 @@ def _sizes(
     plan: ReleasePlan,
     retained: int,
 ) -> dict[str, float | str]:
-    """Return sizes for readers, per peer (root mean square)."""
+    """Return diagnostic norms per peer (root mean square)."""
     peers, size = rows.shape
     whole = math.sqrt(peers)
     moved = (

@@ -1,4 +1,4 @@
-"""What a variant of Newton/Fisher provides: its correction, noise and sentences."""
+"""Base class of the Newton/Fisher variants: correction, noise and certificate text."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -28,33 +28,33 @@ from dfl_unlearn.unlearning.newton.fields import NewtonFields
 from dfl_unlearn.unlearning.newton.noise import ReleasePlan, calibrate
 
 UNNOISED = "unnoised"
-"""Slot of a state with the corrected models before the noise."""
+"""State slot that holds the corrected models before noise."""
 
 
 FLOAT_BYTES = 8
 """Bytes of one number of a correction."""
 
 Release = Callable[[Tensor], Tensor]
-"""Charges the ledger and returns its argument with noise."""
+"""Record a release in the ledger and return the argument with noise."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Correction:
-    """Every peer's corrected model, and how far it may be from its target.
+    """Every peer's corrected model and a bound on its distance to the target.
 
     Attributes:
         rows: Models before the noise, shape ``(N, P)`` float64.
-        models: What peers add their part of a correction to, shape ``(N, P)`` float64:
-            their own models, aligned first where the protocol says so.
-        move: What was added to the mean model, shape ``(P,)``; None where the
-            steps did not start there.
-        weights: The multiple of ``move`` that each peer takes, shape ``(N,)``, with
-            what its way there makes of it.
-        distance: Bound on the largest distance of a peer's model to its target; for a
-            stack on the Frobenius distance of all; inf where nothing is proven.
-        residuals: Norms of what is to vanish, at the start and after every step.
-        summed: Whether these are norms of sums over all peers that bound distances.
-        solver_residuals: Of the linear solver.
+        models: The local models to which peers add their part of the correction, after
+            alignment if requested; shape ``(N, P)`` float64.
+        move: The step added to the mean model, shape ``(P,)``; None if the solver did
+            not start there.
+        weights: The multiple of ``move`` that each peer applies, including the factor
+            from dissemination; shape ``(N,)``.
+        distance: Bound on the largest distance of a peer's model to its target (for a
+            stack, on the joint Frobenius distance); inf if nothing is proven.
+        residuals: Residual norms at the start and after every step.
+        summed: Whether these are norms of all-reduced sums that bound distances.
+        solver_residuals: Residuals of the linear solver.
         solver_iterations: Its iterations.
         sample_gradients: Per-sample gradients taken.
         hvps: Per-sample Hessian-vector products taken.
@@ -76,45 +76,44 @@ class Correction:
 
 
 def check_viewable(run: TrainedRun) -> None:
-    """Refuse a model for which nothing can be claimed about all messages."""
+    """Reject a model for which no guarantee can cover all messages."""
     if not (run.model.convex and run.model.l2 > 0):
         raise UnsupportedRequestError(
             "scope: must be 'joint' or 'release' for a model that is not strongly "
-            f"convex, got a view with convex={run.model.convex}, "
-            f"l2={run.model.l2:g}; nothing bounds a correction there that no "
-            "message may check"
+            f"convex, got a view with convex={run.model.convex}, l2={run.model.l2:g}; "
+            "its correction cannot be bounded without messages"
         )
 
 
 class Variant(ABC):
-    """One way to correct and release; by default all peers take one noised model.
+    """A way to correct and release; by default all peers adopt one noised model.
 
     Attributes:
-        protocol: The settings.
+        protocol: The hyperparameters.
         method: Registered name of the protocol that it belongs to.
-        target: What corrected models are compared with, in a word or two.
-        target_in_full: The same for the certificate's notes.
-        sent: What the log of messages calls the vector that goes to all peers.
-        held: What a certificate calls a peer's copy of it.
-        distance_includes: What a refusal adds about the distance.
+        target: Short name of the reference for the corrected models.
+        target_in_full: Its full name, for the certificate's notes.
+        sent: Name of the broadcast vector in the message log.
+        held: Name of a peer's copy of it in the certificate.
+        distance_includes: Remark on the distance, appended to error messages.
     """
 
     method = "newton-fisher"
     target = "minimizer"
-    target_in_full = "minimizer of the retained objective"
+    target_in_full = "minimizer on the retain set"
     sent = "noised model"
     held = "the noised model"
     distance_includes = ""
 
     def __init__(self, protocol: NewtonFields) -> None:
-        """Take the settings."""
+        """Store the hyperparameters."""
         self.protocol = protocol
 
     # The correction.
 
     @abstractmethod
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse a run that this variant cannot correct."""
+        """Reject a run that this variant cannot correct."""
 
     @abstractmethod
     def correct(
@@ -129,7 +128,7 @@ class Variant(ABC):
 
     @abstractmethod
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
-        """Return how far the correction can be off, as known before it is taken."""
+        """Return the a priori bound on the correction's error."""
 
     def starting_models(self, run: TrainedRun) -> Tensor:
         """Return the models that a correction starts from, ``(N, P)`` float64.
@@ -141,11 +140,11 @@ class Variant(ABC):
         return (run.state.params if kept is None else kept).double()
 
     def measures(self, run: TrainedRun) -> bool:
-        """Tell whether the correction will come with a finite bound on its distance."""
+        """Return whether the correction has a finite bound on its distance."""
         return run.model.convex and run.model.l2 > 0
 
     def capped_norm(self, rows: Tensor) -> float:
-        """Return the size of ``(N, P)`` models in the norm that the cap is about."""
+        """Return the norm of ``(N, P)`` models that ``residual_cap`` bounds."""
         return float(rows.norm(dim=1).max())
 
     # The noise.
@@ -158,7 +157,7 @@ class Variant(ABC):
         return calibrate(self.protocol, shift, coordinates=run.model.size)
 
     def shift(self, run: TrainedRun, correction: Correction | None) -> float:
-        """Return the distance to hide: the public cap, but for ``oracle_residual``."""
+        """Return the sensitivity: the public cap, except for ``oracle_residual``."""
         if correction is not None and self.protocol.calibration == "oracle_residual":
             return correction.distance + self.rounding(run, correction)
         return self.protocol.residual_cap * (1 + ROUNDING_SHARE)
@@ -186,7 +185,7 @@ class Variant(ABC):
     def send(
         self, run: TrainedRun, request: ForgetRequest, transport: Transport
     ) -> None:
-        """Carry the result to all peers."""
+        """Broadcast the result to all peers."""
         transport.broadcast(
             request.requester,
             self.sent,
@@ -198,57 +197,57 @@ class Variant(ABC):
         )
 
     def number_bytes(self, run: TrainedRun) -> int:
-        """Return the bytes of one number of what is sent."""
+        """Return the bytes per transmitted number."""
         return run.state.params.element_size()
 
-    # The sentences.
+    # The certificate text.
 
     @abstractmethod
     def distance_note(self, request: ForgetRequest) -> str:
-        """Say how the bound on the distance was measured."""
+        """Describe how the bound on the distance was measured."""
 
     @abstractmethod
     def exposure(self) -> tuple[str, ...]:
-        """Say which messages about the correction the claim does not cover."""
+        """List the correction's messages that the guarantee does not cover."""
 
     def covered(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
-        """Return the observers that a claim about all messages covers."""
+        """Return the observers covered by a guarantee on all messages."""
         return covered_observers(run, request)
 
     def model_assumptions(self, run: TrainedRun) -> list[Assumption]:
-        """Return what the claim needs of the model."""
+        """Return the assumptions on the model."""
         return convexity(run.model)
 
     def curvature_assumptions(self, *, bounded: bool) -> list[Assumption]:
-        """Return what an inexact curvature adds to the claim."""
+        """Return the assumptions added by an approximate curvature."""
         return []
 
     def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
-        """Return what the place of the noise adds to the claim."""
+        """Return the assumptions added by the noise placement."""
         return [
             Assumption(
                 name="one release",
                 value="all peers start from the same noised model",
                 source="proven",
-                note="so the joint observer sees one Gaussian release; recovery "
-                "rounds use retained rows only and are post-processing",
+                note="so an observer of all peers sees one Gaussian release; recovery "
+                "rounds use only the retain set and are post-processing",
             )
         ]
 
     def notes(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
-        """Say what the way to the peers makes of the result."""
+        """Describe how dissemination changes the result."""
         how = self.protocol.dissemination
         return held_multiples(run, request.requester, how, self.held)
 
     def cap_missed(self, correction: Correction) -> ResidualExceedsCapError:
-        """Return the refusal of a distance above the cap."""
+        """Return the error for a distance above ``residual_cap``."""
         protocol, spread = self.protocol, self.distance_includes
         return ResidualExceedsCapError(
             f"residual_cap: {protocol.newton_steps_max} corrections did not bring all "
             f"models within {protocol.residual_cap:g} of their exact targets{spread}; "
-            "nothing was sent. Raise newton_steps_max, use "
-            "curvature='exact_cg' and noise_placement='broadcast_model', or fix a "
-            f"larger cap for all requests in advance; {HINDSIGHT}",
+            "nothing was sent. Raise newton_steps_max, use curvature='exact_cg' and "
+            "noise_placement='broadcast_model', or choose a larger cap for all "
+            f"requests in advance; {HINDSIGHT}",
             evidence=f"the bound on the distance is {correction.distance:.3g} after "
             f"{len(correction.residuals) - 1} corrections",
         )

@@ -1,1 +1,1 @@
-"""One correction at the requester, from curvature statistics that training stored."""
+"""One correction at the requester, from curvature statistics stored in training."""

@@ -67,7 +67,7 @@ def _certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
         assumptions=(
             Assumption(
                 name="reduced sums",
-                value="those of the retain set, bit for bit",
+                value="bitwise identical to those of the retain set",
                 source="proven",
                 note="they are integers, so subtraction leaves no rounding error; "
                 "retraining solves the same system",
@@ -75,5 +75,8 @@ def _certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
             *run.conditions(request, steps=False),
         ),
         exposure=routes.exposure(run, request, "X'X and X'Y"),
-        notes=("how many samples each peer stores and retains is taken as public",),
+        notes=(
+            "the numbers of samples that each peer stores and retains are treated as "
+            "public",
+        ),
     )

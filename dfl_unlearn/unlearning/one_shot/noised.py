@@ -36,11 +36,11 @@ from dfl_unlearn.unlearning.one_shot import routes
 
 
 class FromStatistics(Variant):
-    """A correction of one request at its requester.
+    """Correction of one request at its requester, from stored statistics.
 
     Attributes:
-        statistics: The stored ones; ``correct`` replaces them with the reduced ones.
-        contents: What a certificate says that they are.
+        statistics: The stored statistics; ``correct`` replaces them with reduced ones.
+        contents: Their description in the certificate.
     """
 
     method = "one-shot-newton"
@@ -53,13 +53,13 @@ class FromStatistics(Variant):
         request: ForgetRequest,
         statistics: Statistics,
     ) -> None:
-        """Take the settings of the release, and what the request is about."""
+        """Store the release hyperparameters and the statistics."""
         super().__init__(protocol)
         self.statistics = statistics
         self._exposure = routes.exposure(run, request, self.contents)
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse nothing; ``OneShotNewton.check`` does."""
+        """Do nothing; ``OneShotNewton.check`` validates the run."""
 
     def correct(
         self,
@@ -86,28 +86,29 @@ class FromStatistics(Variant):
         """Return the correction, once the requester has the statistics."""
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
-        """Say why there is none."""
+        """Return an infinite bound, with the reason."""
         return no_bound("for a step from stored statistics")
 
     def covered(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
-        """Return no peer: each was sent the statistics, whatever gossip had reached."""
+        """Return only the public: every peer received the statistics."""
         return ("public",)
 
     def exposure(self) -> tuple[str, ...]:
-        """Name the statistics, and the model that they keep."""
+        """List the statistics and the model stored with them."""
         return (
             *self._exposure,
-            "the reduced statistics keep the model that they were taken at, which was "
-            "trained on the forget set: whoever sees them is not covered, and every "
-            "later release is charged to this request again (see the ledger)",
+            "the reduced statistics include the model at which they were computed, "
+            "which was trained on the forget set: an observer of them is not "
+            "covered, and every later release spends this request's privacy budget "
+            "again (see the ledger)",
         )
 
 
 class StoredHessian(FromStatistics):
     """One Newton step, certified by its own error bound (``docs/derivations.md`` D27).
 
-    Whether the bound meets the cap depends on the forget set. So the certificate reads
-    the same either way, and the outcome's note says which it was.
+    Whether the bound meets the cap depends on the forget set. The certificate is
+    therefore the same in both cases, and only the outcome's note distinguishes them.
     """
 
     contents = "sums of gradients and Hessians"
@@ -119,7 +120,7 @@ class StoredHessian(FromStatistics):
         request: ForgetRequest,
         transport: Transport,
     ) -> Correction:
-        """Take the step; where its bound misses the cap, continue with the solver."""
+        """Take the step; if its bound exceeds the cap, continue with the solver."""
         protocol, model, requester = self.protocol, run.model, request.requester
         gradients = self._reduce(run, kept, request, transport)
         shared = self.statistics.shared
@@ -161,10 +162,10 @@ class StoredHessian(FromStatistics):
             residuals=(found.gradient_norm, *path.residuals),
             hvps=path.hvps,
             solver_iterations=path.solver_iterations,
-            note="The error bound of the one step missed residual_cap="
-            f"{protocol.residual_cap:.3g}, so one-shot-newton continued with the "
-            "solver of newton-fisher on all retained data; its cost includes that. The "
-            "model ridge-head never needs this.",
+            note="The error bound of the single step exceeded "
+            f"residual_cap={protocol.residual_cap:.3g}, so one-shot-newton "
+            "continued with the solver of newton-fisher on all retained data; "
+            "its cost includes that. The model ridge-head never needs this.",
         )
 
     def _reduce(
@@ -176,8 +177,9 @@ class StoredHessian(FromStatistics):
     ) -> int:
         """Subtract the forget set and apply the new weights; return the work.
 
-        The weights of all samples change by one factor. Under uniform peer weights an
-        owner's retained samples change by another, which its own sums make up for.
+        The weights of all samples change by a common factor. Under uniform peer weights
+        an owner's retained samples change by a different one, which its local sums
+        correct.
         """
         model, data = run.model, run.data
         shared, own = self.statistics.shared, dict(self.statistics.own)
@@ -201,7 +203,7 @@ class StoredHessian(FromStatistics):
                 growth += abs(after - weight) * float(data.sizes[owner])
             else:
                 own.pop(owner, None)
-        # The error so far is scaled, and the subtracted terms bring as much again.
+        # The accumulated error is scaled, and the subtracted terms add as much again.
         rounding = shared["rounding"] * growth + 2 * growth * hessian.rounding_of(
             model, len(data.store)
         )
@@ -214,14 +216,14 @@ class StoredHessian(FromStatistics):
         return gradients
 
     def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
-        """Give the evidence the bound after the one step, met or missed."""
+        """Report the bound after the single step, whether or not it met the cap."""
         return replace(
             super().prior_bound(run, request),
             sentence=f"bound on the distance after the one step: {self._bound:.6g}",
         )
 
     def distance_note(self, request: ForgetRequest) -> str:
-        """Say how the bound on the distance was measured."""
+        """Describe how the bound on the distance was measured."""
         solver = "; where that is above the cap, |grad F-| / lambda after the solver"
         return (
             "the error bound of one Newton step, from the stored sums and the forget "
@@ -231,20 +233,21 @@ class StoredHessian(FromStatistics):
     def exposure(self) -> tuple[str, ...]:
         """Add the solver's messages, unless the scope rules them out."""
         solver = (
-            "where the bound of the one step misses the cap, the solver's sums over "
-            "all peers carry no noise, and that it runs is information about the "
-            "forget set: scope joint covers final models"
+            "if the bound of the single step exceeds the cap, the solver's "
+            "all-reduced sums are not noised, and the fact that it runs reveals "
+            "information about the forget set: scope joint covers only the final "
+            "models"
         )
         return (*super().exposure(), *(() if self.protocol.views else (solver,)))
 
     def cap_missed(self, correction: Correction) -> ResidualExceedsCapError:
-        """Return the refusal of a distance above the cap."""
+        """Return the error for a distance above ``residual_cap``."""
         remedy = "Use scope='joint', which continues with the solver"
         return ResidualExceedsCapError(
             "residual_cap: the corrected model could not be shown to lie within "
             f"{self.protocol.residual_cap:g} of the exact minimizer; nothing was "
-            f"released. {remedy if self.protocol.views else 'Use retrain'}, or fix a "
-            f"larger cap for all requests in advance; {HINDSIGHT}",
+            f"released. {remedy if self.protocol.views else 'Use retrain'}, or choose "
+            f"a larger cap for all requests in advance; {HINDSIGHT}",
             evidence=f"the bound on the distance is {correction.distance:.3g}",
         )
 
@@ -264,7 +267,7 @@ class StoredFactors(FromStatistics):
         """Step from the common model, away from the forget set."""
         data, config, shared = run.data, run.config, self.statistics.shared
         forgotten, requester = request.mask(data), request.requester
-        # The choice of the damping looks at every forgotten sample.
+        # Choosing the damping needs every forgotten sample.
         size = data.store.inputs[0].nbytes + data.store.labels[0].nbytes
         counts = routes.forget_counts(run, request)
         routes.gather(transport, counts, requester, sample_bytes=size)
@@ -274,7 +277,9 @@ class StoredFactors(FromStatistics):
         point = shared["point"].to(config.torch_dtype)
         part = factor_sums(forget, point, label_draws(run))
         retained = replace(part, sums=shared["sums"] - part.sums)
-        start = run.state.mean()  # ``point``, or the model that a request handed to all
+        start = (
+            run.state.mean()
+        )  # ``point``, or the model broadcast by an earlier request
         move, spent = fisher_step(
             forget,
             start.to(config.torch_dtype),
@@ -289,23 +294,23 @@ class StoredFactors(FromStatistics):
         return _correction(run, start, move, gradients)
 
     def distance_note(self, request: ForgetRequest) -> str:
-        """Return nothing: no distance is bounded."""
+        """Return an empty string: no distance is bounded."""
         return ""
 
     def curvature_assumptions(self, *, bounded: bool) -> list[Assumption]:
-        """Name the approximation."""
+        """Return the assumption on the Kronecker approximation."""
         return [
             Assumption(
                 name="Fisher error",
                 value="one Kronecker product per layer",
                 source="estimated",
-                note="how far it is from the Hessian is not bounded, and the forget "
-                "set chooses the damping",
+                note="its error relative to the Hessian is not bounded, and the "
+                "damping depends on the forget set",
             )
         ]
 
     def notes(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
-        """Say how many parameters the step leaves as they were."""
+        """Report how many parameters the step leaves unchanged."""
         layers = corrected_layers(run.model)
         parts = (s for layer in layers for s in (layer.weight, layer.bias) if s)
         if others := run.model.size - sum(segment.size for segment in parts):

@@ -1,4 +1,4 @@
-"""The protocol ``one-shot-newton``: its settings, and the variant that a model gets.
+"""The ``one-shot-newton`` protocol: hyperparameters and choice of variant by model.
 
 It follows the idea of Wu et al., *Certified Unlearning in Decentralized Federated
 Learning* (arXiv 2601.06436): the requester corrects the model and broadcasts the
@@ -39,13 +39,13 @@ _CAP_AT_UNIT_L2 = 6e-4
 class OneShotNewton:
     """One correction at the requester, from stored curvature, then one broadcast.
 
-    The requester reads the forget set and statistics that were stored at the end of
-    training; nobody reads a retained sample. The model decides what it gets:
+    The requester reads the forget set and statistics stored at the end of training; no
+    peer reads a retained sample. The result depends on the model:
 
     - ``ridge-head``: ``exact``, bitwise equal to retraining. No noise is added, and the
       settings below have no effect.
     - Other strongly convex models: one Newton step and Gaussian noise, ``certified``.
-      Where the step's error bound misses the cap, the solver of ``newton-fisher``
+      If the step's error bound exceeds the cap, the solver of ``newton-fisher``
       continues on all retained data, and a note says so.
     - Neural networks: one Kronecker-factored Fisher step and noise, ``heuristic``.
 
@@ -55,11 +55,11 @@ class OneShotNewton:
     Attributes:
         epsilon: Privacy loss of the release.
         delta: Failure probability of the guarantee.
-        scope: ``joint``: against an observer of all peers' final models.
-            ``view_joint``: of all messages after the request; for one owner and a
-            strongly convex model, and a missed cap is then a refusal.
-        residual_cap: Public cap on the distance to the exact minimizer; the noise is
-            calibrated to it. None is 0.0006 / sqrt(l2), at most 0.06, for a convex
+        scope: ``joint`` covers an observer of all peers' final models. ``view_joint``
+            covers all messages after the request; it needs a single owner and a
+            strongly convex model, and exceeding the cap then raises an error.
+        residual_cap: Public bound on the distance to the exact minimizer; the noise is
+            calibrated to it. None means 0.0006 / sqrt(l2), at most 0.06, for a convex
             classifier, and 0.001 for any other model.
         noise_mode: ``simulated`` or ``secure``, as in ``NewtonFisher``.
 
@@ -82,13 +82,13 @@ class OneShotNewton:
     needs: ClassVar[frozenset[RecordPart]] = frozenset({"curvature"})
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         validate.one_of(("joint", "view_joint"), scope=self.scope)
         self._release(1.0)
 
     @property
     def noised_only(self) -> bool:
-        """Whether the transport holds messages back until the noised release."""
+        """Whether the transport blocks messages until the noised release."""
         return self.scope == "view_joint"
 
     def held(self, run: TrainedRun, request: ForgetRequest) -> frozenset[RecordPart]:
@@ -96,15 +96,15 @@ class OneShotNewton:
         return self.needs
 
     def release(self, model: FlatModel) -> NewtonFisher:
-        """Return the settings of the noised release for a model, its cap filled in."""
+        """Return the release hyperparameters for a model, with the cap filled in."""
         cap = NewtonFisher.residual_cap
         if stored.kind_of(model) == "hessian" and model.loss_name != "squared-error":
-            # The minimizer's norm, and with it the noise that it bears, grows so.
+            # The minimizer's norm, and so the noise it tolerates, scales this way.
             cap = min(_CAP_AT_UNIT_L2 / math.sqrt(model.l2), _LARGEST_CAP)
         return self._release(cap)
 
     def check_model(self, model: FlatModel, num_classes: int) -> None:
-        """Refuse a model without statistics, or without a claim about messages."""
+        """Reject a model without statistics, or one that the scope cannot cover."""
         stored.check_model(model)
         if self.noised_only and stored.kind_of(model) != "hessian":
             raise UnsupportedRequestError(
@@ -113,16 +113,7 @@ class OneShotNewton:
             )
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse what cannot work, and a release that the budget has no room for.
-
-        Args:
-            run: The trained network.
-            request: The resolved request.
-
-        Raises:
-            UnsupportedRequestError: If ``view_joint`` would need a message without
-                noise.
-        """
+        """Reject an unsupported run, request or scope, or a release over budget."""
         self.check_model(run.model, run.data.num_classes)
         statistics = stored.Statistics.of(run)
         if statistics is None:
@@ -145,25 +136,26 @@ class OneShotNewton:
             steps.check_run(self._variant(run, request, statistics), run, request)
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
-        """Return the public shift that the noise will be calibrated to."""
+        """Return the public sensitivity to which the noise will be calibrated."""
         if stored.kind_of(run.model) == "ridge":
             return 0.0
         variant = self._variant(run, request, stored.Statistics(shared={}))
         return variant.noise(run).sensitivity
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
-        """Correct the model at the requester and hand it to every peer.
+        """Correct the model at the requester and broadcast it.
 
         Args:
-            run: The trained network.
+            run: The trained run.
             request: The resolved request.
-            rng: The run's draws.
+            rng: The run's random streams.
 
         Returns:
             The outcome; its personal state is the reduced statistics.
 
         Raises:
-            ResidualExceedsCapError: If the cap is missed; nothing was released then.
+            ResidualExceedsCapError: If ``residual_cap`` is exceeded; nothing is
+                released.
         """
         statistics, cost = stored.Statistics.of(run), run.info.get(stored.PREPARATION)
         if statistics is None:

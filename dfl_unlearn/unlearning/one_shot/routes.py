@@ -1,4 +1,4 @@
-"""What must reach the requester before it can compute, and who keeps the statistics.
+"""Transfer of statistics and forget-set data to the requester.
 
 After training every peer has the statistics. A request reduces them at its requester,
 and the others delete their copies when the new model arrives. Nothing here is sent for
@@ -26,7 +26,7 @@ def forget_counts(run: TrainedRun, request: ForgetRequest) -> dict[int, int]:
 
 
 def fetch(transport: Transport, statistics: Statistics, requester: int) -> None:
-    """Bring statistics that an earlier request reduced to this request's requester."""
+    """Send statistics reduced by an earlier request to the current requester."""
     if statistics.holder not in (None, requester):
         graph = transport.topology.graph
         for edge in pairwise(nx.shortest_path(graph, statistics.holder, requester)):
@@ -42,13 +42,19 @@ def gather(
     sample_bytes: int | None = None,
     sums_bytes: int | None = None,
 ) -> bool:
-    """Bring the other owners' parts of a forget set to the requester, along a tree.
+    """Send the other owners' parts of a forget set to the requester along a tree.
 
-    - counts: As of ``forget_counts``.
-    - kind: What the log of messages calls the samples.
-    - sample_bytes: Size of one sample; None where samples cannot stand in for sums.
-    - sums_bytes: Size of sums, which add up on the way; None where they do not suffice.
-    - returns: Whether sums were sent: they are where that takes fewer bytes.
+    Args:
+        transport: Logs the messages.
+        counts: Result of ``forget_counts``.
+        requester: The root of the tree.
+        kind: Name of the samples in the message log.
+        sample_bytes: Size of one sample; None if samples cannot replace sums.
+        sums_bytes: Size of the sums, which are aggregated on the way; None if sums
+            are not sufficient.
+
+    Returns:
+        Whether sums were sent, which happens if they take fewer bytes.
     """
     others = [owner for owner in counts if owner != requester]
     if not others:
@@ -80,7 +86,7 @@ def work(transport: Transport, amounts: Mapping[int, float]) -> int:
 def held_after(
     transport: Transport, reduced: Statistics, request: ForgetRequest
 ) -> Statistics:
-    """Return reduced statistics at the requester, or at a neighbour where it leaves."""
+    """Store reduced statistics at the requester, or at a neighbour if it leaves."""
     holder = request.requester
     if request.leaves:
         holder = min(transport.topology.graph.neighbors(holder))
@@ -91,21 +97,22 @@ def held_after(
 
 
 def exposure(run: TrainedRun, request: ForgetRequest, what: str) -> tuple[str, ...]:
-    """Return a certificate's lines on the statistics, which no claim covers."""
+    """Return the ``exposure`` lines on the statistics, which are never covered."""
     lines = [
-        f"stored curvature statistics ({what}): every peer was sent them without "
-        "noise, and they contain the forget set. A commit keeps only the reduced ones, "
-        "at one peer; whoever has both learns the forget set's sums from the difference"
+        f"stored curvature statistics ({what}): every peer received them without "
+        "noise, and they depend on the forget set. A commit keeps only the reduced "
+        "ones, at one peer; anyone who has both learns the forget set's sums from "
+        "the difference"
     ]
     if len(request.peers) > 1:
         lines.append(
             "the other owners may send their forgotten samples, or sums of them, to "
-            "the requester without noise; peers on the way see them"
+            "the requester without noise; peers on the route observe them"
         )
     if run.carried_out or request.leaves:
         lines.append(
-            "reduced statistics travel without noise when another peer needs them; "
-            "peers on the way see them"
+            "reduced statistics are sent without noise when another peer needs them; "
+            "peers on the route observe them"
         )
     return tuple(lines)
 

@@ -1,1 +1,1 @@
-"""Network unlearning protocols, one module each; found by their registry."""
+"""Unlearning protocols, one per module, discovered by their registry."""

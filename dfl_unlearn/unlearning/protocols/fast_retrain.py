@@ -48,8 +48,8 @@ class _Fit:
     Attributes:
         theta: Its parameters, shape ``(P,)``.
         cost: The work; messages are in the transport's log.
-        method: How it was fitted, for the certificate.
-        assumptions: What the certificate rests on besides the training data.
+        method: Description of the solver, for the certificate.
+        assumptions: The certificate's assumptions besides the training data.
     """
 
     theta: Tensor
@@ -68,12 +68,21 @@ class FastRetrain:
     ``rr-du``, without noise. Neither reads the trained model or the forget set, so the
     status is ``exact``: the result is what the same procedure gives without the forget
     set. It is not bitwise the result of ``retrain``, which repeats gossip training.
-    A ``ridge-head`` is solved in closed form at one peer, with the bits of ``retrain``.
+    A ``ridge-head`` is solved in closed form at one peer, bitwise as by ``retrain``.
 
     Attributes:
         tolerance: L-BFGS stops when the model is provably within this L2 distance of
             the minimizer, > 0. The default is ``NewtonFisher``'s ``residual_cap``.
         hops: Hops of the token, >= 1; None chooses them as ``RrDu`` does.
+
+    Example:
+        >>> from dfl_unlearn import FastRetrain, ForgetRequest, PeerData
+        >>> from dfl_unlearn import simulate, unlearn
+        >>> data = PeerData.load("gaussian-classes", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> outcome = unlearn(run, ForgetRequest.whole_peer(1), FastRetrain())
+        >>> outcome.certificate.status
+        'exact'
     """
 
     tolerance: float = NewtonFisher.residual_cap
@@ -82,14 +91,14 @@ class FastRetrain:
     claim: ClassVar[Literal["exact"]] = "exact"
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
         validate.number(tolerance=self.tolerance, above=0, error=wrong)
         if self.hops is not None:
             validate.integer(hops=self.hops, at_least=1, at_most=1_000_000, error=wrong)
 
     def check_training(self, config: SimulationConfig) -> None:
-        """Refuse private training, whose guarantee a noiseless solver would void."""
+        """Reject private training, whose guarantee a noiseless solver would void."""
         if config.private is not None:
             raise UnsupportedRequestError(
                 "run: must be trained without differential privacy for fast-retrain, "
@@ -98,7 +107,7 @@ class FastRetrain:
             )
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse a topology that the token cannot walk, where the model needs it."""
+        """Reject a topology that the token cannot walk, if the model needs one."""
         network = run.topology
         if not _strongly_convex(run) and (network.directed or len(network.members) < 2):
             got = "a directed one" if network.directed else "one peer"
@@ -115,7 +124,7 @@ class FastRetrain:
         """Return the state in which every peer holds the newly fitted model.
 
         Args:
-            run: The trained network.
+            run: The trained run.
             request: The resolved request.
             rng: The run's random streams.
 
@@ -181,7 +190,7 @@ def _by_lbfgs(
     rng: RngTree,
     transport: Transport,
 ) -> _Fit:
-    """Minimize from zero; all peers see every sum, so no model has to be sent."""
+    """Minimize from zero; all peers receive every sum, so no model is sent."""
     objective = network_objective(run, run.data.without(request))
     zero = torch.zeros(run.model.size, dtype=torch.float64)
     target = protocol.tolerance * run.model.l2
@@ -263,9 +272,9 @@ def _certificate(run: TrainedRun, request: ForgetRequest, fit: _Fit) -> Certific
             *fit.assumptions,
         ),
         notes=(
-            f"compares with {fit.method} without the forget set, not with a "
-            "repetition of gossip training",
-            "the requester, the number of samples that each peer stores, and which of "
-            "them are removed are taken as public",
+            f"the reference is {fit.method} without the forget set, not a repetition "
+            "of gossip training",
+            "the requester, the number of samples at each peer and the indices of "
+            "the forgotten ones are treated as public",
         ),
     )

@@ -1,22 +1,22 @@
-r"""Fine-tuning: continued gossip training on what is kept, with a guarantee or without.
+r"""Fine-tuning: continued gossip training on the retain set, optionally certified.
 
-By itself it is a habit without a claim. With an ``epsilon`` it is decentralized descent
-to delete (``docs/derivations.md`` D9): on what is kept, full-batch cta contracts
-towards its fixed point :math:`X^*_-`, so that after R rounds
+By default it is a heuristic without a certificate. With an ``epsilon`` it is
+decentralized descent-to-delete (``docs/derivations.md`` D9): on the retain set,
+full-batch cta contracts towards its fixed point :math:`X^*_-`, so that after R rounds
 
 .. math:: \|X_R - X^*_-\|_F \le q^R\,\|R^-(\hat X)\|_F / \mu
 
 (:math:`R^-`, q and :math:`\mu` as in ``unlearning.certificates.fixed_point``), and
-independent noise on the whole stack hides what is left. As with newton-fisher the noise
-is calibrated to a **public** cap on that distance, never to the distance, which depends
-on the forgotten data; and what is held against the cap is :math:`\|R^-(X_R)\|_F / \mu`,
-measured in float64 at the models that training has reached: it holds for any models,
-rounding of the training arithmetic included, and is at most the formula's where that is
-exact.
+independent noise on all models masks the remaining distance. As in newton-fisher, the
+noise is calibrated to a **public** bound on that distance, never to the distance
+itself, which depends on the forget set. The quantity checked against the bound is
+:math:`\|R^-(X_R)\|_F / \mu`, measured in float64 at the final models. It is valid for
+any models, including rounding errors of training, and in exact arithmetic is at most
+the formula's value.
 
-The rounds' own messages carry no noise, so the claim is about final models only. The
-number of rounds is fixed in advance; stopping when the cap is met would say something
-about the data.
+The messages of these rounds are not noised, so the guarantee covers only the final
+models. The number of rounds is fixed in advance, because stopping once the bound is met
+would leak information about the data.
 
 References:
     Neel, Roth and Sharifi-Malvajerdi (2021), Descent-to-delete: gradient-based methods
@@ -46,11 +46,11 @@ from dfl_unlearn.unlearning.requests.dissemination import train_on
 @protocols.register("fine-tune")
 @dataclass(frozen=True, kw_only=True)
 class FineTune:
-    """Go on training on the retained data; with an epsilon, noise and a certificate.
+    """Continue training on the retain set; an epsilon adds noise and a certificate.
 
     Attributes:
-        rounds: Gossip rounds of the run's own training. How much is forgotten depends
-            on them; as a baseline, give it the gradients of the protocol it is
+        rounds: Number of gossip rounds of the run's training, which determines how much
+            is forgotten. As a baseline, match the gradient count of the protocol it is
             compared with.
         learning_rate: ``restart`` starts training's schedule again, after its warm-up.
             With fewer rounds than training had, their last fifth runs through the rest
@@ -58,16 +58,24 @@ class FineTune:
             with more, the schedule is stretched. ``last`` continues the schedule, so a
             finished run keeps its final rate. A number > 0 is a constant rate. The
             optimizer's state, such as momentum, is kept in every case.
-        epsilon: Privacy loss of the release of all peers' final models; None adds no
-            noise and makes no claim. The claim needs training with full batches, one
-            local step and a constant rate in form cta, on a strongly convex model,
-            and fine-tuning at that same rate.
-        delta: Failure probability of the claim.
-        residual_cap: Public cap on the distance of all peers' models together to where
-            training would come to rest without the data, in parameter units; the noise
-            is calibrated to it. Fix it and ``rounds`` before looking at the data.
-        noise_placement: ``independent``: noise of its own on every peer's model.
-        disclose_m: Whether the certificate names the number of forgotten rows.
+        epsilon: Privacy loss of releasing all peers' final models; None adds no noise
+            and gives no certificate. A certificate requires a strongly convex model,
+            training in form cta with full batches, one local step and a constant
+            learning rate, and fine-tuning at that same rate.
+        delta: Failure probability of the guarantee.
+        residual_cap: Public bound on the joint distance of all peers' models to the
+            fixed point of training on the retain set, in parameter units. The noise is
+            calibrated to it. Choose it and ``rounds`` before looking at the data.
+        noise_placement: ``independent``: every peer adds its own noise.
+        disclose_m: Whether the certificate states the size of the forget set.
+
+    Example:
+        >>> from dfl_unlearn import FineTune, ForgetRequest, PeerData, simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> outcome = unlearn(run, ForgetRequest.whole_peer(1), FineTune(rounds=3))
+        >>> outcome.cost.rounds, outcome.certificate
+        (3, None)
     """
 
     rounds: int = 10
@@ -82,7 +90,7 @@ class FineTune:
     without_requester: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
         validate.integer(
             rounds=self.rounds, at_least=1, at_most=MAX_ROUNDS, error=wrong
@@ -103,36 +111,16 @@ class FineTune:
             validate.number(learning_rate=self.learning_rate, above=0, error=wrong)
 
     def check_training(self, config: SimulationConfig) -> None:
-        """Refuse a trainer that cannot continue, or not with this epsilon or rate."""
+        """Reject a trainer that cannot resume with this epsilon and learning rate."""
         claims.check_training(self, config)
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse a claim that this training does not carry, or the budget.
-
-        Args:
-            run: The trained network.
-            request: The resolved request.
-
-        Raises:
-            UnsupportedRequestError: If an epsilon is asked for and training has no
-                known fixed point.
-        """
+        """With an epsilon, require a known fixed point and enough privacy budget."""
         if self.epsilon is not None:
             claims.check_claim(self, run, request)
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
-        """Return the cap that the noise is calibrated to.
-
-        Args:
-            run: Not used.
-            request: Not used.
-
-        Returns:
-            The cap.
-
-        Raises:
-            UnsupportedRequestError: If there is no epsilon, so no noise.
-        """
+        """Return ``residual_cap``; raise if there is no epsilon and so no noise."""
         if self.epsilon is None:
             raise UnsupportedRequestError(
                 "max_delta: must be None with FineTune, which calibrates no release "
@@ -141,16 +129,7 @@ class FineTune:
         return self.residual_cap
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
-        """Return the state after some more rounds without the data.
-
-        Args:
-            run: The trained network.
-            request: The resolved request.
-            rng: The run's draws.
-
-        Returns:
-            The outcome; with an epsilon, noised and with a certificate.
-        """
+        """Train on the retain set; with an epsilon, add noise and certify."""
         closed = without_leaver(run, request)
         data, transport = run.data.without(request), closed.transport()
         state, gradients = train_on(

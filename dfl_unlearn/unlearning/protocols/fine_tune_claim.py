@@ -1,4 +1,4 @@
-"""The claim of fine-tuning: how near training came, the release, the certificate."""
+"""Certified fine-tuning: distance to the fixed point, release and certificate."""
 
 import math
 from dataclasses import dataclass, replace
@@ -55,17 +55,17 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class Descent:
-    """How near some rounds of training brought all models to the fixed point.
+    """Distance of all models to the fixed point after some training rounds.
 
     Attributes:
         start: ``|R-|`` (Frobenius) at the trained models.
-        end: The same at the models that were reached.
+        end: The same at the final models.
         distance: Bound on the distance at the end, ``end / mu``.
-        predicted: What the formula says of it, ``q**rounds * start / mu``; in
-            real arithmetic only, and None where training does not contract.
-        factor: q, by which a round brings the bound down.
-        rounding: How far rounding to the dtype may move all models together.
-        rows: Rows that one evaluation of R takes the gradients of.
+        predicted: The a priori bound ``q**rounds * start / mu``, valid in exact
+            arithmetic; None if training does not contract.
+        factor: q, the contraction factor of one round.
+        rounding: Bound on the joint error of rounding all models to the dtype.
+        rows: Number of per-sample gradients in one evaluation of R.
     """
 
     start: float
@@ -78,7 +78,7 @@ class Descent:
 
     @property
     def told(self) -> tuple[str, ...]:
-        """What the formula says of the distance, in words; it was measured, too."""
+        """The a priori bound as an evidence note, since it depends on the data."""
         if self.predicted is None:
             return ()
         return (
@@ -90,10 +90,7 @@ class Descent:
     def of(
         cls, equation: FixedPoint, before: PeerState, after: PeerState, rounds: int
     ) -> "Descent":
-        """Measure both ends.
-
-        - returns: The bounds, in float64.
-        """
+        """Measure the residuals before and after the rounds, in float64."""
         start = float(equation.residual(before.params).norm())
         end = float(equation.residual(after.params).norm())
         params = after.params
@@ -111,7 +108,7 @@ class Descent:
 
 
 def check_training(protocol: "FineTune", config: SimulationConfig) -> None:
-    """Refuse a trainer that cannot continue, or not with this epsilon or rate."""
+    """Reject a trainer that cannot resume with this epsilon and learning rate."""
     check_goes_on(config, "fine-tune")
     if protocol.epsilon is not None:
         check_iteration(config, "epsilon: must be None")
@@ -120,10 +117,10 @@ def check_training(protocol: "FineTune", config: SimulationConfig) -> None:
         return
     if not local.known:
         raise UnsupportedRequestError(
-            "learning_rate: must be left out where other code takes the local steps, "
+            "learning_rate: must be left out if external code takes the local steps, "
             f"got {rate:g} with {type(local).__name__}; set the rate in that code"
         )
-    # The fixed point of D-SGD, which the claim compares with, depends on the rate.
+    # The fixed point of D-SGD, the guarantee's reference, depends on the learning rate.
     if protocol.epsilon is not None and rate != local.learning_rate:
         raise UnsupportedRequestError(
             f"learning_rate: must be training's {local.learning_rate:g} with an "
@@ -132,7 +129,7 @@ def check_training(protocol: "FineTune", config: SimulationConfig) -> None:
 
 
 def check_claim(protocol: "FineTune", run: TrainedRun, request: ForgetRequest) -> None:
-    """Refuse an epsilon that this training does not carry, or the budget."""
+    """Reject an epsilon that this training or the budget does not support."""
     found = differing_settings(run)
     if found:
         raise UnsupportedRequestError(
@@ -149,10 +146,10 @@ def check_claim(protocol: "FineTune", run: TrainedRun, request: ForgetRequest) -
 def release_with_claim(
     protocol: "FineTune", tuned: Outcome, transport: Transport, rng: RngTree
 ) -> Outcome:
-    """Measure the distance and check the cap; then charge, add noise and certify."""
+    """Check the distance against the cap, then spend budget, add noise and certify."""
     run, request, state = tuned.run, tuned.request, tuned.state
     data = run.data.without(request)
-    # The residual takes the neighbours' models once more, its norm one sum.
+    # The residual needs one more exchange of models, and its norm one all-reduce.
     transport.exchange("training", run.model.size * state.params.element_size())
     closed = without_leaver(run, request)
     root = int(closed.topology.members[0]) if request.leaves else request.requester
@@ -202,7 +199,7 @@ def release_with_claim(
 
 
 def _check_cap(protocol: "FineTune", descent: Descent, state: PeerState) -> None:
-    """Refuse models that are not proven near enough, before anything is charged."""
+    """Reject models not proven to be within the cap, before any budget is spent."""
     if not descent.distance <= protocol.residual_cap:
         raise ResidualExceedsCapError(
             f"residual_cap: {protocol.rounds} rounds did not bring all models within "
@@ -212,27 +209,26 @@ def _check_cap(protocol: "FineTune", descent: Descent, state: PeerState) -> None
             f"newton-fisher with target='dsgd_fixed_point'; {HINDSIGHT}",
             evidence=f"the bound on the distance is {descent.distance:.3g}, and "
             + (
-                f"a round is sure to bring it down by a factor of "
-                f"{descent.factor:.6g} only"
+                "a round is only guaranteed to shrink it by a factor of "
+                f"{descent.factor:.6g}"
                 if descent.factor < 1
-                else "no round is sure to bring it down at this learning_rate"
+                else "no round is guaranteed to shrink it at this learning_rate"
             ),
         )
     slack = ROUNDING_SHARE * protocol.residual_cap
     if not descent.rounding <= slack:
         raise ResidualExceedsCapError(
-            "residual_cap: must be at least 100 times what rounding the released "
-            f"models to {state.params.dtype} may move them by, got "
-            f"{protocol.residual_cap:g}; nothing was sent with noise. Train in "
-            "float64, or fix a larger cap for all requests in advance; "
-            f"{HINDSIGHT}",
-            evidence=f"rounding may move the models by {descent.rounding:.3g}, "
-            f"{slack:.3g} is set aside",
+            "residual_cap: must be at least 100 times the error of rounding the "
+            f"released models to {state.params.dtype}, got {protocol.residual_cap:g}; "
+            "nothing was sent with noise. Train in float64, or choose a larger cap "
+            f"for all requests in advance; {HINDSIGHT}",
+            evidence=f"rounding may move the models by {descent.rounding:.3g}, but "
+            f"only {slack:.3g} is reserved",
         )
 
 
 def _calibrate(protocol: "FineTune") -> GaussianRelease:
-    """Return the one release of all models together; from public numbers alone."""
+    """Return the joint release of all models, from public values only."""
     assert protocol.epsilon is not None
     sensitivity = protocol.residual_cap * (1 + ROUNDING_SHARE)
     return GaussianRelease(
@@ -244,7 +240,7 @@ def _calibrate(protocol: "FineTune") -> GaussianRelease:
 def _assumptions(
     protocol: "FineTune", run: TrainedRun, request: ForgetRequest, descent: Descent
 ) -> list[Assumption]:
-    """Return every constant of the claim; read before the release is charged."""
+    """Return all assumptions of the guarantee; called before the release."""
     assumptions = [
         convexity(run.model)[0],
         stacked_convexity(run),
@@ -252,27 +248,29 @@ def _assumptions(
             name="residual cap (Delta_max)",
             value=protocol.residual_cap,
             source="set",
-            note="public; the noise is calibrated to it and to nothing measured",
+            note="public; the noise is calibrated to this bound, not to any "
+            "measurement",
         ),
         Assumption(
             name="rounds",
             value=protocol.rounds,
             source="set",
-            note="fixed in advance, whatever the data",
+            note="fixed in advance, independently of the data",
         ),
         Assumption(
             name="distance to the exact fixed point",
             value=descent.distance,
             source="measured",
-            note="|R-| / mu over the stack of all peers' models after the rounds, R- "
-            "the residual of D-SGD on all retained rows, in float64; at most the cap",
+            note="|R-| / mu over the stack of all peers' models after the rounds, "
+            "where R- is the residual of D-SGD on the retain set, in float64; at "
+            "most the cap",
         ),
         rounding_within_cap(descent.rounding),
         Assumption(
             name="one release",
-            value="all peers' models at once, noise of its own on each",
+            value="all peers' models at once, with independent noise on each",
             source="proven",
-            note="the cap bounds the shift of all models together",
+            note="the cap bounds the joint sensitivity of all models",
         ),
         *run.conditions(request, start=False),
     ]
@@ -293,14 +291,15 @@ def _certificate(
     assumptions: list[Assumption],
     release: GaussianRelease,
 ) -> Certificate:
-    """Return the claim after the release was charged."""
+    """Return the certificate once the release is in the ledger."""
     assert protocol.epsilon is not None
     notes = [
-        "compares with the exact fixed point of D-SGD on what is kept plus the same "
-        "noise, not with a finite retraining run",
-        "how many rows each peer stores, and which of them are gone, is taken as "
-        "public",
-        "no claim on what peers see of each other: rounds and cap are for final models",
+        "the reference is the exact fixed point of D-SGD on the retain set plus the "
+        "same noise, not a finite retraining run",
+        "the number of samples at each peer and the indices of the forgotten ones "
+        "are treated as public",
+        "no guarantee on the peers' views of each other: rounds and cap apply to the "
+        "final models",
     ]
     epsilon, delta = lifted(protocol.epsilon, protocol.delta, assumptions)
     return certify(
@@ -318,9 +317,9 @@ def _certificate(
         observers=("public",),
         exposure=(
             *exposure_of(run, request),
-            f"models that neighbours exchange in the {protocol.rounds} rounds after "
-            "the request, and the sum of squared residuals, carry no noise: scope "
-            "joint covers final models",
+            f"the models that neighbours exchange in the {protocol.rounds} rounds "
+            "after the request, and the sum of squared residuals, are not noised: "
+            "scope joint covers only the final models",
         ),
         notes=tuple(notes),
         adaptive=still_adaptive(request, assumptions),

@@ -1,10 +1,11 @@
-r"""Noisy fine-tuning: a certified restart for any model, and no more than that.
+r"""Noisy fine-tuning: a certified restart that works for any model.
 
-A model is clipped to a public ball and noised once; then the network trains from it on
-the retained rows, which is post-processing (``docs/derivations.md`` D25). Of P weights,
-what is kept is at most :math:`\mu / \sqrt P` of the noise, where :math:`\mu` is 0.27 at
-epsilon 1 and delta 1e-5. So accuracy and rounds are those of ``retrain``, whose epsilon
-is 0. ``models.linearized`` gives a certificate that keeps what was learned.
+A model is clipped to a public ball and noised once. The peers then train from it on the
+retain set, which is post-processing (``docs/derivations.md`` D25). With P parameters,
+the surviving signal is at most :math:`\mu / \sqrt P` of the noise, where :math:`\mu` is
+0.27 at epsilon 1 and delta 1e-5. Accuracy and rounds therefore match those of
+``retrain``, whose epsilon is 0. For a certificate that preserves what was learned, see
+``models.linearized``.
 
 References:
     Koloskova, Allouah, Jha, Guerraoui and Koyejo (2025), Certified unlearning for
@@ -39,19 +40,30 @@ class NoisyFineTune:
 
     Attributes:
         epsilon: Privacy loss of all messages after the request.
-        delta: Failure probability of the claim.
-        rounds: Of the run's training afterwards, whose schedule of rates begins anew;
-            None is as many as the run had.
-        reference: What the world without the rows noises: ``fresh``, the centre of the
-            ball; ``retrained``, its own clipped model, which halves the radius.
-        radius: Of the ball, in parameter units; the noise follows from it. The centre
-            is the model's given start; 0 where it is drawn or states were brought in.
-        noise_std: In place of ``radius``, which then follows from it. ``init`` is,
-            layer by layer, the deviation with which torch draws weights.
-        noise_placement: ``one_source``: the first peer that keeps rows sends its noised
-            model to all. ``every_peer``: each noises its own, so that none has to be
-            trusted with all of the noise; the radius shrinks by the root of N.
-        disclose_m: Whether the certificate names the number of forgotten rows.
+        delta: Failure probability of the guarantee.
+        rounds: Training rounds afterwards, with a restarted learning-rate schedule.
+            None uses as many as the run had.
+        reference: The model that is noised in the reference without the forget set:
+            ``fresh`` is the centre of the ball; ``retrained`` is the clipped retrained
+            model, which halves the radius.
+        radius: Radius of the ball in parameter units; determines the noise. The centre
+            is the model's user-supplied initial parameters, or 0 if they are random or
+            the state was imported.
+        noise_std: Alternative to ``radius``, which is then derived from it. ``init``
+            uses the standard deviation of torch's initialization of each layer.
+        noise_placement: ``one_source``: the first peer with retained samples broadcasts
+            its noised model. ``every_peer``: each peer noises its own model, so that
+            none is trusted with all the noise; the radius shrinks by sqrt(N).
+        disclose_m: Whether the certificate states the size of the forget set.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, NoisyFineTune, PeerData
+        >>> from dfl_unlearn import simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> outcome = unlearn(run, ForgetRequest.whole_peer(1), NoisyFineTune())
+        >>> outcome.certificate.status
+        'certified'
     """
 
     epsilon: float = 1.0
@@ -65,10 +77,10 @@ class NoisyFineTune:
 
     claim: ClassVar[Literal["certified"]] = "certified"
     noised_only: ClassVar[bool] = True
-    after_any_steps: ClassVar[bool] = True  # the ball bounds whatever training did
+    after_any_steps: ClassVar[bool] = True  # the ball bounds any training result
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         wrong, private = InvalidHyperparameterError, InvalidPrivacyParameterError
         validate.number(epsilon=self.epsilon, above=0, error=private)
         validate.number(delta=self.delta, above=0, below=1, error=private)
@@ -87,23 +99,23 @@ class NoisyFineTune:
             validate.number(radius=self.radius, above=0, error=wrong)
             if self.noise_std != "init":
                 raise wrong(
-                    f"radius: must be None beside noise_std={self.noise_std:g}, got "
-                    f"{self.radius:g}; give one of them, epsilon decides the other"
+                    f"radius: must be None with noise_std={self.noise_std:g}, got "
+                    f"{self.radius:g}; give one of them, epsilon determines the other"
                 )
 
     def check_training(self, config: SimulationConfig) -> None:
-        """Refuse a training that does not go on from one model."""
+        """Reject training that cannot resume from a single model."""
         if config.local_layers:
             refuse_own_averaging()
         if self.rounds != 0:
             check_goes_on(config, "noisy-fine-tune")
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse a run whose rows would get past the noise, or the budget."""
+        """Reject a run whose data would bypass the noise, or exceed the budget."""
         check_restart(self, run, request)
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
-        """Return the public shift that the noise is calibrated to."""
+        """Return the public sensitivity to which the noise is calibrated."""
         return Ball.of(self, run).release.sensitivity
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:

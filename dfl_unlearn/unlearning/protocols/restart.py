@@ -1,4 +1,4 @@
-"""The steps and the claim of noisy fine-tuning: ball, release, training from it."""
+"""Implementation and certificate of noisy fine-tuning: clip, release and retrain."""
 
 import math
 from dataclasses import dataclass, replace
@@ -33,20 +33,20 @@ if TYPE_CHECKING:
 
 _SAFE = 1 + 1e-9  # for the rounding of clipping and calibration
 _RESTART = (
-    "Almost nothing of the old model is kept: this is a certified restart; retrain "
-    "costs the same and has epsilon 0."
+    "Almost nothing of the original model remains: this is a certified restart. "
+    "retrain costs the same and has epsilon 0."
 )
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Ball:
-    """Where models are clipped to, and their noise; from public numbers alone.
+    """The clipping ball and its noise, determined by public values only.
 
     Attributes:
         centre: Shape ``(P,)`` float64.
-        unit: What each parameter is measured in, shape ``(P,)``.
+        unit: Scale of each parameter, shape ``(P,)``.
         radius: In these units.
-        release: Of all clipped models together, in these units.
+        release: The joint release of all clipped models, in these units.
     """
 
     centre: Tensor
@@ -56,7 +56,7 @@ class Ball:
 
     @classmethod
     def of(cls, protocol: "NoisyFineTune", run: TrainedRun) -> "Ball":
-        """Return the ball whose radius and noise cost the protocol's epsilon."""
+        """Return the ball whose radius and noise meet the protocol's epsilon."""
         apart = _SAFE * (1 if protocol.reference == "fresh" else 2)  # in radii
         if protocol.noise_placement == "every_peer":
             apart *= math.sqrt(run.topology.n)
@@ -71,7 +71,9 @@ class Ball:
         model = run.untrained_model
         one, other = (model.init(RngTree(seed)).double() for seed in (0, 1))
         return cls(
-            centre=torch.where(one == other, one, 0.0),  # what no seed changes
+            centre=torch.where(
+                one == other, one, 0.0
+            ),  # the seed-independent parameters
             unit=unit,
             radius=radius,
             release=GaussianRelease(sensitivity=apart * radius, noise_std=noise),
@@ -81,18 +83,18 @@ class Ball:
 def check_restart(
     protocol: "NoisyFineTune", run: TrainedRun, request: ForgetRequest
 ) -> None:
-    """Refuse a run whose rows would get past the noise, or the budget."""
+    """Reject a run whose data would bypass the noise, or a release over budget."""
     known = run.model.condition
     if known is not None and known.state == "violated":
         raise SensitivityUnprovenError(
-            f"model: must begin where no peer's rows led for noisy-fine-tune, got "
-            f"{known.name} that saw them, which no noise here hides; train from fresh "
-            "weights"
+            "model: must start independently of the peers' data for noisy-fine-tune, "
+            f"got {known.name} trained on it, which this noise does not mask; train "
+            "from fresh weights"
         )
     if run.config.private is not None and not run.keyed:
         raise SensitivityUnprovenError(
-            "run: must give every attempt noise of its own for noisy-fine-tune, got a "
-            "private one of version 0.1.0; train it again, or use retrain"
+            "run: must give every attempt independent noise for noisy-fine-tune, got "
+            "a private run from version 0.1.0; train it again, or use retrain"
         )
     if not run.averages_by_weights:
         refuse_own_averaging()
@@ -101,17 +103,17 @@ def check_restart(
 
 
 def refuse_own_averaging() -> None:
-    """Refuse a network whose peers do not average whole models by W."""
+    """Raise for peers that do not average entire models by W."""
     raise UnsupportedRequestError(
-        "request: a network with local_layers or an averaging of its own must be "
-        "served by training, got noisy-fine-tune; use retrain"
+        "request: a run with local_layers or custom averaging must be unlearned by "
+        "training, got noisy-fine-tune; use retrain"
     )
 
 
 def restarted(
     protocol: "NoisyFineTune", run: TrainedRun, request: ForgetRequest, rng: RngTree
 ) -> Outcome:
-    """Release clipped models and train from them; nothing else of a state is kept."""
+    """Release clipped models and train from them; all other state is dropped."""
     data, transport = run.data.without(request), run.transport()
     ball, size = Ball.of(protocol, run), run.model.size
     source, models = None, run.state.params
@@ -171,7 +173,7 @@ def restarted(
 
 
 def _from_round_zero(run: TrainedRun, rounds: int, *, common: bool) -> TrainedRun:
-    """Return the run with its rates beginning anew; private noise does not repeat."""
+    """Return the run with a restarted schedule and fresh private noise."""
     private = run.config.private is not None
     return replace(
         run,
@@ -183,7 +185,7 @@ def _from_round_zero(run: TrainedRun, rounds: int, *, common: bool) -> TrainedRu
 
 
 def _initial_deviations(model: FlatModel) -> Tensor:
-    """Return 1 / sqrt(3 fan-in) for every weight; a vector has its matrix's."""
+    """Return 1 / sqrt(3 fan-in) per parameter; a bias uses its matrix's value."""
     found, fan_in = torch.empty(model.size, dtype=torch.float64), 1
     for segment in model.segments.values():
         if len(segment.shape) > 1:
@@ -231,21 +233,21 @@ def _certificate(
                 name="later rounds",
                 value="post-processing",
                 source="proven",
-                note="they read the release and retained rows; other models, the "
-                "optimizers' states and personal parts are dropped",
+                note="they read only the release and the retain set; other models, "
+                "optimizer state and personal state are dropped",
             ),
             *run.conditions(request, steps=False),
         ],
         observers=("public",),
         exposure=(
             *exposure_of(run, request),
-            f"{who} knows its model before the noise, and is not covered",
+            f"{who} knows its model before noise and is not covered",
         ),
         notes=(
-            "compares with the same training on the retained rows from "
+            "the reference is the same training on the retain set, starting from "
             f"{other[protocol.reference]} plus the same noise",
-            "how many rows each peer stores, and which of them are gone (their places "
-            "in the batches stay empty), is taken as public",
+            "the number of samples at each peer and the indices of the forgotten "
+            "ones (their positions in the batches stay empty) are treated as public",
         ),
         adaptive=request.adaptive,
     )

@@ -1,4 +1,4 @@
-"""Retraining: the whole network again without the forget set; everybody's yardstick."""
+"""Retraining from scratch on the retain set: the reference for all other protocols."""
 
 from dataclasses import dataclass
 from typing import ClassVar, Literal
@@ -22,16 +22,24 @@ from dfl_unlearn.unlearning.requests.progress import request_progress
 @protocols.register("retrain")
 @dataclass(frozen=True, kw_only=True)
 class Retrain:
-    """Train the network again without the forgotten data: exact, and dear.
+    """Retrain all peers from scratch without the forget set; exact but expensive.
 
-    In a network with faults every peer that has not left is told first, and the same
-    faults are met again; the data of peers that have left are gone.
+    In a network with faults, all remaining peers are notified first and the same faults
+    recur. The data of peers that have left is excluded.
 
     Attributes:
-        coupled: Whether every draw (initial parameters, batch order) is repeated, so
-            that only the data differ. Refused for a run that was trained privately:
-            who sees both runs would see their difference without noise.
-        seed_offset: Added to the run's seed where draws are not coupled, >= 1.
+        coupled: Whether all randomness (initial parameters, batch order) is reused, so
+            that only the data differs. Rejected for a privately trained run, because an
+            observer of both runs would see their difference without noise.
+        seed_offset: Added to the run's seed if not ``coupled``; then >= 1.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, PeerData, Retrain, simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> outcome = unlearn(run, ForgetRequest.whole_peer(1), Retrain())
+        >>> outcome.certificate.status
+        'exact'
     """
 
     coupled: bool = True
@@ -42,7 +50,7 @@ class Retrain:
     without_requester: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the hyperparameters."""
         validate.of_type(bool, coupled=self.coupled)
         validate.integer(
             seed_offset=self.seed_offset,
@@ -53,32 +61,25 @@ class Retrain:
         )
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
-        """Return 0: nothing of the forgotten data is left to be hidden."""
+        """Return 0: the result does not depend on the forget set."""
         return 0.0
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse what ``check_training`` does."""
+        """Apply ``check_training`` to the run's configuration."""
         self.check_training(run.config)
 
     def check_training(self, config: SimulationConfig) -> None:
-        """Refuse to use the noise of private training twice.
-
-        Args:
-            config: How the network is trained.
-
-        Raises:
-            UnsupportedRequestError: If draws are coupled and training was private.
-        """
+        """Reject coupled retraining, if it would reuse private training's noise."""
         if self.coupled and config.private is not None:
             raise UnsupportedRequestError(
-                "coupled: must be False for a run trained with "
-                "dp-gossip or another private trainer, got True; the same noise "
-                "twice hides nothing from whoever sees both runs: set coupled=False "
-                "and seed_offset=1"
+                "coupled: must be False for a run trained with dp-gossip or another "
+                "private trainer, got True; reusing the noise gives no privacy "
+                "against an observer of both runs: set coupled=False and "
+                "seed_offset=1"
             )
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
-        """Return the state of a network that never had the data."""
+        """Return the state after training without the forget set."""
         closed = without_leaver(run, request)
         transport = closed.transport()
         present = announce_retraining(run, request, transport)

@@ -1,4 +1,4 @@
-"""The claim of retraining: exact, where nothing else carries the forgotten rows."""
+"""Certificate of retraining: exact, unless other state depends on the forget set."""
 
 from dfl_unlearn._base.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Certificate
@@ -13,7 +13,7 @@ from dfl_unlearn.unlearning.requests.membership import members_assumed
 def retraining_certificate(
     run: TrainedRun, request: ForgetRequest, transport: Transport
 ) -> Certificate:
-    """Return the certificate of a network that was trained again."""
+    """Return the certificate of retraining from scratch."""
     return certify_exact(
         run,
         request,
@@ -21,16 +21,16 @@ def retraining_certificate(
         assumptions=(
             Assumption(
                 name="training data",
-                value="retained rows only",
+                value="retain set only",
                 source="proven",
-                note="started again from the initial parameters; the forgotten "
-                "rows have weight 0 in every step",
+                note="restarted from the initial parameters; the forgotten samples "
+                "have weight 0 in every step",
             ),
             *without_leaver(run, request).conditions(request, steps=False),
             *members_assumed(run, transport),
         ),
         notes=(
-            "the forgotten rows' places in the batches stay empty: how many rows "
-            "each peer stores, and which of them are gone, is taken as public",
+            "the forgotten samples' positions in the batches stay empty: their "
+            "indices and the number of samples at each peer are treated as public",
         ),
     )

@@ -1,1 +1,1 @@
-"""Who takes part in a request, and who still lacks the correction."""
+"""Request handling across peers: membership, dissemination and residual influence."""

@@ -1,13 +1,13 @@
-"""Requests with which their peer leaves the network.
+"""Requests whose requester leaves the network.
 
-A protocol that only trains does so on ``network_after``, and says so by the class
-attribute ``without_requester``. In any other the peer takes part as one that relays,
-and leaves when the request is carried out. Dropping its model reads no data, so the
-protocol's claim stands. The objective is the same either way: the mean over the peers
-that stay.
+A protocol that only trains does so on ``network_after``, and declares this with the
+class attribute ``without_requester``. In any other protocol the peer participates as a
+relay and leaves once the request is executed. Dropping its model reads no data, so the
+protocol's guarantee still holds. In both cases the objective is the mean over the
+remaining peers.
 
-The trainer starts anew. Trackers sum to the gradients, and weights of push-sum to N,
-only with the leaver's among them, and its messages may still be on their way.
+The trainer state is reset: gradient trackers sum to the gradients, and push-sum weights
+to N, only if the departing peer is included, and its messages may still be in flight.
 """
 
 from dataclasses import replace
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def without_leaver(run: TrainedRun, request: ForgetRequest) -> TrainedRun:
-    """Return the run on the network that a request leaves; its rows are unchanged."""
+    """Return the run on the post-request topology, with its data unchanged."""
     if not request.leaves:
         return run
     return replace(
@@ -37,7 +37,7 @@ def without_leaver(run: TrainedRun, request: ForgetRequest) -> TrainedRun:
 def check_reference(
     run: TrainedRun, request: ForgetRequest, reference: TrainedRun
 ) -> None:
-    """Refuse a reference in which other peers took part than stay."""
+    """Reject a reference trained with other peers than those that remain."""
     left = run.network_after(request).left
     if reference.topology.left != left:
         raise InvalidArgumentError(
@@ -48,7 +48,7 @@ def check_reference(
 
 
 def with_departures(outcome: "Outcome") -> "Outcome":
-    """Return an outcome that holds nothing of peers that leave or have left."""
+    """Remove the state of departing and departed peers from an outcome."""
     left = outcome.topology.left
     if not left:
         return outcome
@@ -63,18 +63,21 @@ def with_departures(outcome: "Outcome") -> "Outcome":
     who = naming.called(before.labels, outcome.request.requester)
     if claim is not None:
         when = (
-            "left first and takes no part"
+            "left first and does not participate"
             if getattr(outcome.protocol, "without_requester", False)
-            else "takes part until the request is carried out and leaves then"
+            else "participates until the request is executed and then leaves"
         )
         claim = replace(
             claim,
-            notes=(*claim.notes, f"{who} {when}, in the world without its data too"),
+            notes=(
+                *claim.notes,
+                f"{who} {when}, also in the reference without its data",
+            ),
             exposure=(*claim.exposure, f"{who} leaves with the models that it held"),
         )
     note = (
-        f"The network goes on without {who}: {len(after.members)} peers, spectral gap "
-        f"{after.spectral_gap:.3g} instead of {before.spectral_gap:.3g}."
+        f"The network continues without {who}: {len(after.members)} peers, spectral "
+        f"gap {after.spectral_gap:.3g} instead of {before.spectral_gap:.3g}."
     )
     return replace(
         outcome,

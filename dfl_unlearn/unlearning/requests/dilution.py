@@ -1,9 +1,9 @@
-r"""What gossip makes of a correction that one peer took.
+r"""Dilution of a single peer's correction by gossip.
 
-With mixing only, the change :math:`\delta` at peer u is :math:`[W^r]_{ju}\,\delta` at
-peer j after r rounds, on top of what peer j would have had anyway. On a connected
-network with doubly stochastic weights that tends to :math:`\delta / N`: a correct local
-unlearning is undone by the neighbours up to a factor 1/N (``docs/derivations.md`` D13).
+With mixing only, a change :math:`\delta` at peer u adds :math:`[W^r]_{ju}\,\delta` to
+peer j after r rounds. On a connected topology with doubly stochastic weights this tends
+to :math:`\delta / N`: the neighbours undo a correct local unlearning step except for a
+fraction 1/N (``docs/derivations.md`` D13).
 """
 
 from dataclasses import dataclass
@@ -40,11 +40,11 @@ After = Literal["mix", "train"]
 def dilution_weights(
     topology: Topology, source: int, rounds: int
 ) -> NDArray[np.float64]:
-    """Return what is left of a change at every peer after each round of mixing.
+    """Return the fraction of a change at every peer after each mixing round.
 
     Args:
-        topology: The network.
-        source: Peer u that changed.
+        topology: The communication graph.
+        source: The peer u whose model changed.
         rounds: R >= 0.
 
     Returns:
@@ -60,7 +60,7 @@ def dilution_weights(
         [1.0, 0.33333333, 0.33333333, 0.25925926]
     """
     validate.integer(rounds=rounds, at_least=0, at_most=MAX_ROUNDS)
-    topology.hops(source)  # refuses a peer that is not there
+    topology.hops(source)  # raises for an unknown peer
     left = np.zeros((rounds + 1, topology.n))
     left[0, source] = 1.0
     for r in range(rounds):
@@ -69,12 +69,12 @@ def dilution_weights(
 
 
 def check_mixes(run: TrainedRun) -> None:
-    """Refuse to ``mix`` by weights that only the run's trainer can average with."""
+    """Reject ``mix`` for weights that only the run's trainer can average with."""
     why = gaps(run.config).get("trainer")
     if why and run.topology.stochastic == "column":
         raise UnsupportedRequestError(
             f"gossip_after: must be 'train' for {why} on column stochastic weights, "
-            "got 'mix'; a product with these is no average"
+            "got 'mix'; a product with these weights is not an average"
         )
 
 
@@ -84,11 +84,11 @@ def gossip_once(
     """Return every peer's state after one further round of gossip.
 
     Args:
-        run: Gives network and training.
-        data: What is kept.
-        state: Where to start; not written to.
-        after: ``mix``: peers only average, by the W of the run's topology whatever its
-            trainer and schedule; ``train``: a round of the run's training.
+        run: Provides the topology and the training configuration.
+        data: The retain set.
+        state: The starting state; not modified.
+        after: ``mix``: peers only average, using the W of the run's topology regardless
+            of trainer and schedule. ``train``: one round of the run's training.
 
     Returns:
         The state, and the per-sample gradients that the round took.
@@ -108,14 +108,9 @@ def carry_round(
     *,
     state: PeerState | None = None,
 ) -> None:
-    """Carry the messages of one further round of gossip.
+    """Log the messages of one round of ``gossip_once`` on the retain set ``data``.
 
-    Args:
-        run: Gives the sizes.
-        data: What is kept.
-        transport: Carries them.
-        after: As in ``gossip_once``.
-        state: Where it starts; None is the run's.
+    ``state`` is the starting state; None uses the run's.
     """
     payload = run.model.size * run.state.params.element_size()
     if after == "mix":
@@ -128,16 +123,7 @@ def carry_round(
 def mean_losses(
     model: FlatModel, params: Tensor, batch: TensorBatch
 ) -> NDArray[np.float64]:
-    """Return the mean loss of every peer's model on the same rows, without l2.
-
-    Args:
-        model: The model.
-        params: Shape ``(N, P)``.
-        batch: At least one row.
-
-    Returns:
-        Shape ``(N,)``.
-    """
+    """Return each peer's mean loss on a non-empty batch, without l2, ``(N,)``."""
     features = as_features(batch.inputs, params.dtype)
     pair = (features, batch.labels)
     return np.array([float(model.sample_losses(x, pair).mean()) for x in params])
@@ -146,7 +132,7 @@ def mean_losses(
 def right_share(
     model: FlatModel, params: Tensor, batch: TensorBatch
 ) -> NDArray[np.float64]:
-    """Return the share of rows that every peer's model classifies right, ``(N,)``."""
+    """Return the accuracy of every peer's model on a batch, shape ``(N,)``."""
     logits = model.predict_all(params, batch.inputs)
     guess = logits > 0 if logits.ndim == 2 else logits.argmax(-1)
     share: NDArray[np.float64] = (guess == batch.labels).double().mean(1).numpy()
@@ -155,17 +141,17 @@ def right_share(
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Dilution:
-    """A correction at the owners, followed over rounds of gossip.
+    """Trace of the owners' correction over gossip rounds.
 
     Attributes:
-        change: Norm of the change that the owners took, all together.
-        left: Norm of the difference that it makes at every peer to the same rounds
-            without it, as a share of ``change``, shape ``(R + 1, N)``.
-        predicted: What mixing alone leaves, ``|sum_u [W^r]_ju delta_u|`` over
-            ``change``, shape ``(R + 1, N)``.
-        error: Largest distance between difference and prediction (as vectors) over
-            rounds and peers, over ``change``; small with ``mix`` only.
-        forget_loss: Mean loss on the forgotten rows at every peer, ``(R + 1, N)``.
+        change: Joint norm of the owners' change.
+        left: Norm of each peer's difference from the same rounds without the
+            correction, as a fraction of ``change``, shape ``(R + 1, N)``.
+        predicted: The prediction for pure mixing, ``|sum_u [W^r]_ju delta_u|`` divided
+            by ``change``, shape ``(R + 1, N)``.
+        error: Largest distance between the difference and its prediction (as vectors)
+            over rounds and peers, divided by ``change``; small only with ``mix``.
+        forget_loss: Mean loss on the forget set at every peer, ``(R + 1, N)``.
         forget_loss_before: The same before the correction, shape ``(N,)``.
         hops: Distance of every peer to the requester, shape ``(N,)``.
     """
@@ -186,20 +172,20 @@ def follow_correction(
     rounds: int,
     after: After = "mix",
 ) -> Dilution:
-    """Follow a correction and, beside it, the same rounds without it.
+    """Run gossip rounds with and without a correction and compare them.
 
-    A measurement by the simulator, which sees all models and the forgotten rows; no
-    peer does. Private training is drawn again with the same noise on both sides.
+    This is a measurement by the simulator, which, unlike any peer, sees all models and
+    the forget set. Private training uses the same noise on both sides.
 
     Args:
-        run: The network before the correction.
-        request: What went.
+        run: The run before the correction.
+        request: The forget request.
         corrected: Every peer's model after the correction, shape ``(N, P)``.
-        rounds: How many rounds of gossip.
-        after: What they are; see ``gossip_once``.
+        rounds: Number of gossip rounds.
+        after: The kind of round; see ``gossip_once``.
 
     Returns:
-        What is left of it.
+        The remaining size of the correction per round and peer.
     """
     run = run.replaced(ledger=run.ledger.fork(), record=None, folder=None)
     request = run.resolved(request)
@@ -240,7 +226,7 @@ def follow_correction(
 
 
 def forgotten_rows(run: TrainedRun, request: ForgetRequest) -> TensorBatch:
-    """Return the rows that go, of all owners together."""
+    """Return the forget set of all owners as one batch."""
     index = torch.from_numpy(np.flatnonzero(request.mask(run.data)))
     store = run.data.store
     return TensorBatch(store.inputs[index], store.labels[index])

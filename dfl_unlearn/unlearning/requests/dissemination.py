@@ -1,7 +1,8 @@
-"""Peers take the corrected models, and train on, also where some are not there.
+"""Adoption of corrected models and recovery rounds, also under faults.
 
-In a network with faults whoever has not taken its corrected model keeps its old one and
-is out of mixing until it has: no model from before the request is averaged in after it.
+In a network with faults, a peer that has not received its corrected model keeps its old
+one and is excluded from mixing until it has. No pre-request model is averaged in after
+the request.
 """
 
 from dataclasses import replace
@@ -35,11 +36,11 @@ from dfl_unlearn.unlearning.requests.training_messages import (
 
 
 def check_goes_on(config: SimulationConfig, what: str) -> None:
-    """Refuse further rounds of a trainer that cannot begin at a given state."""
+    """Reject further rounds of a trainer that cannot resume from a state."""
     if not getattr(config.trainer, "goes_on", True):
         raise UnsupportedRequestError(
-            f"run: must be able to train on from given models for {what}, got "
-            f"{gaps(config)['trainer']}, which trains from the start only"
+            f"run: must be able to resume training from given models for {what}, got "
+            f"{gaps(config)['trainer']}, which only trains from scratch"
         )
 
 
@@ -50,20 +51,20 @@ def recover(
     rounds: int,
     transport: Transport,
 ) -> tuple[PeerState, int]:
-    """Let every peer that was handed its row take it, and train on for some rounds.
+    """Let peers adopt the corrected models ``rows``, ``(N, P)``, and train on.
 
-    Under faults a peer that lacks the corrected model is handed it in these rounds too,
-    and takes part from the round after; one that crashes lacks it again.
+    Under faults, a peer that lacks its corrected model can still receive it during
+    these rounds and participates from the next round; after a crash it lacks it again.
 
-    - rows: The corrected models, shape ``(N, P)``; cast to the run's dtype.
-    - returns: The new state and the number of per-sample gradients taken.
+    Returns:
+        The new state, in the run's dtype, and the number of per-sample gradients.
     """
     rows = rows.to(run.state.params.dtype).clone()
     released = PeerState(params=rows, round=run.state.round)
     if not isinstance(transport, FaultyTransport):
         return train_on(run, data, released, rounds, transport, kind="recovery")
-    # No old model enters these rounds, not even that of a peer that is away: a trainer
-    # would fill that peer's tracker or public copy from it, and send those later.
+    # No old model enters these rounds, not even that of an absent peer: a trainer would
+    # initialize that peer's tracker or public copy from it and send those later.
     state, gradients = released, 0
     for _ in range(rounds):
         transport.hand_on(copy=1)
@@ -92,7 +93,7 @@ def train_on(
     kind: str = "training",
     rate: Rate = "last",
 ) -> tuple[PeerState, int]:
-    """Run ``continue_training`` where nothing fails, and log its messages."""
+    """Run ``continue_training`` without faults and log its messages."""
     trained, _ = continue_training(rescheduled(run, rounds, rate), data, state, rounds)
     setup = after_request(run, data)
     return trained, log_training(setup, state, rounds, transport, kind=kind)
@@ -101,8 +102,8 @@ def train_on(
 def train_again(
     run: TrainedRun, data: PeerData, seed_offset: int, transport: Transport
 ) -> tuple[TrainedRun, Cost]:
-    """Train from the start on ``data``; the messages meet the faults of training."""
-    # Fresh noise, one more time all rounds for every record that is kept.
+    """Retrain from scratch on ``data``, under the faults of the original training."""
+    # The noise is fresh, so every retained sample pays for all rounds again.
     charge_rounds(run.ledger, run.config.private, run.config.rounds)
     retrained = retrain_once(run, data, seed_offset=seed_offset)
     gradients = log_training(retrained.setup, None, run.config.rounds, transport)
@@ -110,7 +111,7 @@ def train_again(
 
 
 def with_old_rows(run: TrainedRun, state: PeerState, transport: Transport) -> PeerState:
-    """Return a state in which peers that were not handed their row keep the old one."""
+    """Restore the old model of every peer that did not receive the new one."""
     if not isinstance(transport, FaultyTransport) or transport.current.all():
         return state
     held = torch.from_numpy(transport.current)[:, None]

@@ -1,9 +1,9 @@
-"""Who takes part in a request where peers come and go.
+"""Participation in a request under peer churn.
 
-A peer that has left for good takes no part: its data are gone with it, so the
-objective, the target and the average model of a request are those of the others. A peer
-that is down is waited for (``engine.messages.faulty_transport``): a sum over all peers
-needs it.
+A peer that has left permanently does not participate, and its data leaves with it: the
+objective, target and mean model of a request are those of the remaining peers. A peer
+that is temporarily down is awaited (``engine.messages.faulty_transport``), because an
+all-reduce needs it.
 """
 
 from collections.abc import Callable
@@ -35,16 +35,16 @@ T = TypeVar("T")
 
 
 def check_served(protocol: UnlearningProtocol, name: str) -> None:
-    """Refuse a protocol that is not made for a network with faults."""
+    """Reject a protocol that does not support networks with faults."""
     if not getattr(protocol, "serves_faults", False):
         raise UnsupportedRequestError(
-            f"protocol: must be made for a network with faults, got {name}, which "
-            "takes every peer to be there; use newton-fisher, rr-du or retrain"
+            f"protocol: must support a network with faults, got {name}, which assumes "
+            "that every peer is available; use newton-fisher, rr-du or retrain"
         )
 
 
 def check_left(run: TrainedRun, request: ForgetRequest) -> None:
-    """Refuse a request about peers that are gone."""
+    """Reject a request about peers that have left."""
     draws = run.faults()
     if draws is None:
         return
@@ -53,31 +53,26 @@ def check_left(run: TrainedRun, request: ForgetRequest) -> None:
     if gone:
         raise UnknownPeerError(
             f"request: must be about peers of the network, got peer {gone[0]}, which "
-            f"has left for good by round {run.network_round}; its data are gone"
+            f"had left permanently by round {run.network_round}; its data left with it"
         )
 
 
 def status_at_release(run: TrainedRun, status: str) -> str:
-    """Return what the ledger says of a claim while its release is on its way."""
+    """Return the ledger status of a release that is still being disseminated."""
     return "pending" if run.faults() is not None and status in CLAIMED else status
 
 
 def status_at_end(transport: Transport, status: str) -> str:
-    """Return what the ledger says of a claim when nothing more is sent.
-
-    - returns: ``pending`` where a peer does not hold it, whether or not influence is
-      left there; else the claim's.
-    """
+    """Return the final ledger status: ``pending`` if a peer lacks the release."""
     open_ = isinstance(transport, FaultyTransport) and not transport.current.all()
     return "pending" if open_ and status in CLAIMED else status
 
 
 def without_left(run: TrainedRun, left: NDArray[np.bool_]) -> TrainedRun:
-    """Return a run in which peers that have left count nowhere.
+    """Return the run without the data of the peers in the mask ``left``, ``(N,)``.
 
-    - left: Who has left, shape ``(N,)``.
-    - returns: The run without their rows of data; their models are replaced by the
-      average of the others', so that the average over all peers is that one.
+    Their models are replaced by the mean of the others, so that the mean over all
+    peers equals that of the remaining ones.
     """
     if not left.any():
         return run
@@ -95,11 +90,12 @@ def with_present_peers(
     transport: Transport,
     compute: Callable[[TrainedRun], T],
 ) -> tuple[TrainedRun, T]:
-    """Compute something that needs sums over all peers that have not left.
+    """Run a computation that all-reduces over the peers that have not left.
 
-    If one leaves meanwhile, everything is computed again without it.
+    If a peer leaves meanwhile, the computation is repeated without it.
 
-    - returns: That run and the result; without faults the run itself.
+    Returns:
+        The run of the participating peers (without faults, ``run``) and the result.
     """
     if not isinstance(transport, FaultyTransport):
         return run, compute(run)
@@ -109,9 +105,10 @@ def with_present_peers(
         gone = [peer for peer in request.peers if transport.left[peer]]
         if gone:
             raise RefusedError(
-                f"request: must come from peers that stay until it is computed, got "
-                f"peer {gone[0]}, which left before; nothing was charged or released: "
-                "its data are gone, ask for those of the others again"
+                "request: must come from peers that stay until it is computed, got "
+                f"peer {gone[0]}, which left earlier; no budget was spent and nothing "
+                "was released: its data left with it, repeat the request for the "
+                "other peers"
             )
         transport.settle()
         present = without_left(run, transport.left)
@@ -125,10 +122,9 @@ def with_present_peers(
 
 
 def as_trained(run: TrainedRun) -> TrainedRun:
-    """Return the run of the peers that had not left when training ended.
+    """Return the run restricted to the peers present at the end of training.
 
-    - returns: Without the data and the models of the others; the residual in its record
-      is what those who were there would have written down at the end of training.
+    The recorded residual is recomputed as those peers would have recorded it.
     """
     draws = run.faults()
     if draws is None or run.network_round == 0:
@@ -145,10 +141,7 @@ def as_trained(run: TrainedRun) -> TrainedRun:
 
 
 def start_round(run: TrainedRun, request: ForgetRequest) -> int:
-    """Return the network round in which the requester is there.
-
-    - returns: The first one from now on; the present one where nobody waits for it.
-    """
+    """Return the next network round in which the requester is available."""
     transport = run.transport()
     if not isinstance(transport, FaultyTransport):
         return run.network_round
@@ -159,7 +152,7 @@ def start_round(run: TrainedRun, request: ForgetRequest) -> int:
 def start_when_there(
     run: TrainedRun, request: ForgetRequest, transport: Transport
 ) -> None:
-    """Set a transport to the round in which the requester is there."""
+    """Advance a transport to the round in which the requester is available."""
     if isinstance(transport, FaultyTransport):
         transport.clock = start_round(run, request)
         transport.mark("received")
@@ -168,10 +161,10 @@ def start_when_there(
 def announce_retraining(
     run: TrainedRun, request: ForgetRequest, transport: Transport
 ) -> TrainedRun:
-    """Tell every peer that has not left to train again from the start.
+    """Notify every peer that has not left to retrain from scratch.
 
-    - returns: The run of those that were told; without faults the run itself, nothing
-      sent.
+    Returns:
+        The run of the notified peers. Without faults, ``run``; nothing is sent.
     """
     if not isinstance(transport, FaultyTransport):
         return run
@@ -181,8 +174,8 @@ def announce_retraining(
     lacking = np.flatnonzero(transport.lacking).tolist()
     if lacking:
         raise RefusedError(
-            f"retrain: must reach every peer that has not left within "
-            f"{transport.patience} rounds, got no way to {brief(lacking)}; no model "
+            "retrain: must reach every peer that has not left within "
+            f"{transport.patience} rounds, got no route to {brief(lacking)}; no model "
             "was changed: raise the fault plan's patience, or use newton-fisher"
         )
     transport.members = ~transport.left
@@ -190,24 +183,25 @@ def announce_retraining(
 
 
 def members_assumed(run: TrainedRun, transport: Transport) -> list[Assumption]:
-    """Return what a claim takes of who was there.
+    """Return the assumption on which peers participated.
 
-    Who leaves is drawn without looking at data, and sums are taken in a public number,
-    so that all that is drawn later follows from public values. Where a correction needs
-    more sums than that, the claim is conditional on that it does so without the data.
+    Departures are sampled independently of the data, and the number of all-reduces is
+    public, so all later randomness depends only on public values. If a correction needs
+    more all-reduces than that, the guarantee is conditional on it needing them without
+    the forget set too.
     """
     if not isinstance(transport, FaultyTransport):
         return []
     count = int(transport.members.sum())
-    drawn = "who is there and what arrives is drawn without looking at data"
+    drawn = "availability and message delivery are sampled independently of the data"
     gone = (
-        "the others have left for good and their data with them: the target is that "
-        "of the peers that take part; "
+        "the others have left permanently with their data: the target is that of the "
+        "participating peers; "
     )
     same = transport.sums <= SUMS
     timing = (
-        f"; the correction took more than the {SUMS} sums that are public, taken to be "
-        "so without the data too"
+        f"; the correction took more than the public number of {SUMS} all-reduces, "
+        "which is assumed to hold without the forget set too"
     )
     return [
         Assumption(
@@ -222,13 +216,13 @@ def members_assumed(run: TrainedRun, transport: Transport) -> list[Assumption]:
 
 
 def fault_notes(run: TrainedRun) -> tuple[str, ...]:
-    """Return what the run's faults did to training, for a certificate's notes."""
+    """Return the certificate note on the faults during training."""
     if not run.config.faults.unreliable:
         return ()
     broken = run.config.faults.breaks(run.config.trainer)
     return (
         "the network had faults"
         + (f" ({'; '.join(broken)})" if broken else "")
-        + ": nothing here rests on how gossip mixes, the distance to the target is "
-        "measured at the models that training left",
+        + ": the guarantee does not depend on how gossip mixes, since the distance "
+        "to the target is measured at the trained models",
     )

@@ -1,4 +1,4 @@
-"""How far a request has come in a network with faults, and who still lacks it."""
+"""Progress of a request in a network with faults."""
 
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
@@ -8,7 +8,7 @@ from dfl_unlearn._base.stats import round_up
 from dfl_unlearn.engine.messages.transport import Transport
 
 Residual = tuple[float | None, str]
-"""Norm of an influence, or None where it is not known; and how it was got."""
+"""Norm of an influence (None if unknown) and the method that produced it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -17,16 +17,16 @@ class Progress:
 
     Attributes:
         states: State -> network round in which it was reached.
-        applied: Network round in which each peer took the corrected model, -1 if it
-            has not, N of them.
-        left: Peer -> network round in which it left for good.
+        applied: For each of the N peers, the network round in which it adopted the
+            corrected model, or -1.
+        left: Peer -> network round in which it left permanently.
         end: Network round after the protocol.
-        sends: Sends of messages, copies included.
+        sends: Number of transmissions, including copies.
         duplicates: Copies that arrived after the first one, and were dropped.
-        stale: Models from before the request that somebody tried to send after its
-            release; the transport refuses them.
+        stale: Pre-request models that a peer tried to send after the release; the
+            transport rejects them.
         generations: Tokens of the request, replaced ones included; 0 without a token.
-        dropped: Older tokens that came up again and were dropped.
+        dropped: Older tokens that reappeared and were dropped.
     """
 
     states: Mapping[str, int] = field(default_factory=dict)
@@ -41,7 +41,7 @@ class Progress:
 
     @property
     def missing(self) -> tuple[int, ...]:
-        """Peers that have not taken the corrected model."""
+        """Peers that have not adopted the corrected model."""
         return tuple(i for i, t in enumerate(self.applied) if t < 0)
 
     def left_before(self, state: str) -> tuple[int, ...]:
@@ -62,7 +62,7 @@ def incomplete_text(
     residual: Mapping[int, Residual],
     left: Mapping[int, int],
 ) -> str:
-    """Say who still holds what."""
+    """Describe which peers still hold residual influence."""
     here = [i for i in pending if i not in left]
     parts = []
     if here:
@@ -98,10 +98,7 @@ def pending_to(
     residual: Mapping[int, Residual],
     progress: Progress | None,
 ) -> dict[str, Any]:
-    """Return what ``outcome.json`` keeps of a request in a network with faults.
-
-    - progress: How far the request came; None keeps nothing.
-    """
+    """Serialize a request's progress for ``outcome.json``; empty without faults."""
     if progress is None:
         return {}
     told = asdict(progress)
@@ -114,7 +111,7 @@ def pending_to(
 
 
 def pending_from(known: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields of an outcome that ``pending_to`` kept."""
+    """Return the outcome fields that ``pending_to`` serialized."""
     if "progress" not in known:
         return {}
     told = dict(known["progress"])
@@ -133,7 +130,7 @@ def pending_from(known: Mapping[str, Any]) -> dict[str, Any]:
 def request_progress(
     transport: Transport, *, generations: int = 0, dropped: int = 0
 ) -> Progress | None:
-    """Return how far a request has come; None in a network without faults."""
+    """Return the progress of a request; None in a network without faults."""
     from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 
     if not isinstance(transport, FaultyTransport):

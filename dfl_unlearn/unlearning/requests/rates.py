@@ -8,7 +8,7 @@ from dfl_unlearn.engine.run import TrainedRun
 
 Rate = float | Literal["restart", "last"]
 
-_COOL_DOWN = 5  # one round in so many, at the end, lets a restarted rate decay
+_COOL_DOWN = 5  # the last 1 / _COOL_DOWN of the rounds decays a restarted rate
 
 
 def rescheduled(run: TrainedRun, rounds: int, rate: Rate) -> TrainedRun:

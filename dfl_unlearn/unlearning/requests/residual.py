@@ -1,4 +1,4 @@
-"""Who still holds what of the forgotten data, where not every peer was corrected."""
+"""Residual influence of the forget set at peers that were not corrected."""
 
 import logging
 from collections.abc import Sequence
@@ -24,13 +24,11 @@ _LOG = logging.getLogger(__name__)
 
 
 def with_pending(outcome: Outcome) -> Outcome:
-    """Return an outcome that says which peers still hold influence, and how much.
+    """Mark the peers that still hold influence of the forget set, and its size.
 
-    A peer that was not corrected and that no message can have carried the data to holds
-    none and does not count. Nothing changes in a network without faults.
-
-    - returns: ``complete``, or ``incomplete`` with its pending peers; the certificate
-      is ``pending`` then.
+    An uncorrected peer that no message can have carried the data to holds none. If any
+    peer is pending, the outcome becomes ``incomplete`` and its certificate ``pending``.
+    Nothing changes in a network without faults.
     """
     progress = outcome.progress
     if progress is None:
@@ -56,12 +54,13 @@ def with_pending(outcome: Outcome) -> Outcome:
 def residual_influence(
     run: TrainedRun, request: ForgetRequest, peers: Sequence[int], until: int
 ) -> dict[int, Residual]:
-    """Return how much of some data is in the models of peers.
+    """Return the influence of a forget set on the models of some peers.
 
-    - returns: Peer -> norm and how it was got: ``exact``, the derivative of training by
-      the data's weight; ``light cone``, 0 where no message can have carried them; or
-      None with ``unknown``: training left no record of it, or the peer lost its model
-      since and started from its neighbours'.
+    Returns:
+        Peer -> norm and method. ``exact`` is the derivative of training with respect
+        to the data's weight. ``light cone`` is 0, if no message can have carried the
+        data. ``unknown`` has norm None: training left no record, or the peer has
+        since lost its model and restarted from its neighbours'.
     """
     if not peers:
         return {}
@@ -72,7 +71,7 @@ def residual_influence(
     try:
         trained = _in_training(run)
         norms = track_influence(trained, request, every=run.state.round).norms[-1]
-        # A derivative that happens to vanish is no proof: the cone decides.
+        # A derivative that happens to vanish is not a proof: the light cone decides.
         found = {i: (float(norms[i]), "exact") for i in peers}
         found.update({i: (None, "unknown") for i in peers if norms[i] == 0})
     except (
@@ -90,7 +89,7 @@ def residual_influence(
 
 
 def _in_training(run: TrainedRun) -> TrainedRun:
-    """Return the run with only those scheduled events that training met."""
+    """Return the run with only the scheduled events that occurred in training."""
     plan = run.config.faults
     models = tuple(
         replace(
@@ -105,7 +104,7 @@ def _in_training(run: TrainedRun) -> TrainedRun:
 
 
 def _restarted_elsewhere(run: TrainedRun, until: int) -> set[int]:
-    """Return who lost its model after training and started from its neighbours'."""
+    """Return the peers that crashed after training and restarted from neighbours."""
     draws: FaultDraws | None = run.faults()
     if draws is None or draws.plan.own_checkpoints is not None:
         return set()

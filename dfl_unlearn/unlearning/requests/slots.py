@@ -1,8 +1,8 @@
-"""What peers keep beside their models when a request has been carried out.
+"""Removal of optimizer and trainer state after a request.
 
-Momentum, trackers, public copies and messages on their way were all made from the
-forgotten rows, and later training would mix them in again. A trainer starts anew, from
-the models alone, where its slots are missing.
+Momentum, gradient trackers, public copies and in-flight messages all depend on the
+forget set, and later training would mix them back in. A trainer whose slots are missing
+restarts from the models alone.
 """
 
 from dataclasses import replace
@@ -15,14 +15,14 @@ from dfl_unlearn.unlearning.contracts import Outcome
 
 
 def trainer_restarted(state: PeerState, config: SimulationConfig) -> PeerState:
-    """Drop what the trainer carries from round to round, so that it starts anew."""
+    """Drop the trainer's persistent state, so that it restarts."""
     carried = (*config.trainer.slots, agenda.PEERS, agenda.AGENDA, agenda.CARRIED)
     slots = {name: rows for name, rows in state.slots.items() if name not in carried}
     return replace(state, slots=slots)
 
 
 def without_old_slots(outcome: Outcome) -> Outcome:
-    """Return an outcome whose claim no slot that it took over from the run undoes."""
+    """Drop slots inherited from the run, which would invalidate the certificate."""
     claim, old = outcome.certificate, outcome.run.state.slots
     if claim is None or claim.status not in CLAIMED or claim.covers_before:
         return outcome

@@ -1,4 +1,4 @@
-"""The messages of training rounds after a request, as the run's trainer sends them."""
+"""Message logging for the training rounds that follow a request."""
 
 import math
 from collections import defaultdict
@@ -32,11 +32,13 @@ def log_training(
     kind: str = "training",
     working: NDArray[np.bool_] | None = None,
 ) -> int:
-    """Log the work and the messages of some rounds; nothing is trained.
+    """Log the work and messages of some rounds, without training.
 
-    - state: Where they begin; None is the start, whose faults are then met again.
-    - working: Whose steps count, shape ``(N,)``; None is everybody's.
-    - returns: The per-sample gradients.
+    ``state`` None means retraining from scratch, under the original faults.
+    ``working``, shape ``(N,)``, selects the peers whose steps count; None is all.
+
+    Returns:
+        The number of per-sample gradients.
     """
     if rounds == 0:
         return 0
@@ -69,7 +71,7 @@ def log_training(
 
 
 def after_request(run: TrainedRun, data: PeerData) -> EngineSetup:
-    """Return the setting in which a run goes on with the rows that it keeps."""
+    """Return the engine setup for continuing a run on the retain set."""
     return replace(run.setup, data=data, ahead=run.ahead)
 
 

@@ -1,1 +1,1 @@
-"""Rewind-to-delete: back to an early state, then on without the rows."""
+"""Rewind-to-delete (R2D): return to a checkpoint and retrain on the retain set."""

@@ -1,7 +1,7 @@
-"""The claim of rewinding: conditions, the release, the certificate.
+"""Conditions, release and certificate of rewind-to-delete.
 
-What the trajectory bound is worth is decided before the release is charged, so that the
-ledger's entry says what it rests on.
+The trajectory bound and its assumptions are evaluated before the release, so that the
+ledger entry can list them.
 """
 
 import math
@@ -37,33 +37,33 @@ if TYPE_CHECKING:
 
 
 def conditions(history: LocalHistory, start: Start) -> list[Assumption]:
-    """Return what the trajectory bound asks of training and of the start."""
+    """Return the trajectory bound's conditions on training and the checkpoint."""
     full = history.batch_size is None or history.batch_size >= history.samples
     asked = [
-        ("batches", full, "all rows", f"{history.batch_size} rows, drawn"),
+        ("batches", full, "all samples", f"{history.batch_size} random samples"),
         (
             "learning rate",
             history.lr_schedule == "constant",
             "constant",
-            f"{history.lr_schedule}; the bound takes the largest one",
+            f"{history.lr_schedule}; the bound uses the largest rate",
         ),
         (
             "momentum",
             history.momentum == 0,
             "none",
-            f"{history.momentum:g}, begun anew at the start",
+            f"{history.momentum:g}, reset at the checkpoint",
         ),
         (
             "trajectory",
             not history.gossip,
-            "descent on the peer's own rows",
+            "gradient descent on the peer's local data",
             "mixed with neighbours' models",
         ),
         (
             "training noise",
             not history.private,
             "none",
-            "in the steps of training, not in those taken again",
+            "in the original steps, but not in the repeated ones",
         ),
     ]
     if history.uncovered:
@@ -77,7 +77,7 @@ def conditions(history: LocalHistory, start: Start) -> list[Assumption]:
                 value=good if held else bad,
                 source="proven",
                 state="held" if held else "violated",
-                note="by the record of training",
+                note="known from the training record",
             )
             for name, held, good, bad in asked
         ),
@@ -87,13 +87,13 @@ def conditions(history: LocalHistory, start: Start) -> list[Assumption]:
 
 @dataclass(frozen=True, kw_only=True)
 class Claim:
-    """What the release may say, read before it is charged.
+    """The guarantee of a release, evaluated before any budget is spent.
 
     Attributes:
         sensitivity: Delta; NaN where no bound follows.
         noise_std: 0 where no noise is added.
-        epsilon: What the noise gives, or None.
-        regime: How the loss was taken.
+        epsilon: The epsilon that the noise achieves, or None.
+        regime: The convexity regime assumed for the loss.
         assumptions: Every constant and condition.
     """
 
@@ -105,7 +105,7 @@ class Claim:
 
     @property
     def numbers(self) -> dict[str, float]:
-        """What an outcome's info says of it."""
+        """The values reported in the outcome's ``info``."""
         assert self.epsilon is not None
         return {
             "sensitivity": self.sensitivity,
@@ -117,10 +117,10 @@ class Claim:
 def calibrate_claim(
     method: "R2d", task: LocalTask[TensorBatch], constants: Constants, start: Start
 ) -> Claim:
-    """Return sensitivity, noise and epsilon of a rewound model.
+    """Return the sensitivity, noise and epsilon of a rewound model.
 
-    - method: Its fields; an epsilon or a noise is asked for.
-    - returns: The claim; without constants no sensitivity, noise or epsilon.
+    ``method`` must have an epsilon or a noise. Without known constants the result has
+    no sensitivity, noise or epsilon.
     """
     history = task.history
     assert history is not None
@@ -192,7 +192,7 @@ def calibrate_claim(
 
 
 def _start_norm(history: LocalHistory, start: Start) -> float:
-    """Return the norm of training's first state; of the earliest one that is left."""
+    """Return the norm of the initial parameters, or of the earliest checkpoint."""
     if history.start_norm is not None:
         return history.start_norm
     first = history.checkpoints.get(0, start.params)
@@ -211,7 +211,7 @@ def _noise(
     smoothness: float,
     rate: float,
 ) -> tuple[float, float]:
-    """Return the noise and the epsilon that go with a sensitivity."""
+    """Return the noise and the epsilon for a sensitivity."""
     std, epsilon = math.inf, method.epsilon
     if math.isfinite(sensitivity):
         if method.noise_std is not None:
@@ -227,7 +227,7 @@ def _noise(
         raise NumericalError(
             f"sensitivity: must be finite, got {sensitivity:g} for eta L T = "
             f"{rate * smoothness * history.steps:.4g}; rewind all of training "
-            "(rewind=1), or use epsilon=None for no noise and no claim"
+            "(rewind=1), or use epsilon=None for no noise and no certificate"
         )
     return std, epsilon
 
@@ -235,11 +235,7 @@ def _noise(
 def release(
     task: LocalTask[TensorBatch], claim: Claim, params: Tensor, rng: RngTree
 ) -> Tensor:
-    """Return the parameters with the claim's noise, charged and committed.
-
-    - params: Before the noise, shape ``(P,)``.
-    - returns: Shape ``(P,)``.
-    """
+    """Add the calibrated noise to ``params`` and commit the release to the ledger."""
     request = task.request
     noised = GaussianRelease(sensitivity=claim.sensitivity, noise_std=claim.noise_std)(
         params,
@@ -260,10 +256,10 @@ def release(
 def write_certificate(
     method: "R2d", task: LocalTask[TensorBatch], claim: Claim, start: Start
 ) -> Certificate:
-    """Return the certificate after the release was charged.
+    """Return the certificate once the release is in the ledger.
 
-    - returns: ``certified`` where every constant is proven or clipped and every
-      condition holds; without constants ``heuristic``, and no epsilon would follow.
+    It is ``certified`` if every constant is proven or clipped and every condition
+    holds. Without constants it is ``heuristic`` and has no nominal epsilon.
     """
     known = claim.epsilon is not None
     return certify(
@@ -281,10 +277,10 @@ def write_certificate(
         observers=("public",),
         exposure=_exposure(start),
         notes=(
-            "compares with retraining on what is kept from training's own start, for "
-            "as many steps and with the same noise",
-            "how many rows there were and how many are gone, which the noise goes by, "
-            "is taken as public",
+            "the reference is retraining on the retain set from the same initial "
+            "parameters, for the same number of steps and with the same noise",
+            "the numbers of original and of forgotten samples, to which the noise is "
+            "calibrated, are treated as public",
         ),
         adaptive=task.request.adaptive,
     )
@@ -293,7 +289,7 @@ def write_certificate(
 def repeated_training_certificate(
     method: "R2d", task: LocalTask[TensorBatch], start: Start
 ) -> Certificate:
-    """Return the certificate of a training that was repeated from its start."""
+    """Return the certificate of training that was repeated from scratch."""
     history = task.history
     assert history is not None
     broken = [each for each in conditions(history, start) if each.name in _NOT_REPEATED]
@@ -302,10 +298,10 @@ def repeated_training_certificate(
         task,
         Assumption(
             name="training data",
-            value="retained rows only",
+            value="retain set only",
             source="proven",
-            note="all steps again from training's own start, in the batches that "
-            "training drew; forgotten rows' places stay empty",
+            note="all steps are repeated from the initial parameters, with the "
+            "original batches; the forgotten samples' positions stay empty",
         ),
         *(each for each in broken if each.state == "violated"),
     )
@@ -315,23 +311,23 @@ _NOT_REPEATED = ("trajectory", "training noise")
 
 
 def _exposure(start: Start) -> tuple[str, ...]:
-    """Return what the definition leaves out, beyond what every certificate says."""
+    """Return the ``exposure`` lines that are specific to rewinding."""
     kept = (
-        f"the state after {start.step} steps of training, which the forgotten rows "
-        "went into, stays with the peer as secret state, for later requests"
+        f"the checkpoint after {start.step} training steps depends on the forget set "
+        "and remains at the peer as secret state, for later requests"
     )
     simulator = (
-        "info of an outcome whose start was worked out backwards, and whether its cap "
-        "was kept, depend on the forgotten rows and carry no noise: they are for the "
-        "simulator, not for release"
+        "the info of an outcome whose checkpoint was reconstructed, and whether its "
+        "error bound was met, depend on the forget set and are not noised: they are "
+        "for the simulator, not for release"
     )
     return (
         *([kept] if start.step else []),
         *([simulator] if start.info else []),
-        "who holds the model released before the request has both; no bound is about "
-        "the two together",
-        "several requests: each certificate stands alone, against retraining on what "
-        "was retained at its time",
-        "the number of steps of training counts as fixed in advance: choosing it by "
-        "data that the forgotten rows are part of is not covered",
+        "an observer who holds the model released before the request has both "
+        "models; no bound covers the two together",
+        "several requests: each certificate applies separately, relative to "
+        "retraining on the retain set at its time",
+        "the number of training steps is assumed to be fixed in advance: choosing it "
+        "from data that includes the forget set is not covered",
     )

@@ -1,7 +1,7 @@
-"""What is known of a loss, for the bound on rewinding: stated, proven or estimated.
+"""Loss constants for the rewinding bound: user-supplied, proven or estimated.
 
-A word of the caller counts as assumed, an estimate makes the claim heuristic, and
-neither makes convex or smooth what cannot be.
+A user-supplied constant counts as assumed, and an estimate makes the certificate
+heuristic. Neither can declare a loss convex or smooth that is known not to be.
 """
 
 from dataclasses import dataclass, replace
@@ -37,14 +37,14 @@ _LAST_DIGITS = 1e-12
 
 @dataclass(frozen=True, kw_only=True)
 class Constants:
-    """What is known of the loss; None where nothing is.
+    """Known constants of the loss; None if unknown.
 
     Attributes:
-        smoothness: L, l2 and weight decay included.
-        gradient_bound: G, of the data term.
-        strong_convexity: mu >= 0, None where the loss need not be convex.
-        nonconvex: Whether the model's type is known and proves nothing convex: a
-            network with hidden layers, or clipped gradients of softmax.
+        smoothness: L, including l2 and weight decay.
+        gradient_bound: G, the bound on the data term's gradient.
+        strong_convexity: mu >= 0; None if the loss may not be convex.
+        nonconvex: Whether the model's type is known and gives no convexity: a neural
+            network with hidden layers, or softmax with clipped gradients.
     """
 
     smoothness: Assumption | None
@@ -53,7 +53,7 @@ class Constants:
     nonconvex: bool
 
     def regime(self, method: "R2d", rate: float) -> Regime:
-        """Return the regime asked for; with ``auto`` the tightest that is known."""
+        """Return the requested regime; with ``auto``, the tightest known one."""
         if method.regime != "auto":
             return method.regime
         if method.bound == "published" or None in (
@@ -87,16 +87,16 @@ class Constants:
         return [*found, self._regime_assumed(regime)]
 
     def _regime_assumed(self, regime: Regime) -> Assumption:
-        """Return what taking the loss for convex, or for nothing, rests on."""
+        """Return the assumption behind the convexity regime."""
         convex = self.strong_convexity
         known = convex is not None and convex.source == "proven"
-        note = "by the model's registered type"
+        note = "known from the model's registered type"
         if regime == "nonconvex":
-            known, note = True, "nothing is asked of the loss but smoothness"
+            known, note = True, "only smoothness of the loss is required"
         elif self.nonconvex:
             note = "the model's registered type is not convex; use regime='nonconvex'"
         elif not known:
-            note = "as the caller says"
+            note = "stated by the caller"
         wrong = regime != "nonconvex" and self.nonconvex
         return Assumption(
             name="regime",
@@ -110,9 +110,9 @@ class Constants:
 def gather_constants(
     method: "R2d", task: LocalTask[TensorBatch], work: LocalWork, rng: RngTree
 ) -> Constants | None:
-    """Return the constants: given ones first, then known ones, then estimates.
+    """Collect the constants: user-supplied first, then known, then estimated.
 
-    - returns: The constants; None where the budget was spent before.
+    Return None if the compute budget runs out first.
     """
     history = task.history
     assert history is not None
@@ -137,21 +137,23 @@ def gather_constants(
 
 
 def nonconvex_by_type(model: FlatModel) -> bool:
-    """Tell whether a model's type is known, and is none of a convex loss."""
+    """Return whether a model's type is known to have a non-convex loss."""
     named = model.recipe is not None and model.recipe["use"] in _HIDDEN
     return not model.convex and (named or model.structure is not None)
 
 
 def stated(name: str, value: float, model: FlatModel, decay: float) -> Assumption:
-    """Return a constant that the caller states, violated where it cannot hold.
+    """Return a user-supplied constant, marked violated if it cannot hold.
 
-    The slope of ReLU jumps: it has no smoothness. Losses do not fall without end, so
-    that no objective is less curved everywhere than its decay; and logistic losses
-    flatten far out, so that theirs is all their strong convexity.
+    ReLU has a discontinuous gradient and hence no smoothness constant. Losses are
+    bounded below, so no objective has a smoothness below its decay. Logistic losses
+    flatten far from the origin, so their decay is all of their strong convexity.
     """
     wrong = None
     if name == "smoothness" and _kinked(model):
-        wrong = "the slope of ReLU jumps, so that there is no such constant; use a "
+        wrong = (
+            "the gradient of ReLU is discontinuous, so no such constant exists; use a "
+        )
         wrong += "smooth model"
     elif name == "smoothness" and value < decay * (1 - _LAST_DIGITS):
         wrong = f"l2 and weight decay alone are {decay:g}; L includes them"
@@ -184,7 +186,7 @@ def _estimate(
     work: LocalWork,
     rng: RngTree,
 ) -> Assumption | None:
-    """Return the largest value over the kept states; None where the budget ended."""
+    """Estimate a constant as its maximum over checkpoints; None if out of budget."""
     history, data = task.history, task.retain
     assert history is not None
     assert data is not None
@@ -212,6 +214,6 @@ def _estimate(
     largest = max(found, key=lambda each: float(each.value))
     return replace(
         largest,
-        note=f"largest of {len(states)} kept states, {len(data)} retained rows, "
-        f"times {safety:g}: what was seen, no bound",
+        note=f"maximum over {len(states)} checkpoints and {len(data)} retained "
+        f"samples, times {safety:g}: an observed value, not a bound",
     )

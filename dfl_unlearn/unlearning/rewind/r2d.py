@@ -1,10 +1,10 @@
-r"""Rewind-to-delete: back to an earlier state, then training's last steps once more.
+r"""Rewind-to-delete (R2D): return to a checkpoint and repeat the last training steps.
 
 Mu and Klabjan (2025), *Rewind-to-delete: certified machine unlearning for nonconvex
-functions*. From the state after T - K steps of training, which is kept (or worked out
-backwards), the last K steps are taken again on the retained rows, and Gaussian noise
-covers how far the end can be from where training without the forgotten rows would have
-ended; ``accounting.bounds.trajectory`` has that bound.
+functions*. Starting from the state after T - K training steps, which is stored or
+reconstructed, the last K steps are repeated on the retain set. Gaussian noise covers
+the distance between the result and retraining without the forget set;
+``accounting.bounds.trajectory`` has that bound.
 
 =========================  =====================================================
 symbol                     name here
@@ -16,31 +16,32 @@ theorem 3.1, its h(K)      ``bound="published"``
 algorithm 3                ``start="proximal"``
 =========================  =====================================================
 
-Deviations: the default bound is the tight one, which is never larger and
-knows convex losses; noise is calibrated by the exact Gaussian mechanism at every
-epsilon; momentum, decay, clipping and minibatches of the recorded training are taken
-again too, but what the theorem does not cover makes the certificate ``heuristic``. The
-constants of published code, from random directions at the last state and from
-minibatch gradients, are no bounds: here constants are proven, clipped or given, or
-estimated and then said to be so. Those looked up in the rows, for want of a public
-``norm_bound`` or ``feature_bound``, make the claim ``certified_conditional``.
+Deviations from the paper: the default bound is the tight one, which is never larger and
+exploits convexity; noise is calibrated by the exact Gaussian mechanism at every
+epsilon; momentum, decay, clipping and minibatches of the recorded training are repeated
+too, but anything that the theorem does not cover makes the certificate ``heuristic``.
+The constants of the published code, from random directions at the last state and from
+minibatch gradients, are not bounds. Here constants are proven, clipped, user-supplied,
+or estimated and labelled as such. Constants read from the data, for lack of a public
+``norm_bound`` or ``feature_bound``, make the certificate ``certified_conditional``.
 
 What to expect:
 
 * Without convexity the bound grows like :math:`e^{\eta L T}`, to 1e51 at
-  :math:`\eta L T = 150`: only convex losses, or :math:`\eta L T` of order 1, give noise
-  that leaves a model. The published sigma of 0.01 on a network stands for an epsilon
+  :math:`\eta L T = 150`: only convex losses, or :math:`\eta L T` of order 1, leave a
+  usable model. The published sigma of 0.01 on a neural network means an epsilon
   between 1e3 and 1e8 (``experiments/certified_rewind.py``).
-* In float32 with many rows and short steps, and in float64 with deep rewinds of long,
-  strongly convex trainings, rounding exceeds 1 % of what rows leave, and the claim is
+* In float32 with many samples and small steps, and in float64 with deep rewinds of
+  long, strongly convex runs, rounding exceeds 1 % of the sensitivity and the result is
   ``heuristic``. Train in float64, rewind less, or use ``rewind=1``, which is exact.
-* What was learned early stays: rewound by 75 %, a model of digits still obeys a
-  backdoor in 97 % of the images.
-* The state to go back to is kept as secret personal state of the peer. The forgotten
-  rows went into it: never release it. ``start="proximal"`` needs these rows and the
-  last state without noise, so undo the steps before the rows are deleted.
-* An audit is for the run's own start. It sees a sensitivity that is too small only
-  where the bound is nearly reached; on breast cancer it is 62 times the true shift.
+* What was learned early persists: rewound by 75 %, a digits model still has a backdoor
+  attack success rate of 97 %.
+* The checkpoint is stored as secret personal state of the peer. It depends on the
+  forget set: never release it. ``start="proximal"`` needs the forget set and the final
+  state without noise, so undo the steps before the samples are deleted.
+* An audit applies to the run's own initial parameters. It detects too small a
+  sensitivity only if the bound is nearly tight; on breast cancer the bound is 62 times
+  the true distance.
 """
 
 import math
@@ -85,31 +86,37 @@ _UNKNOWN = (
 @methods.register("r2d")
 @dataclass(frozen=True, kw_only=True)
 class R2d:
-    """Go back some steps, descend again without the rows, add noise; certified.
+    """Rewind-to-delete: repeat the last steps on the retain set and add noise.
 
     Attributes:
-        rewind: Share K/T of training to take again, in [0, 1]; 1 is retraining, exact
-            and without noise.
-        steps: K itself; None goes by ``rewind``. From the nearest kept state before.
-        start: ``checkpoint``, or ``proximal``: the last K steps are undone with the
-            help of the forgotten rows, so before they are deleted; takes a state
-            without noise, and training without momentum and clipping.
-        epsilon: Privacy loss of the release; None adds no noise and claims nothing
-            (unless ``noise_std`` is given).
-        delta: Failure probability of the claim.
-        noise_std: The noise itself; the epsilon that it certifies is reported.
+        rewind: Fraction K/T of training to repeat, in [0, 1]; 1 is exact retraining
+            without noise.
+        steps: K itself; None derives it from ``rewind``. The nearest earlier checkpoint
+            is used.
+        start: ``checkpoint``, or ``proximal`` to undo the last K steps. That needs the
+            forget set, so it must precede deletion, as well as a state without noise
+            and training without momentum or clipping.
+        epsilon: Privacy loss of the release. None adds no noise and gives no
+            certificate, unless ``noise_std`` is set.
+        delta: Failure probability of the guarantee.
+        noise_std: Fixes the noise instead; the resulting epsilon is reported.
         bound: ``tight``, or ``published`` for comparison.
-        regime: What the bound takes the loss for; ``auto`` is the tightest one that
+        regime: Convexity that the bound assumes; ``auto`` is the tightest regime that
             the model's type proves.
-        calibration: How noise follows from epsilon; ``classic`` needs epsilon < 1.
-        smoothness: L, l2 and weight decay included, if you know it; None is the
-            model's own constant, where it has one.
-        gradient_bound: G, the norm of a row's gradient, likewise.
-        strong_convexity: mu, likewise; 0 says that the loss is convex.
-        safety: Factor >= 1 on constants that are estimated where none is known, which
-            makes the certificate ``heuristic``; None estimates nothing.
-        start_error: Public cap on how far an undone state may be off; the noise covers
-            it.
+        calibration: Noise calibration; ``classic`` needs epsilon < 1.
+        smoothness: L, including l2 and weight decay; None uses the model's constant, if
+            it has one.
+        gradient_bound: G, the bound on per-sample gradient norms; None as above.
+        strong_convexity: mu; None as above. 0 states that the loss is convex.
+        safety: Factor >= 1 on estimates of unknown constants; estimating makes the
+            certificate ``heuristic``. None estimates nothing.
+        start_error: Public bound on the error of a reconstructed checkpoint; the noise
+            covers it.
+
+    Example:
+        >>> from dfl_unlearn import AtPeer, R2d
+        >>> AtPeer(method=R2d(rewind=0.5), reentry="rewind_network").label
+        'at-peer.r2d.rewind_network'
     """
 
     rewind: float = 0.5
@@ -131,11 +138,11 @@ class R2d:
     keeps: ClassVar[frozenset[str]] = frozenset({STATE, PLACE})
 
     def __post_init__(self) -> None:
-        """Check the fields.
+        """Validate the hyperparameters.
 
         Raises:
-            InvalidHyperparameterError: If a number is outside its range, or the
-                published bound is asked of a convex regime.
+            InvalidHyperparameterError: If a value is out of range, or the published
+                bound is combined with a convex regime.
         """
         wrong, private = InvalidHyperparameterError, InvalidPrivacyParameterError
         validate.number(rewind=self.rewind, at_least=0, at_most=1, error=wrong)
@@ -150,7 +157,7 @@ class R2d:
             validate.number(noise_std=self.noise_std, above=0, error=private)
         if self.epsilon is not None:
             validate.number(epsilon=self.epsilon, above=0, error=private)
-            if self.noise_std is None:  # refuses classic at epsilon >= 1
+            if self.noise_std is None:  # rejects classic at epsilon >= 1
                 gaussian_noise_std(self.epsilon, self.delta, 1.0, self.calibration)
         for name in ("smoothness", "gradient_bound", "strong_convexity"):
             if getattr(self, name) is not None:
@@ -166,7 +173,7 @@ class R2d:
 
     @property
     def uses(self) -> frozenset[TaskPart]:
-        """Retained rows and the history; to undo steps the forgotten rows too."""
+        """The retain set and the history; for ``proximal`` also the forget set."""
         parts: set[TaskPart] = {"retain_inputs", "retain_labels", "history"}
         if self.start == "proximal":
             parts |= {"forget_inputs", "forget_labels"}
@@ -174,30 +181,20 @@ class R2d:
 
     @property
     def needs(self) -> frozenset[RecordPart]:
-        """States of training, unless they are worked out backwards."""
+        """Training checkpoints, unless they are reconstructed."""
         if self.start == "proximal":
             return frozenset()
         return frozenset({"initial_state", "checkpoints"})
 
     @property
     def claims(self) -> bool:
-        """Whether a certificate is asked for."""
+        """Whether a certificate is requested."""
         return self.epsilon is not None or self.noise_std is not None
 
     def rewind_steps(self, steps: int) -> int:
-        """Return K for a training of T steps.
-
-        Args:
-            steps: T.
-
-        Returns:
-            In 0 .. T; a share is rounded up.
-
-        Raises:
-            InvalidHyperparameterError: If ``steps`` asks for more than there were.
-        """
+        """Return K, rounded up, for T = ``steps``; raise if K exceeds T."""
         if self.steps is None:
-            # 0.3 * 10 is 3 steps, whatever the last bit of the product says.
+            # 0.3 * 10 is 3 steps, regardless of the product's rounding error.
             return min(steps, math.ceil(self.rewind * steps * (1 - 1e-12)))
         if self.steps > steps:
             raise InvalidHyperparameterError(
@@ -207,19 +204,19 @@ class R2d:
         return self.steps
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
-        """Return the parameters after the last steps were taken again.
+        """Return the parameters after repeating the last steps.
 
         Args:
-            task: The task. Where an earlier request was carried out by this method,
-                its personal state comes as ``companions``, so that training is always
-                taken up from the same state.
+            task: The task. If this method executed an earlier request, its personal
+                state is passed as ``companions``, so that training always resumes from
+                the same checkpoint.
             rng: Keys the noise.
 
         Returns:
-            The certificate is ``certified`` where every constant is proven or clipped
-            and training was what the bound is about, ``exact`` where all of training
-            was repeated, and None without epsilon and noise, or where the budget ended
-            the descent. ``personal`` has the state for later requests.
+            The outcome. Its certificate is ``certified`` if every constant is proven or
+            clipped and training meets the bound's conditions, ``exact`` if all of
+            training was repeated, and None without epsilon and noise or if the compute
+            budget ran out. ``personal`` holds the checkpoint for later requests.
         """
         same = unchanged(self, task)
         if same is not None:
@@ -270,13 +267,13 @@ class R2d:
 
 def _earlier(step: int, wanted: int, history: LocalHistory) -> str:
     return (
-        f"rewound to the state after {step} steps, the nearest one that was kept "
-        f"before step {wanted}: {history.steps - step} steps were taken again"
+        f"rewound to the state after {step} steps, the nearest checkpoint before step "
+        f"{wanted}: {history.steps - step} steps were repeated"
     )
 
 
 def _stopped(taken: int, first: int, history: LocalHistory) -> str:
     return (
         f"stopped by the budget after {taken} of {history.steps - first} steps: no "
-        "noise was added and nothing is claimed"
+        "noise was added and there is no certificate"
     )

@@ -1,4 +1,4 @@
-r"""Steps of training undone: the state before a step from the one after it.
+r"""Inversion of gradient steps: reconstruct an earlier state from a later one.
 
 The state z before a step :math:`y = z - \eta \nabla f(z)` is the fixed point of
 :math:`z \mapsto y + \eta \nabla f(z)`, a contraction by :math:`\eta L < 1`; where that
@@ -6,9 +6,9 @@ is slow, damped Newton steps solve :math:`(I - \eta H) s = y - z + \eta \nabla f
 conjugate gradients (algorithm 3 and lemma 2.1). It is not gradient ascent, whose
 error per step is of order :math:`\eta^2`.
 
-Every step undone multiplies what was off before by up to
-:math:`1/(1 - \eta \lambda_{max})`, so that long trainings, and those near the edge of
-stability, cannot be undone. Arithmetic is float64 whatever the model's type.
+Every inverted step multiplies the existing error by up to :math:`1/(1 - \eta
+\lambda_{max})`, so long training runs, and those near the edge of stability, cannot be
+inverted. Arithmetic is float64 regardless of the model's dtype.
 
 References:
     Mu and Klabjan (2025), Rewind-to-delete: certified machine unlearning for nonconvex
@@ -35,7 +35,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.rng import RngTree
 
 LARGEST_RESIDUAL = 1e-8
-"""Residual above which a step counts as not undone, over max(1, norm of the state)."""
+"""Largest accepted residual of an inverted step, relative to max(1, state norm)."""
 
 _EPS = float(torch.finfo(torch.float64).eps)
 _FLOOR = 1e-13  # residuals of this size are rounding
@@ -52,7 +52,7 @@ class Undone:
     Attributes:
         params: z, shape ``(P,)`` float64.
         residual: ``|z - eta grad f(z) - y|``.
-        gradients: Gradients of single samples taken; a product with a Hessian is two.
+        gradients: Per-sample gradients taken; a Hessian-vector product counts as two.
     """
 
     params: Tensor
@@ -66,15 +66,15 @@ class Rewound:
 
     Attributes:
         params: Shape ``(P,)`` float64.
-        error: How far it is from where training was: residuals and rounding, carried
-            back. A bound where L is known, else an estimate. A measured curvature
-            above L counts instead of it.
-        bounded: Whether L is known, and nothing measured contradicts it.
-        exceeded: Whether a measured curvature was above L, which is no bound then.
-        amplification: Product over the steps of ``1/(1 - eta lambda_max)``, the
-            eigenvalue estimated every few steps; times 1e-16 what to expect of
-            rounding.
-        residual: The largest one over the steps.
+        error: Distance to the true training state, from propagated residuals and
+            rounding. A bound if L is known, otherwise an estimate. A measured curvature
+            above L is used in its place.
+        bounded: Whether L is known and no measurement contradicts it.
+        exceeded: Whether a measured curvature exceeded L, which is then not a bound.
+        amplification: Product of ``1/(1 - eta lambda_max)`` over the steps, with the
+            eigenvalue estimated every few steps. Times 1e-16, this is the expected
+            rounding error.
+        residual: The largest residual over the steps.
         curvature: The largest ``eta lambda_max`` met.
     """
 
@@ -90,10 +90,7 @@ class Rewound:
 def undo_step(
     objective: Objective, after: Tensor, learning_rate: float, *, decay: float = 0.0
 ) -> Undone:
-    """Return the state before one step of descent.
-
-    - after: y, the state after it, shape ``(P,)``.
-    """
+    """Return the state before the gradient step that led to ``after``, ``(P,)``."""
     y = after.detach().double()
     equation = _Equation(objective, y, learning_rate, decay)
     z, best, stale = y, math.inf, 0
@@ -132,14 +129,12 @@ def rewind(
     stop: Callable[[], bool] = lambda: False,
     count: Callable[[int], None] = lambda _: None,
 ) -> Rewound | None:
-    """Return the state before the last steps of a training without momentum.
+    """Return the state before the last ``steps`` steps of training without momentum.
 
-    - params: The state after all steps, without noise, shape ``(P,)``.
-    - rates: Learning rate of every step, shape ``(T,)``.
-    - smoothness: L, a bound on the curvature anywhere; None where none is known.
-    - stop: Asked before every step; True ends it with None.
-    - count: Told what was computed; as in ``Undone.gradients``.
-    - returns: The state, or None.
+    ``params`` is the final state without noise, and ``rates``, shape ``(T,)``, the
+    learning rates. ``smoothness`` is a global curvature bound L, if known. ``stop`` is
+    called before every step; if it returns True, the result is None. ``count`` receives
+    the work, as in ``Undone.gradients``.
     """
     state = params.detach().double()
     error = residual = largest = curvature = 0.0
@@ -175,7 +170,7 @@ def rewind(
 
 
 def _above(curvature: float, smoothness: float) -> bool:
-    """Tell whether a curvature contradicts a bound; its last digits are rounding."""
+    """Return whether a curvature exceeds its bound by more than rounding."""
     return curvature > smoothness * (1 + 1e-9)
 
 
@@ -185,7 +180,7 @@ _ITERATIONS = 20
 def _curvature(
     objective: Objective, state: Tensor, decay: float, rng: RngTree
 ) -> float:
-    """Return the size of the Hessian's largest eigenvalue, estimated."""
+    """Estimate the magnitude of the Hessian's largest eigenvalue."""
     operator = objective.hessian(state, damping=decay)
     found = largest_eigenvalue(operator, len(state), rng=rng, iterations=_ITERATIONS)
     return abs(found) if math.isfinite(found) else 0.0  # a Hessian of 0 gives NaN
@@ -217,7 +212,7 @@ class _Equation:
         return self._objective.rows
 
     def off(self, z: Tensor) -> Tensor:
-        """Return what is missing at z, ``(P,)``."""
+        """Return the residual at z, shape ``(P,)``."""
         self.gradients += self.rows
         gradient = self._objective.gradient(z) + self._decay * z
         return z - self._rate * gradient - self._y
@@ -232,7 +227,7 @@ class _Equation:
             try:
                 move = conjugate_gradient(self, -off, tolerance=1e-6).x
             except (NonPositiveCurvatureError, SolverNotConvergedError):
-                break  # the residual that is left decides
+                break  # the remaining residual decides
             size = 1.0
             for _ in range(_HALVINGS):
                 tried = z + size * move

@@ -1,20 +1,20 @@
-r"""What rounding does to two trainings that rewinding compares, and what covers it.
+r"""Floating-point error of the two training runs that rewinding compares.
 
-A step of descent in floating point is the exact one and an error of at most
+A gradient step in floating point equals the exact one plus an error of at most
 
 .. math:: \gamma\,[(d + 8)\,\eta L r + (k + 8)\,\eta G + (w + 4)\, r]
 
-by the standard model of rounding, for a linear layer with a known loss: logits are sums
-of d terms, which the curvature carries into the gradient; the gradient is a sum of k
-rows; the state, of norm at most r, is mixed from w terms and written. Here gamma is
-half an epsilon of the type. Both the rewound and the retrained model have it in every
-step, and steps carry it along as they carry what forgotten rows leave.
+under the standard rounding model, for a linear layer with a known loss: logits are sums
+of d terms, whose error the curvature carries into the gradient; the gradient is a sum
+over k samples; and the state, of norm at most r, is mixed from w terms and stored. Here
+gamma is half the machine epsilon. The rewound and the retrained model both incur this
+error in every step, and later steps propagate it like the influence of the forget set.
 
-The bound is of public numbers alone (r is what T steps of length eta G can reach from
-the initial parameters), so that noise may go by it. It is added to the sensitivity in
-every type, unless it is below ``NEGLIGIBLE`` of it; above ``ROUNDING_SHARE`` of it the
-claim is heuristic, though the noise covers it: what is about arithmetic more than about
-data is no certificate.
+The bound uses only public values (r is the norm that T steps of length eta G can reach
+from the initial parameters), so noise may be calibrated to it. It is added to the
+sensitivity for every dtype, unless it is below ``NEGLIGIBLE`` times the sensitivity.
+Above ``ROUNDING_SHARE`` times the sensitivity the certificate is heuristic even though
+the noise covers the error, because the bound then reflects arithmetic more than data.
 """
 
 import math
@@ -27,22 +27,21 @@ from dfl_unlearn.accounting.bounds.trajectory import Regime, trajectory_sensitiv
 from dfl_unlearn.models.flat import FlatModel
 
 ROUNDING_SHARE = 0.01
-"""Share of the sensitivity above which rounding makes a claim heuristic."""
+"""Fraction of the sensitivity above which rounding makes a certificate heuristic."""
 
-NEGLIGIBLE = 1e-9
-"""Share of the sensitivity below which rounding is left out: epsilon has fewer true
-digits than that."""
+NEGLIGIBLE = 1e-9  # epsilon has fewer accurate digits than this
+"""Fraction of the sensitivity below which rounding is ignored."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Rounding:
-    """What rounding may do to a release.
+    """Bound on the effect of rounding on a release.
 
     Attributes:
-        distance: Bound on how far it moves the rewound from the retrained model (the
-            stack of all of them); may be infinite.
+        distance: Bound on the rounding distance between the rewound and the retrained
+            model (or stack of models); may be infinite.
         ulp: Bound on an ulp of a released parameter.
-        proven: Whether the model is one that the bound is derived for.
+        proven: Whether the bound is derived for this kind of model.
     """
 
     distance: float
@@ -50,7 +49,7 @@ class Rounding:
     proven: bool
 
     def covered(self, sensitivity: float) -> tuple[float, list[Assumption]]:
-        """Return a sensitivity that covers rounding too, and what that rests on."""
+        """Return the sensitivity including rounding, and its assumptions."""
         if self.distance <= NEGLIGIBLE * sensitivity:
             return sensitivity, []
         held = self.distance <= ROUNDING_SHARE * sensitivity
@@ -61,20 +60,21 @@ class Rounding:
                 value=self.distance if finite else "no bound",
                 source="proven" if self.proven or not held else "assumed",
                 state="held" if held else "violated",
-                note="of every step of both trainings, carried along"
+                note="accumulated over every step of both training runs"
                 + ("" if self.proven else ", counted as for a linear model")
                 + ("; the noise covers it" if finite else "; no noise covers it")
                 + (
                     ""
                     if held
-                    else f"; above {ROUNDING_SHARE:.0%} of what the rows leave: train "
-                    "with dtype='float64', rewind less, or all of training (rewind=1)"
+                    else f"; above {ROUNDING_SHARE:.0%} of the forget set's "
+                    "sensitivity: train with dtype='float64', rewind less, or "
+                    "rewind all of training (rewind=1)"
                 ),
             )
         ]
 
     def beside(self, noise_std: float) -> list[Assumption]:
-        """Return what speaks against a noise that the state's digits do not show."""
+        """Return a violated assumption if the noise is below the parameters' ulp."""
         if noise_std >= self.ulp:
             return []
         return [
@@ -83,8 +83,8 @@ class Rounding:
                 value=noise_std,
                 source="proven",
                 state="violated",
-                note=f"parameters may have an ulp of {self.ulp:.3g}: less noise is "
-                "none; rewind less, or use a smaller epsilon",
+                note=f"parameters may have an ulp of {self.ulp:.3g}, and smaller noise "
+                "has no effect; rewind less, or use a smaller epsilon",
             )
         ]
 
@@ -106,9 +106,9 @@ def rounding_of_training(
     peers: int = 1,
     mixed: int = 0,
 ) -> Rounding:
-    """Return what rounding may do to a rewound and to a retrained model.
+    """Bound the rounding error of a rewound and a retrained model.
 
-    - mixed: The most models that a mixing averages; 0 where nothing is mixed.
+    ``mixed`` is the largest number of models averaged in one mixing; 0 without mixing.
     """
     epsilon = float(torch.finfo(dtype).eps)
     radius = _reach(start_norm, steps, learning_rate, gradient_bound, decay)
@@ -127,7 +127,8 @@ def rounding_of_training(
         )
     distance = math.inf
     if math.isfinite(each):
-        # Both trainings are pushed off: the bound for half of all rows and that push.
+        # Both runs are perturbed: use the bound for forgetting half the samples with
+        # that gradient.
         distance = trajectory_sensitivity(
             rewind_steps=0,
             steps=steps,
@@ -146,7 +147,7 @@ def rounding_of_training(
 def _reach(
     start: float, steps: int, rate: float, gradient_bound: float, decay: float
 ) -> float:
-    """Return how long parameters can get, with 1 % for the rounding of all of it."""
+    """Bound the parameter norm, with a 1 % margin for rounding."""
     kept = abs(1 - rate * decay)
     if kept > 1:
         log = steps * math.log(kept)

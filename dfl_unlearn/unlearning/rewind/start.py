@@ -1,8 +1,8 @@
-"""Where rewinding takes training up again: a kept state, or one worked out backwards.
+"""The checkpoint from which rewinding resumes training: stored or reconstructed.
 
-After a first request the models that training ended with are gone, or noised, and the
-record stays behind; so a peer keeps the state that it rewound to as personal state, and
-every later request begins there too. What the forgotten rows went into is secret.
+After a first request the final training models are gone or noised, and the record is
+dropped. A peer therefore stores its checkpoint as personal state, and every later
+request starts from it too. The checkpoint depends on the forget set and is secret.
 """
 
 from collections.abc import Callable
@@ -35,25 +35,26 @@ if TYPE_CHECKING:
     from dfl_unlearn.unlearning.rewind.r2d import R2d
 
 STATE, PLACE = "r2d-start", "r2d-place"
-"""Names of personal tensors: the state, ``(P,)``; its step, the error that noise has
-to cover, and the place in ``_CURVATURES`` of what that rests on, ``(3,)`` float64."""
+"""Names of personal tensors: the checkpoint, ``(P,)``, and a ``(3,)`` float64 vector of
+its step, the error that noise must cover and that error's index in ``_CURVATURES``.
+"""
 
 _CURVATURES = ("estimated", "proven", "assumed", "contradicted")
-"""What is known of L where steps were undone."""
+"""Possible sources of L for a reconstructed checkpoint."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Start:
-    """The state that training is taken up from again.
+    """The checkpoint from which training resumes.
 
     Attributes:
         params: Shape ``(P,)``.
-        step: Steps of training behind it, T - K.
-        error: Bound on its distance to the state of training, which the sensitivity
-            includes; 0 for a state that was kept.
-        source: Where it comes from, for the certificate.
-        curvature: One of ``_CURVATURES``: how the L behind ``error`` is known.
-        info: For readers of the simulator: it depends on the forgotten rows.
+        step: Number of training steps before it, T - K.
+        error: Bound on its distance to the true training state, included in the
+            sensitivity; 0 for a stored checkpoint.
+        source: Its origin, for the certificate.
+        curvature: One of ``_CURVATURES``: the source of the L behind ``error``.
+        info: Diagnostics for the simulator only, since they depend on the forget set.
     """
 
     params: Tensor
@@ -65,7 +66,7 @@ class Start:
 
     @property
     def personal(self) -> dict[str, Tensor]:
-        """What later requests begin with."""
+        """The personal state from which later requests start."""
         known = _CURVATURES.index(self.curvature)
         place = torch.tensor([self.step, self.error, known], dtype=torch.float64)
         return {STATE: self.params, PLACE: place}
@@ -78,17 +79,14 @@ def find_start(
     rng: RngTree,
     wanted: int,
 ) -> Start | None:
-    """Return the latest state of at most ``wanted`` steps that is to be had.
-
-    - returns: The state; None where the budget was spent before.
-    """
+    """Return the latest state within ``wanted`` steps; None if out of budget."""
     history = task.history
     assert history is not None
     known = dict(history.checkpoints) if method.start == "checkpoint" else {}
     if _first_request(task):
         known[history.steps] = task.params
     found = {
-        step: _kept(step, params, "kept in training")
+        step: _kept(step, params, "stored during training")
         for step, params in known.items()
         if step <= wanted
     }
@@ -113,7 +111,7 @@ def step_rounding(params: Tensor) -> float:
 
 
 def _first_request(task: LocalTask[TensorBatch]) -> bool:
-    """Tell whether the task's parameters are training's own last state."""
+    """Return whether the task's parameters are the final state of training."""
     assert task.history is not None
     return task.forget_size + task.retain_size == task.history.samples
 
@@ -132,14 +130,14 @@ def _kept(step: int, params: Tensor, how: str) -> Start:
 
 
 def _companion(task: LocalTask[TensorBatch]) -> Start | None:
-    """Return the state that an earlier request was carried out from."""
+    """Return the checkpoint stored by an earlier request, if any."""
     if STATE not in task.companions or PLACE not in task.companions:
         return None
     params = task.companions[STATE].to(task.params)
     step, error, known = task.companions[PLACE].tolist()
     curvature = _CURVATURES[int(known)]
     if error == 0:
-        return _kept(int(step), params, "kept from an earlier request")
+        return _kept(int(step), params, "stored by an earlier request")
     return Start(
         params=params.detach().clone(),
         step=int(step),
@@ -157,7 +155,7 @@ def _undone(
     rng: RngTree,
     wanted: int,
 ) -> Start | None:
-    """Return the state before the last steps; None where the budget ended."""
+    """Reconstruct the state before the last steps; None if out of budget."""
     history = task.history
     assert history is not None
     _check_undoable(task, history)
@@ -199,7 +197,7 @@ def _undone(
     params = found.params.to(task.params)
     error = found.error + step_rounding(params) * float(found.params.norm())
     if not error <= method.start_error:
-        _refuse_far(method, f"the undone state may be off by {error:.3g}")
+        _refuse_far(method, f"the error of the reconstructed state may be {error:.3g}")
     return Start(
         params=params,
         step=wanted,
@@ -216,14 +214,12 @@ def _undone(
 
 
 def _refuse_far(method: "R2d", evidence: str) -> NoReturn:
-    """Refuse a state that may be further off than its public cap.
-
-    - raises ResidualExceedsCapError: Always; how far it may be is its evidence.
-    """
+    """Raise for a reconstructed state whose error may exceed ``start_error``."""
     raise ResidualExceedsCapError(
-        "start_error: the state before the last steps could not be worked out to "
-        f"within {method.start_error:g}; nothing was sent. Keep checkpoints, or rewind "
-        f"fewer steps or fix a larger one for all requests in advance; {HINDSIGHT}",
+        "start_error: the state before the last steps could not be reconstructed to "
+        f"within {method.start_error:g}; nothing was sent. Keep checkpoints, rewind "
+        "fewer steps, or choose a larger value for all requests in advance; "
+        f"{HINDSIGHT}",
         evidence=evidence,
     )
 
@@ -242,16 +238,17 @@ def _undone_source(step: int, cap: float, curvature: str) -> Assumption:
     source, state, known = how[curvature]
     return Assumption(
         name="start",
-        value=f"state after {step} steps, worked out backwards",
+        value=f"state after {step} steps, reconstructed",
         source=source,
         state=state,
-        note=f"off by at most {cap:.3g}, a public cap that noise covers: residuals and "
-        f"rounding, carried back by 1/(1 - eta L) a step, were below it, L {known}",
+        note=f"error at most {cap:.3g}, a public bound that the noise covers: "
+        "residuals and rounding, amplified by 1/(1 - eta L) per step, were below "
+        f"it, L {known}",
     )
 
 
 def _check_undoable(task: LocalTask[TensorBatch], history: LocalHistory) -> None:
-    """Refuse a training whose steps cannot be undone."""
+    """Reject training whose steps cannot be inverted."""
     reasons = {
         "momentum": history.momentum > 0,
         f"the optimizer {history.optimizer}": history.optimizer != "sgd",
@@ -268,7 +265,7 @@ def _check_undoable(task: LocalTask[TensorBatch], history: LocalHistory) -> None
         )
     if not _first_request(task):
         raise MissingInputError(
-            f"task: must have all {history.samples} rows of training to undo its "
+            f"task: must have all {history.samples} training samples to undo its "
             f"steps, got {task.forget_size + task.retain_size}; give the earlier "
             "outcome's personal state as companions, or use start='checkpoint'"
         )
@@ -277,7 +274,7 @@ def _check_undoable(task: LocalTask[TensorBatch], history: LocalHistory) -> None
 def _objectives(
     task: LocalTask[TensorBatch], history: LocalHistory
 ) -> Callable[[int], Objective]:
-    """Return what each step of training was taken on: step -> objective."""
+    """Return a function from each training step to its objective."""
     assert task.forget is not None
     assert task.retain is not None
     order = np.argsort(np.concatenate([task.forget_rows, task.retain_rows]))

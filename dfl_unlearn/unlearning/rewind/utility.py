@@ -1,18 +1,17 @@
-r"""How good a rewound model is on what is kept: two bounds, in numbers alone.
+r"""Two utility bounds for a rewound model on the retain set.
 
-Both are about T - K steps on all n rows and K on the n - m that stay, of one size
-:math:`\eta`, on losses that are L-smooth with gradients of norm at most G on the way,
-l2 and decay included. They say nothing about privacy.
+Both assume T - K steps on all n samples and K steps on the n - m retained ones, with
+constant learning rate :math:`\eta`, and L-smooth losses whose gradient norm along the
+path is at most G, including l2 and decay. They say nothing about privacy.
 
-One step on all rows is a step on the retained mean loss f of size
-:math:`\eta (n-m)/n`, plus an error that the m rows push; for
-:math:`\eta \le n/(2(n-m)L)`
+One step on all samples is a step of size :math:`\eta (n-m)/n` on the retained mean loss
+f, plus an error from the m forgotten samples; for :math:`\eta \le n/(2(n-m)L)`
 
 .. math:: f(\theta_{t+1}) \le f(\theta_t) - \frac{\eta}{2}\frac{n-m}{n}
     \|\nabla f(\theta_t)\|^2 + \frac{\eta m G^2}{n} + \frac{L \eta^2 m^2 G^2}{n^2}
 
-by ``docs/derivations.md`` D18; the paper's corollaries have the same parts. Summed it
-bounds gradients, contracted it bounds the loss of functions with
+by ``docs/derivations.md`` D18; the paper's corollaries have the same terms. Summing
+gives a bound on the gradients, and contracting gives one on the loss of functions with
 :math:`\|\nabla f\|^2 \ge 2\mu (f - f^*)`.
 
 References:
@@ -41,7 +40,7 @@ def squared_gradients_bound(
     + (T-K) (2 G^2 \frac{m}{n-m} + \frac{2 L \eta G^2 m^2}{n (n-m)})`, g the gradients
     of the retained mean loss at :math:`\theta_0 .. \theta_{T-K-1}, v_0 .. v_{K-1}`.
 
-    - returns: The bound; over T it bounds the smallest squared gradient.
+    Divided by T, this bounds the smallest squared gradient.
     """
     _check(rewind_steps, steps, learning_rate, smoothness, gradient_bound)
     _check_rate(learning_rate, smoothness, forget, samples)
@@ -66,7 +65,7 @@ def expected_loss_bound(
     noise_std: float = 0.0,
     parameters: int = 0,
 ) -> float:
-    r"""Return a bound on how far above the minimum a noised rewound model is.
+    r"""Return a bound on the expected excess loss of a noised rewound model.
 
     For :math:`\|\nabla f\|^2 \ge 2\mu (f - f^*)`, as in strongly convex losses:
     :math:`E f(v_K + \xi) - f^* \le (1-\eta\mu)^K [(1-\eta\mu\frac{n-m}{n})^{T-K}
@@ -105,13 +104,14 @@ def _check(
 
 
 def _check_rate(rate: float, smoothness: float, forget: int, samples: int) -> None:
-    """Refuse steps that are too long for the bounds."""
+    """Reject a learning rate that is too large for the bounds."""
     wrong = InvalidHyperparameterError
     validate.integer(error=wrong, at_least=1, samples=samples)
     validate.integer(error=wrong, at_least=0, at_most=samples - 1, forget=forget)
     most = min(samples / (2 * (samples - forget)), 1.0)
     if rate * smoothness > most:
         raise wrong(
-            f"learning_rate: must be at most min(1/L, n / (2 (n - m) L)) = "
-            f"{most / smoothness:.6g}, got {rate:g}; nothing is known of longer steps"
+            "learning_rate: must be at most min(1/L, n / (2 (n - m) L)) = "
+            f"{most / smoothness:.6g}, got {rate:g}; no bound is known for larger "
+            "steps"
         )

@@ -1,1 +1,1 @@
-"""RR-DU: a token walks the network and forgets on its way."""
+"""Randomized-restart decentralized unlearning (RR-DU) by a random-walk token."""

@@ -1,9 +1,9 @@
-r"""Where a token walk drifts: the step at the requester and the mean of all steps.
+r"""Drift of the token walk: the step at the requester and the expected update.
 
-At a peer v the token moves by :math:`-\eta\nabla f_v`, at the requester u by
-:math:`+\eta g_u`. With holders spread evenly, :math:`\mathbb{E}[\Delta\theta]/\eta`
-should be :math:`-\nabla F^-`, the direction of retraining; what is missing is the
-*bias* of the alignment:
+At a peer v the token moves by :math:`-\eta\nabla f_v`, and at the requester u by
+:math:`+\eta g_u`. With uniformly distributed holders,
+:math:`\mathbb{E}[\Delta\theta]/\eta` should equal :math:`-\nabla F^-`, the direction of
+retraining. The difference is the *bias* of the alignment:
 
 ===============  =======================================================  ============
 ``alignment``    :math:`g_u`                                              follows
@@ -13,14 +13,14 @@ should be :math:`-\nabla F^-`, the direction of retraining; what is missing is t
 ``lightweight``  :math:`+(m/n_u)\nabla\ell_f`                             neither
 ===============  =======================================================  ============
 
-Here :math:`\ell_f` and :math:`\ell_{u \setminus f}` are means of the data term over
-what u forgets and keeps, :math:`r = \lambda\theta` is the gradient of the l2 term,
-:math:`m` of :math:`n_u` samples are forgotten. ``corrected`` is :math:`-\nabla\ell_u +
-(m/n_u)\nabla\ell_f - r` written without the cancellation.
+Here :math:`\ell_f` and :math:`\ell_{u \setminus f}` are the means of the data term over
+u's forget and retain sets, :math:`r = \lambda\theta` is the gradient of the l2 term,
+and :math:`m` of :math:`n_u` samples are forgotten. ``corrected`` is
+:math:`-\nabla\ell_u + (m/n_u)\nabla\ell_f - r`, rewritten to avoid cancellation.
 
 Sources: ``lightweight`` is the pure ascent step of Lamri and Maniatakos (2025), Fully
-decentralized certified unlearning [notes]; that its bias is of order L/N, and not
-m/n_u, and ``corrected``, whose bias is, are derived here.
+decentralized certified unlearning [notes]. Derived here: that its bias is of order L/N
+rather than m/n_u, and ``corrected``, whose bias is of order m/n_u.
 """
 
 from typing import Literal, get_args
@@ -46,14 +46,14 @@ def visit_direction(
     samples: int,
     regularizer: Tensor | float = 0.0,
 ) -> Tensor:
-    """Return the direction g_u in which a visit of the requester moves the token.
+    """Return the direction g_u in which a visit to the requester moves the token.
 
-    - retained_gradient: Mean over u's retained samples of the data term's gradient,
-      shape ``(P,)``; zeros where none are left.
-    - forget_gradient: The same mean over the forget set, shape ``(P,)``.
-    - regularizer: Gradient of the l2 term, shape ``(P,)``.
-    - returns: g_u, shape ``(P,)``; to be added with the learning rate. Zeros under
-      ``exact`` when the whole peer is forgotten.
+    The gradients, shape ``(P,)``, are the data term's means over u's retain set (zeros
+    if empty) and forget set; ``regularizer`` is the gradient of the l2 term.
+
+    Returns:
+        g_u, to be scaled by the learning rate and added. Zeros under ``exact`` if the
+        entire peer is forgotten.
     """
     share = _share(alignment, forgotten, samples)
     if alignment == "lightweight":
@@ -76,18 +76,14 @@ def mean_update(
     law: Tensor | None = None,
     weights: Tensor | None = None,
 ) -> Tensor:
-    r"""Return the mean step of the walk over its learning rate.
+    r"""Return the expected step of the walk divided by its learning rate, ``(P,)``.
 
     .. math:: \mathbb{E}[\Delta\theta]/\eta = \pi_u w_u g_u
         - \sum_{v \ne u} \pi_v w_v (\nabla\ell_v + r)
 
-    - gradients: Means of the data term's gradient over what each peer keeps, shape
-      ``(N, P)``; row ``source`` is over the retained samples only.
-    - forget_gradient: The mean over the forget set, shape ``(P,)``.
-    - regularizer: Gradient of the l2 term, shape ``(P,)``.
-    - law: :math:`\pi`, shape ``(N,)``; None is uniform.
-    - weights: :math:`w`, shape ``(N,)``; None is all ones.
-    - returns: Shape ``(P,)``; where it is zero the walk has no drift.
+    ``gradients``, shape ``(N, P)``, are the data term's mean gradients over each peer's
+    retain set; see also ``visit_direction``. ``law`` is :math:`\pi` (None is uniform)
+    and ``weights`` is :math:`w` (None is all ones), both of shape ``(N,)``.
     """
     n = _check_stack(gradients, forget_gradient, source)
     mass = gradients.new_full((n,), 1 / n) if law is None else law.to(gradients)
@@ -120,17 +116,17 @@ def alignment_bias(
     samples: int,
     regularizer: Tensor | float = 0.0,
 ) -> Tensor:
-    r"""Return how far the mean step is from the direction of retraining.
+    r"""Return the difference between the expected step and the retraining direction.
 
     .. math:: b = \mathbb{E}[\Delta\theta]/\eta + \nabla F^-
 
-    - normalization: What retraining means: ``local_mean`` divides by the retained
-      samples, ``fixed`` by all.
-    - gradients: As in ``mean_update``; holders are uniform.
-    - forgotten: m, at least 1; below ``samples`` with ``local_mean``.
-    - regularizer: Gradient of the l2 term, shape ``(P,)``.
-    - returns: b of an update :math:`-\eta(\nabla F^- - b)`, shape ``(P,)``; zeros for
-      ``exact`` with ``local_mean`` and for ``corrected`` with ``fixed``.
+    Arguments are as in ``mean_update``, with uniform holders. Retraining divides by the
+    retained samples under ``local_mean``, which needs ``1 <= forgotten < samples``, and
+    by all samples under ``fixed``.
+
+    Returns:
+        b of an update :math:`-\eta(\nabla F^- - b)`, shape ``(P,)``; zeros for
+        ``exact`` with ``local_mean`` and for ``corrected`` with ``fixed``.
     """
     share = _retraining_share(normalization, forgotten, samples)
     n = _check_stack(gradients, forget_gradient, source)
@@ -158,7 +154,7 @@ def alignment_bias_bound(
     peers: int,
     regularizer_norm: float = 0.0,
 ) -> float:
-    r"""Return the largest norm that the bias of an alignment can have.
+    r"""Return a bound on the norm of ``alignment_bias``.
 
     ===============  ==============================  ====================
     ``alignment``    ``local_mean``                  ``fixed``
@@ -168,9 +164,8 @@ def alignment_bias_bound(
     ``lightweight``  :math:`((1+m/n_u)L + |r|)/N`    :math:`(L + |r|)/N`
     ===============  ==============================  ====================
 
-    - regularizer_norm: :math:`\lambda\lVert\theta\rVert`, at least 0: pure ascent has
-      no l2 term at u.
-    - returns: A bound on the norm of ``alignment_bias``: ``docs/derivations.md`` D17.
+    ``regularizer_norm`` is :math:`\lambda\lVert\theta\rVert`; it appears because pure
+      ascent has no l2 term at u. See ``docs/derivations.md`` D17.
     """
     share = _share(alignment, forgotten, samples)
     lost = _retraining_share(normalization, forgotten, samples)
@@ -195,14 +190,15 @@ def _share(alignment: Alignment, forgotten: int, samples: int) -> float:
 def _retraining_share(
     normalization: Normalization, forgotten: int, samples: int
 ) -> float:
-    """Return by how much retraining scales u's retained mean down."""
+    """Return the fraction by which retraining scales down u's retained mean."""
     validate.one_of(NORMALIZATIONS, normalization=normalization)
     if normalization == "fixed":
         return forgotten / samples
     if forgotten >= samples:
         raise InvalidArgumentError(
             f"forgotten: must be below samples = {samples} with local_mean, got "
-            f"{forgotten}; there is no mean over nothing, remove the peer instead"
+            f"{forgotten}; the mean of an empty set is undefined, remove the peer "
+            "instead"
         )
     return 0.0
 

@@ -1,17 +1,18 @@
-r"""The claim of the token walk: constants first, noise from them, certificate after.
+r"""Assumptions, noise calibration and certificate of the RR-DU token walk.
 
-Certificate R (``docs/derivations.md`` D14). Let both worlds start within
-:math:`\Delta_0` of each other, the one at the common model, the other at the exact
-minimizer without the data. The first message is a Gaussian release of that shift. Given
-equal histories every other step is the same randomized map in both worlds, but for
-visits that read forgotten rows, which are Gaussian releases of shift S. So what all
-peers but the owners see together is exactly one Gaussian comparison of
+Certificate R (``docs/derivations.md`` D14). Let the actual and the reference walk start
+within :math:`\Delta_0` of each other, one at the common model and the other at the
+exact minimizer on the retain set. The first message is a Gaussian release with that
+sensitivity. Given equal histories, every later step is the same randomized map in both
+walks, except for visits that read the forget set, which are Gaussian releases with
+sensitivity S. The joint view of all non-owner peers is therefore exactly one Gaussian
+mechanism with
 
 .. math:: \mu^2 = \Delta_0^2 / s_0^2 + (K - 1) S^2 / \sigma^2 .
 
-It needs no convexity; all difficulty is in :math:`\Delta_0`
-(``unlearning/certificates/shift.py``). Certificate T leaves the first term out, since
-both of its worlds start from the same trained model; it says nothing about retraining.
+This needs no convexity; the difficulty lies in bounding :math:`\Delta_0`
+(``unlearning/certificates/shift.py``). Certificate T omits the first term, since both
+of its walks start from the same trained model; it says nothing about retraining.
 """
 
 import math
@@ -73,21 +74,21 @@ _AFTER_THE_STEP = (
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Claim:
-    """What a walk will be charged and say.
+    """The releases and the guarantee of a planned walk.
 
     Attributes:
-        protocol: The protocol's fields.
-        scope: ``view_joint``: all messages to all peers but the owners, together;
-            ``transcript``: the same, both worlds starting from the same model.
-        assumptions: Every constant of the claim.
-        start: The release at the start; without noise none is made.
+        protocol: The hyperparameters.
+        scope: ``view_joint``: all messages to all non-owner peers, jointly.
+            ``transcript``: the same, but the reference starts from the same model.
+        assumptions: Every constant of the guarantee.
+        start: The initial release; not made if it has no noise.
         visit: The release of each later visit; likewise.
-        visits: Later visits, K - 1.
-        coordinates: Numbers in each release, P.
+        visits: Number of later visits, K - 1.
+        coordinates: Dimension of each release, P.
         scale: Factor N p_v on each peer's objective, shape ``(N,)``.
-        gradients: Per-sample gradients that the bounds took.
-        last: Who holds the token at the end.
-        variant: What the claim rests on.
+        gradients: Per-sample gradients used for the bounds.
+        last: The peer that holds the token at the end.
+        variant: The variant that bounds the initial distance.
     """
 
     protocol: RrDuFields
@@ -106,7 +107,7 @@ class Claim:
     def of(
         cls, protocol: RrDuFields, run: TrainedRun, request: ForgetRequest, route: Route
     ) -> "Claim":
-        """Return the claim of a walk before anything is charged or sent."""
+        """Plan a walk's guarantee before anything is spent or sent."""
         kept = run.data.without(request)
         scale = peer_scale(kept, run.config.peer_weighting)
         source = route.source
@@ -134,7 +135,7 @@ class Claim:
                     value=0.0,
                     source="set",
                     state="violated",
-                    note="the token starts from a model that saw the data",
+                    note="the token starts from a model trained on the forget set",
                 )
             )
         if sensitivity > 0 and visit.noise_std == 0 and visits:
@@ -144,7 +145,7 @@ class Claim:
                     value=0.0,
                     source="set",
                     state="violated",
-                    note="they read forgotten rows",
+                    note="they read the forget set",
                 )
             )
         if protocol.noise_enters == "step":
@@ -170,17 +171,17 @@ class Claim:
 
     @property
     def start_noise(self) -> float:
-        """Standard deviation s_0 of the start's noise; 0 without one."""
+        """Standard deviation s_0 of the initial noise; 0 without noise."""
         return self.start.noise_std
 
     @property
     def visit_noise(self) -> float:
-        """Standard deviation sigma of a visit's noise; 0 without one."""
+        """Standard deviation sigma of a visit's noise; 0 without noise."""
         return self.visit.noise_std
 
     @property
     def unnoised(self) -> GaussianRelease | None:
-        """What a visit releases if the optimizer sees the forget set without noise."""
+        """A visit's release if the optimizer sees the forget set without noise."""
         sensitivity = self.visit.sensitivity
         if self.protocol.noise_enters == "step" and sensitivity > 0 and self.visits:
             return GaussianRelease(sensitivity=sensitivity, noise_std=0.0)
@@ -194,7 +195,7 @@ class Claim:
 
     @property
     def mu(self) -> float:
-        """Shift in units of noise of everything together; inf without noise."""
+        """Ratio of sensitivity to noise over all releases; inf without noise."""
         return walk_mu(
             start_shift=self.start_shift,
             start_noise=self.start.noise_std,
@@ -205,23 +206,23 @@ class Claim:
 
     @property
     def start_shift(self) -> float:
-        """Shift of the start, on its grid if it has one; 0 if both worlds share it."""
+        """Initial sensitivity, including any grid; 0 for scope ``transcript``."""
         if self.scope != _VIEW:
             return 0.0
         return self.start.shift(self.coordinates)
 
     @property
     def visit_shift(self) -> float:
-        """Shift of a visit, on its grid if it has one."""
+        """Sensitivity of a visit, including any grid."""
         return self.visit.shift(self.coordinates)
 
     @property
     def secure(self) -> bool:
-        """Whether there is noise, and from the operating system."""
+        """Whether there is noise and it comes from the operating system."""
         return self.protocol.noise_mode == "secure" and self.charges
 
     def check_budget(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse a walk that the ledger has no room for; nothing is written."""
+        """Raise if the walk would exceed the privacy budget; spends nothing."""
         if self.unnoised is not None:
             unbounded = self.unnoised.mechanism(self.coordinates)
             check_budget(run, request, [unbounded], self.scope)
@@ -229,7 +230,7 @@ class Claim:
             check_budget(run, request, self._together(), self.scope)
 
     def _together(self) -> list[Mechanism]:
-        """Return few mechanisms that cost as much as all releases together."""
+        """Return a few mechanisms with the same privacy loss as all releases."""
         scale, grid = 1 / self.mu, 2.0**-20
         if self.secure:
             return [
@@ -275,7 +276,7 @@ class Claim:
             observers=covered_observers(run, request),
             exposure=(
                 *exposure_of(run, request),
-                "the mean of all models that the walk starts from is known from "
+                "the mean of all models, from which the walk starts, is known from "
                 "before the request",
             ),
             notes=(
@@ -289,7 +290,7 @@ class Claim:
 
     @property
     def curve(self) -> RdpCurve | None:
-        """What hidden visits or secure noise cost by Rényi's measure; else None."""
+        """RDP curve for subsampled visits or secure noise; otherwise None."""
         rate = self.protocol.segment_subsampling
         if not 0 < self.mu < math.inf:
             return None
@@ -315,7 +316,7 @@ class Claim:
         )
 
     def _grid_curve(self) -> RdpCurve:
-        """Return what all releases on grids cost together."""
+        """Return the composed RDP curve of all releases on grids."""
         total = RdpCurve.zero()
         for release, shift, times in (
             (self.start, self.start_shift, 1),
@@ -327,21 +328,21 @@ class Claim:
 
     @property
     def alone(self) -> float:
-        """Epsilon of this walk by itself; the asked one where noise was calibrated."""
+        """Epsilon of this walk alone; the requested one if noise was calibrated."""
         protocol = self.protocol
         curve = self.curve
         if curve is not None:
             alone = curve.to_epsilon(protocol.delta).epsilon
         else:
             alone = gaussian_epsilon(self.mu, protocol.delta) if self.mu > 0 else 0.0
-        # Calibrated noise is rounded up: the asked epsilon is the honest round one.
+        # Calibrated noise is rounded up, so the requested epsilon is a valid bound.
         within = alone <= protocol.epsilon <= alone * (1 + 1e-6)
         return protocol.epsilon if within else alone
 
     def _price(self) -> tuple[float | None, RdpCurve | None]:
-        """Return the certificate's epsilon, and the curve it comes from if any.
+        """Return the certificate's epsilon and its RDP curve, if any.
 
-        For the published noise it is nominal only.
+        For the published noise, epsilon is only nominal.
         """
         if self.variant.nominal:
             return self.protocol.epsilon, None
@@ -352,57 +353,59 @@ class Claim:
     def _notes(self, run: TrainedRun, together: bool) -> tuple[str, ...]:
         if self.scope == "transcript":
             return (
-                "transcript only: both worlds start from the same trained model, so "
-                "this bounds what the walk gives away and says nothing about "
-                "retraining; training on without the data gets the same with epsilon 0",
+                "transcript only: the reference starts from the same trained model, "
+                "so this bounds what the walk reveals and says nothing about "
+                "retraining; continued training on the retain set achieves the same "
+                "with epsilon 0",
             )
         notes = [
-            f"compares with {self.variant.compares_with}",
-            "how many rows each peer stores, and which of them are gone, is taken as "
-            "public",
+            f"the reference is {self.variant.compares_with}",
+            "the number of samples at each peer and the indices of the forgotten "
+            "ones are treated as public",
         ]
         size = self.start_noise * math.sqrt(run.model.size)
         if size > 10:
             notes.append(
-                f"the start's noise is about {size:.3g} long: the walk learns again "
-                "from retained data, and little of the trained model is left; a small "
-                "residual_cap, where training comes that near, makes a better start"
+                f"the initial noise has a norm of about {size:.3g}: the walk relearns "
+                "from the retain set, and little of the trained model remains; if "
+                "training converges closely enough, a small residual_cap preserves "
+                "more"
             )
         if self.protocol.segment_subsampling is not None and self.curve is not None:
             notes.append(
-                f"the start carries noise {self.start_noise:.3g}, each of "
-                f"{self.visits} visits {self.visit_noise:.3g}; which of them read "
-                "forgotten rows stays hidden"
+                f"the initial noise is {self.start_noise:.3g}, that of each of "
+                f"{self.visits} visits {self.visit_noise:.3g}; which visits read the "
+                "forget set stays hidden"
             )
         elif together:
             notes.append(
-                f"the noise shown is that of one release as costly as all: the start "
-                f"carries {self.start_noise:.3g}, each of {self.visits} visits "
-                f"{self.visit_noise:.3g}"
+                "the noise shown is that of a single release with the same total "
+                f"privacy loss: the initial noise is {self.start_noise:.3g}, that of "
+                f"each of {self.visits} visits {self.visit_noise:.3g}"
             )
         return tuple(notes)
 
 
 def _steps(protocol: RrDuFields, route: Route, sensitivity: float) -> Assumption:
-    """Return what later steps read of the forgotten rows."""
+    """Return the assumption on how later steps use the forget set."""
     if protocol.alignment == "lightweight":
         return Assumption(
             name="sensitivity of a visit (S)",
             value=sensitivity,
             source="clipped",
             note=f"per-sample gradients clipped to {protocol.clip_norm:g}; "
-            f"{len(route.visits) - 1} visits, drawn without looking at data",
+            f"{len(route.visits) - 1} visits, sampled independently of the data",
         )
     return Assumption(
         name="steps after the start",
-        value="retained rows only",
+        value="retain set only",
         source="proven",
-        note="so they are the same in both worlds and cost nothing",
+        note="so they are the same in the reference and spend no privacy budget",
     )
 
 
 def _walked(route: Route) -> list[Assumption]:
-    """Return what the claim takes of where the token went in a network with faults."""
+    """Return the assumption on the token's route in a network with faults."""
     if route.faulty is None:
         return []
     return [
@@ -410,9 +413,9 @@ def _walked(route: Route) -> list[Assumption]:
             name="way of the token",
             value=f"{len(route.holders)} hops, {route.faulty.generations} generations",
             source="proven",
-            note="who is there, what arrives and where the token turns is drawn "
-            "without looking at data; a step done over is a step more, a visit done "
-            "over is charged again. The target counts the data of peers that have left "
-            "since training",
+            note="availability, message delivery and the route are sampled "
+            "independently of the data; a repeated step is an extra step, and a "
+            "repeated visit spends budget again. The target includes the data of "
+            "peers that have left since training",
         )
     ]

@@ -1,21 +1,21 @@
-"""The walk of a token where peers come and go and messages are lost.
+"""The token's walk under peer churn and message loss.
 
-Still drawn before anything is computed, from the run's keys alone: who is up, which
-message arrives and where the token turns depend on no data, so the number of visits is
-known when noise is calibrated.
+The route is still sampled before any computation, from the run's keys only.
+Availability, delivery and moves do not depend on the data, so the number of visits is
+known when the noise is calibrated.
 
-* A message is sent again in every round until it has arrived.
-* If the next holder is out of reach for ``token_timeout`` rounds, another neighbour
-  that is up is drawn; one that has left is known at once.
-* If the holder has left, or is down for ``token_timeout`` rounds, the last one before
-  it that is up goes on from the copy it kept (it wrote it down before sending). What
-  the lost holder did is done over: its noised visits stay charged, a visit done again
-  is a new one with fresh noise.
-* Each such step makes a new generation of the token. A peer that comes back takes what
-  its neighbours keep for it before it sends anything, so an older token is dropped by
-  its request and generation.
-* A restart takes a shortest path around peers that have left.
-* Once the requester has left, no hop restarts.
+* A message is resent in every round until it arrives.
+* If the next holder is unreachable for ``token_timeout`` rounds, another available
+  neighbour is sampled; a departure is known immediately.
+* If the holder has left, or is down for ``token_timeout`` rounds, the latest available
+  predecessor resumes from the copy that it saved before sending. The lost steps are
+  repeated: the budget of their noised visits stays spent, and a repeated visit is a new
+  release with fresh noise.
+* Each such recovery starts a new generation of the token. A returning peer reads the
+  messages that its neighbours hold for it before it sends anything, so an older token
+  is recognized by its request and generation, and dropped.
+* A restart follows a shortest path that avoids departed peers.
+* Once the requester has left, there are no more restarts.
 """
 
 from dataclasses import dataclass, field
@@ -32,15 +32,12 @@ from dfl_unlearn.topology.walks import shortest_path
 
 @dataclass
 class Generations:
-    """What a peer knows of the tokens of all requests: the newest of each."""
+    """The newest token generation of each request that a peer knows."""
 
     newest: dict[str, int] = field(default_factory=dict)
 
     def accepts(self, request_id: str, generation: int) -> bool:
-        """Tell whether a token is the newest known, and note it if so.
-
-        - returns: False for a token that another one has replaced: it is to be dropped.
-        """
+        """Record a token's generation; return False if a newer one replaced it."""
         if generation < self.newest.get(request_id, 0):
             return False
         self.newest[request_id] = generation
@@ -49,15 +46,15 @@ class Generations:
 
 @dataclass(frozen=True, kw_only=True)
 class Hop:
-    """One holding of the token.
+    """One hop of the token.
 
     Attributes:
-        holder: Who.
-        parent: The hop whose model it goes on from; -1 at the start.
-        restarted: Whether it came by a restart.
-        generation: Of the token.
+        holder: The peer that holds the token.
+        parent: The hop whose model it continues from; -1 at the start.
+        restarted: Whether the token arrived by a restart.
+        generation: The token's generation.
         round: Network round in which the holder does its step.
-        messages: Sends that it took, copies included.
+        messages: Number of transmissions, including copies.
     """
 
     holder: int
@@ -70,14 +67,14 @@ class Hop:
 
 @dataclass(frozen=True, kw_only=True)
 class FaultyWalk:
-    """Where a token goes.
+    """The route of a token in a network with faults.
 
     Attributes:
-        hops: Every holding, in order, T of them; the first is the source.
-        sends: Every send of it.
-        last: The hop whose model is handed out.
+        hops: All T hops in order; the first is at the source.
+        sends: Every transmission of the token.
+        last: The hop whose model is broadcast.
         end: Network round after the walk.
-        dropped: Older tokens that came up again and were dropped.
+        dropped: Older tokens that reappeared and were dropped.
     """
 
     hops: tuple[Hop, ...]
@@ -88,18 +85,18 @@ class FaultyWalk:
 
     @property
     def kept(self) -> frozenset[int]:
-        """Hops whose model is gone back to later, or handed out though not the last."""
+        """Hops whose model is later resumed from or broadcast."""
         again = {h.parent for k, h in enumerate(self.hops) if h.parent != k - 1}
         return frozenset(again | {self.last})
 
     @property
     def generations(self) -> int:
-        """Tokens that there were, replaced ones included."""
+        """Number of token generations, including replaced ones."""
         return 1 + max(h.generation for h in self.hops)
 
 
 class Walker:
-    """Draws a walk, round by round."""
+    """Sample a walk under faults, round by round."""
 
     def __init__(
         self,
@@ -129,10 +126,7 @@ class Walker:
         self._abandoned: list[tuple[int, int, int]] = []  # peer, generation, from round
 
     def walk(self, hops: int, most_visits: int | None) -> FaultyWalk:
-        """Return the walk.
-
-        - returns: The walk; shorter where nobody could go on for ``patience`` rounds.
-        """
+        """Return the walk; it ends early if stuck for ``patience`` rounds."""
         visits = 1
         while len(self._hops) < hops:
             if not self._holder_there():
@@ -175,7 +169,7 @@ class Walker:
     # --- holders ---------------------------------------------------------------------
 
     def _hop(self, holder: int, *, parent: int, restarted: bool, begun: int) -> Hop:
-        """Return a holding that begins now; the step waits for slow work."""
+        """Return a hop that starts now; its step waits for a straggler."""
         accepted = self._known.accepts(self._request, self._generation)
         assert accepted, "the newest token was dropped"
         t = self._clock
@@ -196,7 +190,7 @@ class Walker:
         )
 
     def _holder_there(self) -> bool:
-        """Wait for the holder, else go back to one that is up; False without one."""
+        """Wait for the holder or fall back to an earlier one; False if none is up."""
         begin = self._clock
         while not self._up(self._holder):
             waited = self._clock - begin
@@ -214,7 +208,7 @@ class Walker:
         return True
 
     def _all_left(self) -> bool:
-        """Tell whether everybody who holds a copy to go on from has left."""
+        """Return whether every peer with a copy to resume from has left."""
         at = self._at
         while at >= 0:
             if not self._left(self._hops[at].holder):
@@ -228,7 +222,7 @@ class Walker:
         return self._clock - self._hops[-1].round <= self._patience
 
     def _abandon(self, peer: int) -> None:
-        """Begin a new generation; the peer may come back with the old token."""
+        """Start a new generation; the peer may return with the old token."""
         self._abandoned.append((peer, self._generation, self._clock))
         self._generation += 1
         self._known.accepts(self._request, self._generation)
@@ -243,14 +237,14 @@ class Walker:
     # --- moves -----------------------------------------------------------------------
 
     def _move(self, place: float) -> int:
-        """Return where the walk's own law leads."""
+        """Return the next peer according to the transition matrix."""
         begin, end = self._chain.indptr[self._holder : self._holder + 2]
         reached = np.cumsum(self._chain.data[begin:end])
         step = int(np.searchsorted(reached, place * reached[-1], side="right"))
         return int(self._chain.indices[begin + min(step, end - begin - 1)])
 
     def _detour(self, failed: int, place: float) -> int | None:
-        """Return another neighbour that is up, drawn evenly; None without one."""
+        """Return another available neighbour, sampled uniformly, or None."""
         near = [
             j
             for j in sorted(self._topology.graph.neighbors(self._holder))
@@ -323,7 +317,7 @@ class Walker:
             self._clock += 1
             if coming is not None and coming < self._clock:
                 return coming
-        if coming is not None:  # on its way, and too late: it will be dropped
+        if coming is not None:  # in flight but too late: it will be dropped
             self._abandon(target)
         return None
 

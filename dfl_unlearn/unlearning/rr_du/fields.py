@@ -1,4 +1,4 @@
-"""The fields of RR-DU, and what they may be, alone and together."""
+"""Hyperparameters of randomized-restart decentralized unlearning (RR-DU)."""
 
 from dataclasses import dataclass
 from typing import Literal, get_args
@@ -15,7 +15,7 @@ from dfl_unlearn.unlearning.rr_du.walk import NaturalVisit
 
 @dataclass(frozen=True, kw_only=True)
 class RrDuFields(UnlearningProtocol):
-    """The settings that all variants read; ``RrDu`` explains each of them."""
+    """Hyperparameters shared by all variants; documented in ``RrDu``."""
 
     epsilon: float = 1.0
     delta: float = 1e-5
@@ -50,11 +50,7 @@ class RrDuFields(UnlearningProtocol):
     noise_constant: float = CYFFERS_KAPPA
 
     def __post_init__(self) -> None:
-        """Check the fields.
-
-        Raises:
-            InvalidHyperparameterError: If fields do not go together.
-        """
+        """Validate the hyperparameters individually and in combination."""
         wrong = InvalidHyperparameterError
         private = InvalidPrivacyParameterError
         validate.number(epsilon=self.epsilon, above=0, error=private)
@@ -108,7 +104,7 @@ class RrDuFields(UnlearningProtocol):
         if self.alignment == "lightweight" and self.clip_norm is None:
             raise InvalidHyperparameterError(
                 "clip_norm: must be given with alignment='lightweight', whose steps "
-                "read forgotten rows, got None; e.g. clip_norm=1.0"
+                "read the forget set, got None; e.g. clip_norm=1.0"
             )
         if self.segment_subsampling is not None:
             validate.number(
@@ -119,15 +115,15 @@ class RrDuFields(UnlearningProtocol):
             )
             if self.alignment != "lightweight" or self.calibration != "derived":
                 raise InvalidHyperparameterError(
-                    "segment_subsampling: must be None unless visits read forgotten "
-                    "rows (alignment='lightweight', calibration='derived'), got "
+                    "segment_subsampling: must be None unless visits read the forget "
+                    "set (alignment='lightweight', calibration='derived'), got "
                     f"{self.segment_subsampling:g} with {self.alignment}, "
                     f"{self.calibration}"
                 )
         if self.delta0 == "assumed" and self.residual_cap is None:
             raise InvalidHyperparameterError(
                 "residual_cap: must be given with delta0='assumed', got None; it is "
-                "the distance that is taken on trust"
+                "the assumed bound on the initial distance"
             )
         if self.calibration == "lamri_view" and self.clip_norm is None:
             raise InvalidHyperparameterError(
@@ -138,9 +134,9 @@ class RrDuFields(UnlearningProtocol):
             self.segment_subsampling is not None or self.calibration != "derived"
         ):
             raise InvalidHyperparameterError(
-                "noise_mode: must be 'simulated' with segment_subsampling, whose coin "
-                "the seed gives away, and with calibration='lamri_view', got 'secure'; "
-                "leave those out"
+                "noise_mode: must be 'simulated' with segment_subsampling, whose "
+                "sampling the seed reveals, and with calibration='lamri_view', got "
+                "'secure'; leave those out"
             )
         if self.noise_mode == "secure" and self.noise_enters == "step":
             raise InvalidHyperparameterError(

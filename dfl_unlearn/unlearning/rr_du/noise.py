@@ -1,8 +1,8 @@
-"""How much noise the token walk draws, at its start and at each visit.
+"""Noise calibration for the token walk, at its start and at each visit.
 
-Where both cost something, each gets half of the budget's mu^2. Secure noise is
-calibrated by its Rényi divergence, which is at most that of real Gaussians, for shifts
-that include the rounding to the grid.
+If both have nonzero sensitivity, each gets half of the budget's mu^2. Secure noise is
+calibrated by its Rényi divergence, which is at most that of continuous Gaussians, with
+sensitivities that include rounding to the grid.
 """
 
 import math
@@ -17,7 +17,7 @@ from dfl_unlearn.unlearning.rr_du.fields import RrDuFields
 from dfl_unlearn.unlearning.rr_du.variants import Variant
 from dfl_unlearn.unlearning.rr_du.walk import Route
 
-_SAFE = 1 + 1e-9  # on noise, for sums of squares that round down
+_SAFE = 1 + 1e-9  # margin on the noise, since sums of squares may round down
 
 
 def calibrate(
@@ -27,7 +27,7 @@ def calibrate(
     shift: float,
     sensitivity: float,
 ) -> tuple[GaussianRelease, GaussianRelease]:
-    """Return the releases of start and visits, calibrated to public numbers."""
+    """Return the initial and per-visit releases, calibrated to public values."""
     protocol, visits = variant.protocol, len(route.visits) - 1
     if protocol.noise_mode == "secure":
         return _secure_noise(protocol, run.model.size, shift, sensitivity, visits)
@@ -53,7 +53,7 @@ def calibrate(
 def _secure_noise(
     protocol: RrDuFields, size: int, shift: float, sensitivity: float, visits: int
 ) -> tuple[GaussianRelease, GaussianRelease]:
-    """Return the releases of start and visits on grids, calibrated by Rényi orders."""
+    """Return the initial and per-visit releases on grids, calibrated by RDP."""
     scale = gaussian_noise_std(protocol.epsilon, protocol.delta, 1.0, "rdp") * _SAFE
     retrain = protocol.certify == "retrain"
     halves = math.sqrt(2) if retrain and sensitivity > 0 and visits > 0 else 1.0
@@ -78,7 +78,7 @@ def _secure_noise(
 def _hidden_noise(
     protocol: RrDuFields, shift: float, start: float, sensitivity: float, visits: int
 ) -> float:
-    """Return the least noise of hidden visits within the budget, rounded up."""
+    """Return the least noise of subsampled visits within the budget, rounded up."""
     rate = protocol.segment_subsampling
     assert rate is not None
 
@@ -100,10 +100,10 @@ def _hidden_noise(
     least = spent(0.0, 0)
     if least >= protocol.epsilon:
         raise InvalidHyperparameterError(
-            "segment_subsampling: must be None where Rényi orders cannot show the "
-            f"asked epsilon, got {rate:g} with epsilon {protocol.epsilon:g}: the start "
+            "segment_subsampling: must be None if RDP cannot prove the requested "
+            f"epsilon, got {rate:g} with epsilon {protocol.epsilon:g}: the start "
             f"alone costs {least:.3g} at delta {protocol.delta:g}; raise epsilon or "
-            "delta, or let every visit read"
+            "delta, or do not subsample visits"
         )
     low, high = 0.0, sensitivity
     while not enough(high):

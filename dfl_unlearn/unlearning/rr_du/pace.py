@@ -1,7 +1,7 @@
-"""Length, batches and steps of a walk, fitted to the run where it has to learn again.
+"""Length, batch size and step rule of a walk, fitted to the run if it must relearn.
 
-All of it follows from public values: the settings of training, its initial parameters,
-and how many rows each peer was trained on.
+All of them depend only on public values: the training configuration, the initial
+parameters and the number of samples each peer was trained on.
 """
 
 from dataclasses import dataclass, replace
@@ -21,24 +21,24 @@ from dfl_unlearn.unlearning.rr_du.step_rules import (
 from dfl_unlearn.unlearning.rr_du.variants import NearInitial, choose_variant
 
 _LEAST_HOPS, _HOPS_PER_PEER, _MOST_HOPS = 500, 60, 1_000_000
-_LEAST_COST, _MOST_COST = 1 / 10, 1 / 3  # shares of the gradients of retraining
-_ENOUGH_HOPS = 2500  # up to here more steps serve better than larger batches
+_LEAST_COST, _MOST_COST = 1 / 10, 1 / 3  # fractions of retraining's gradients
+_ENOUGH_HOPS = 2500  # up to here, more steps are better than larger batches
 _LEAST_ROWS = 4
-_PASSES = 3  # over the retained rows, as far as the cost allows
-_WARMUP = 0.05  # share of the hops
-_OF_A_WEIGHT = 0.15  # Adam's rate over the median size of an initial parameter
-_OF_TRAINING = 5.0  # and at most over training's, which is small for pretrained weights
+_PASSES = 3  # over the retain set, as far as the cost allows
+_WARMUP = 0.05  # fraction of the hops
+_OF_A_WEIGHT = 0.15  # Adam's rate relative to the median initial parameter size
+_OF_TRAINING = 5.0  # maximum ratio to training's rate, which is small if pretrained
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Pace:
-    """How a token walks.
+    """Length, batch size and step schedule of a token walk.
 
     Attributes:
         hops: Length of the walk.
-        rows: Most rows that a holder reads for a step; None is all of them.
-        origin: The initial parameters, ``(P,)`` float64, where the steps are fitted to
-            the model; None where they are those of the fields.
+        rows: Maximum number of samples per step; None uses all.
+        origin: The initial parameters, ``(P,)`` float64, if the steps are fitted to the
+            model; None if they follow the hyperparameters.
     """
 
     hops: int
@@ -49,7 +49,7 @@ class Pace:
     def of(
         cls, protocol: RrDuFields, run: TrainedRun, request: ForgetRequest
     ) -> "Pace":
-        """Return what the fields say, fitted where they are at their defaults."""
+        """Use the hyperparameters, fitting those at their defaults to the run."""
         config, variant = run.config, choose_variant(protocol, run)
         batch, peers = config.local.batch_size, len(run.topology.members)
         hops = protocol.hops or max(_LEAST_HOPS, _HOPS_PER_PEER * peers)
@@ -63,7 +63,8 @@ class Pace:
         if own_steps or not isinstance(variant, NearInitial):
             return cls(hops=hops, rows=rows)
         if protocol.hops is None and protocol.local_batches == RrDuFields.local_batches:
-            # How many rows of a peer go is not public; that all of them do is.
+            # The size of a peer's forget set is not public; removal of an entire peer
+            # is.
             kept = replace(run.data, dropped=None, vacated=None)
             if request.kind == "peer":
                 whole = ForgetRequest.whole_peer(request.requester)
@@ -80,7 +81,7 @@ class Pace:
         return cls(hops=hops, rows=rows, origin=variant.initial)
 
     def rule(self, protocol: RrDuFields, run: TrainedRun) -> StepRule:
-        """Return a rule that has taken no step yet."""
+        """Return a fresh step rule."""
         if self.origin is None:
             if protocol.optimizer == "adam":
                 return Adam(protocol.learning_rate, run.model.size)
@@ -95,8 +96,9 @@ class Pace:
         return Adam(rate, run.model.size)
 
     def factor(self, done: float) -> float:
-        """Return the factor on a step after a share of the walk.
+        """Return the step multiplier after the fraction ``done`` of the walk.
 
-        Fitted steps fall to 0, or the model would lean towards its last holders' rows.
+        Fitted steps decay to 0; otherwise the model would be biased towards the last
+        holders' data.
         """
         return 1.0 if self.origin is None else min(done / _WARMUP, 1 - done)

@@ -1,9 +1,9 @@
-r"""RR-DU: a token with restarts unlearns on a random walk.
+r"""Randomized-restart decentralized unlearning (RR-DU): a token on a random walk.
 
 After Lamri and Maniatakos, *Fully Decentralized Certified Unlearning* (arXiv
-2512.08443, 2025). Neither its proofs nor its listing were available: the algorithm is
-that of public summaries, the certificate is ours (``docs/derivations.md`` D14), since
-one step of the published claim, as summarized, does not hold in general (D15 there).
+2512.08443, 2025). Neither its proofs nor its listing were available. The algorithm
+follows public summaries; the certificate is ours (``docs/derivations.md`` D14), because
+one step of the published guarantee, as summarized, does not hold in general (D15).
 
 ==============================  ==================================================
 symbol                          name here
@@ -18,16 +18,17 @@ symbol                          name here
 ==============================  ==================================================
 
 The token starts at u with a noised copy of the common model. At each hop it restarts at
-u with probability :math:`\pi_r`, else it moves to a neighbour. Elsewhere its holder
-takes a step of descent on its own data; at u the step follows ``alignment``. At the end
-every peer takes the token's model. ``steps`` has that course, and ``variants`` what the
-claim, and with it the noise, can rest on.
+u with probability :math:`\pi_r`, and otherwise moves to a neighbour. Other holders take
+a gradient step on their local data; at u the step follows ``alignment``. Finally every
+peer adopts the token's model. ``steps`` implements this sequence, and ``variants`` the
+ways to bound the initial distance, which determines the noise.
 
-Deviations. The start is the common model of the last training round instead of u's own:
-how far that is from the minimizer without the data can be told without a message. The
-mini-batches of a visit are disjoint. With several owners the token restarts at the
-requester only; the others are ordinary holders, whose retained data the exact and
-corrected steps follow. There is no ball :math:`\Theta` around all iterates.
+Deviations from the paper: the walk starts from the common model of the last training
+round instead of u's local model, because its distance to the retain-set minimizer can
+be bounded without communication. The mini-batches of a visit are disjoint. With several
+owners the token restarts only at the requester; the others are ordinary holders, whose
+retained data the exact and corrected steps use. Iterates are not projected onto a ball
+:math:`\Theta`.
 """
 
 from dataclasses import dataclass
@@ -50,77 +51,93 @@ from dfl_unlearn.unlearning.rr_du.walk import Route
 @protocols.register("rr-du")
 @dataclass(frozen=True, kw_only=True)
 class RrDu(RrDuFields):
-    """Random walk of a token that starts at the requester as a noised model.
+    """Randomized-restart decentralized unlearning (RR-DU).
 
-    Certified for any model, since the start is put into a public ball; for strongly
-    convex models (linear or linearized, l2 > 0) in a network that recorded its
-    training residual a ``residual_cap`` may do with less noise. At epsilon 1 the start
-    is mostly noise, and the walk learns again from the retained data.
+    A token carries a noised model on a random walk that restarts at the requester, and
+    every holder takes a gradient step. The result is certified for any model, since the
+    initial model is projected onto a public ball. For strongly convex models (linear or
+    linearized, l2 > 0) with a recorded training residual, a ``residual_cap`` may need
+    less noise. At epsilon 1 the initial model is mostly noise, and the walk relearns
+    from the retain set.
 
     Attributes:
         epsilon: Privacy loss of everything after the request.
-        delta: Failure probability of the claim.
-        scope: ``view_joint``: an observer of all messages to all peers but the owners,
-            together. For an observer of the last model alone see
+        delta: Failure probability of the guarantee.
+        scope: ``view_joint``: an observer of all messages to all non-owner peers. For
+            an observer of only the final model, see
             ``accounting.bounds.network.final_model_rdp``.
-        certify: ``retrain`` compares with a network that never had the data;
-            ``transcript`` says only what the walk itself gives away and is no claim of
-            unlearning.
-        restart_probability: Chance of a restart at each hop; None is 1/N.
+        certify: ``retrain`` compares with a network that never had the data.
+            ``transcript`` bounds only what the walk itself reveals and is not an
+            unlearning guarantee.
+        restart_probability: Probability of a restart at each hop; None is 1/N.
         hops: Hops of the token; None is max(500, 60 N), and more after long training.
-        local_batches: Mini-batches that a visit averages.
-        walk: ``uniform`` or ``mh`` (uniform in the long run); ``auto`` is ``uniform``
-            on complete graphs, else ``mh``.
-        lazy: Chance of staying before the walk is asked.
-        natural_visit: What other moves do about the requester: ``exclude`` it,
-            ``relay`` without a step, or ``noisy``, a visit like any other. Where it is
-            somebody's only neighbour it relays, unless ``relearning`` is ``plain``.
-        visit_correction: ``importance`` weights steps against uneven visits; ``auto``
-            does so unless the graph is complete.
-        max_visit_weight: Largest such weight.
-        alignment: Step at the requester: ``exact`` descends on its retained data,
-            ``corrected`` the same by subtraction (retraining with ``fixed``
-            normalization), ``lightweight`` ascends on the forgotten data, noised.
+        local_batches: Number of mini-batches averaged per visit.
+        walk: ``uniform`` or ``mh`` (Metropolis-Hastings, uniform in the long run);
+            ``auto`` is ``uniform`` on complete graphs and ``mh`` otherwise.
+        lazy: Probability of staying at the current peer instead of moving.
+        natural_visit: Treatment of the requester in moves other than restarts:
+            ``exclude`` it, ``relay`` without a step, or ``noisy``, a regular visit. If
+            it is some peer's only neighbour it relays, unless ``relearning`` is
+            ``plain``.
+        visit_correction: ``importance`` weights steps to offset uneven visit
+            frequencies; ``auto`` does so unless the graph is complete.
+        max_visit_weight: Maximum importance weight.
+        alignment: Step at the requester: ``exact`` descends on its retain set,
+            ``corrected`` does the same by subtraction (retraining with ``fixed``
+            normalization), and ``lightweight`` ascends on the forget set, with noise.
         optimizer: ``sgd``, or ``adam`` whose state travels with the token.
-        learning_rate: Step size; at its default see ``relearning``.
+        learning_rate: Step size; for the default, see ``relearning``.
         clip_norm: Bound on every forgotten sample's gradient (``lightweight``) and on
-            other steps' gradients; None only where no forgotten row is read.
-        radius: Trust region around the start, after steps at the requester; None none.
-        public_radius: Radius of the public ball that the start is put into, around the
-            origin but for ``relearning``; None none.
-        residual_cap: Public cap on the distance of the common model to the exact
-            minimizer without the data, which must be shown: for strongly convex models
-            that were trained near it. None puts the model into the ball of
-            ``public_radius`` before its noise too, whose diameter is a cap for any
-            model; without that radius it is the worst case of public constants.
-        delta0: ``proven`` checks the cap; ``assumed`` takes it on trust, which is
-            conditional for convex models and heuristic for neural networks.
-        release_noise_std: Noise of the start; None calibrates it.
-        visit_noise_std: Noise of each visit; None calibrates it, 0 where a visit reads
-            no forgotten row.
-        segment_subsampling: Hidden probability with which a ``lightweight`` visit reads
-            forgotten rows at all; it adds its noise either way. None is always.
-        calibration: ``derived``, or ``lamri_view``: the published noise, with no noise
-            at the start; heuristic.
-        max_visits: The walk ends before a visit more than this; None has no limit.
+            other steps' gradients; may be None only if the forget set is not read.
+        radius: Radius of a trust region around the start, applied after steps at the
+            requester; None disables it.
+        public_radius: Radius of the public ball onto which the initial model is
+            projected, centred at the origin unless ``relearning`` moves it; None
+            disables it.
+        residual_cap: Public bound, which must be verified, on the distance of the
+            common model to the exact retain-set minimizer; for strongly convex models
+            trained close to it. With None, the model is also projected onto the ball of
+            ``public_radius`` before the noise, and the diameter is a bound for any
+            model. Without that radius, the worst case of public constants is used.
+        delta0: ``proven`` verifies ``residual_cap``. ``assumed`` does not, which makes
+            the certificate conditional for convex models and heuristic for neural
+            networks.
+        release_noise_std: Noise on the initial model; None calibrates it.
+        visit_noise_std: Noise of each visit; None calibrates it, to 0 if visits do not
+            read the forget set.
+        segment_subsampling: Probability with which a ``lightweight`` visit secretly
+            reads the forget set; it adds its noise either way. None always reads it.
+        calibration: ``derived``, or ``lamri_view`` for the published noise, which adds
+            none to the initial model and is heuristic.
+        max_visits: Maximum number of visits, after which the walk ends before the next
+            one; None is unlimited.
         dissemination: How the result is sent: ``tree``, ``flood``, ``push`` or
             ``gossip_average``; see ``engine.messages.transport``.
-        noise_mode: ``simulated``: drawn from the seed, repeatable, not for deployment;
-            ``secure``: from the operating system, exactly on a grid, never the same
-            twice, and calibrated by Rényi's measure: a tenth more noise, and more in
-            large models (see ``NewtonFisher``).
-        disclose_m: Whether the certificate names the number of forgotten rows.
-        relearning: For a start in the ball. ``fitted``: the ball lies around the
-            initial parameters of training, and the token starts the nearer to them the
-            more noise there is. While ``learning_rate`` and ``optimizer`` are at their
-            defaults, steps and batches are fitted to the run too. ``plain``: the token
-            starts at the noised model, and every field holds as it stands.
+        noise_mode: ``simulated``: drawn from the seed, reproducible, not for
+            deployment. ``secure``: drawn from the operating system, exactly on a grid,
+            not reproducible, and calibrated by Rényi DP, which adds about 10% more
+            noise, and more for large models (see ``NewtonFisher``).
+        disclose_m: Whether the certificate states the size of the forget set.
+        relearning: Applies if the initial model is projected onto the ball. ``fitted``:
+            the ball is centred at training's initial parameters, and more noise shrinks
+            the token's start towards them. If ``learning_rate`` and ``optimizer`` are
+            at their defaults, steps and batches are also fitted to the run. ``plain``:
+            the token starts at the noised model, and all hyperparameters are used as
+            given.
         noise_enters: Where a visit's noise is added. ``gradient``: before the optimizer
             sees it. ``step``: to the model after the optimizer step, times
             ``learning_rate``. That is always heuristic, and the ledger records visits
             that read the forget set as releases without noise, at infinite epsilon.
         noise_constant: The factor kappa of the ``lamri_view`` noise, which the source
             leaves open; see ``accounting.bounds.network.lamri_noise_std``.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, PeerData, RrDu, simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> outcome = unlearn(run, ForgetRequest.whole_peer(1), RrDu(hops=20))
+        >>> outcome.certificate.status, outcome.cost.hops
+        ('certified', 20)
     """
 
     needs: ClassVar[frozenset[RecordPart]] = frozenset({"training_residual"})
@@ -138,7 +155,7 @@ class RrDu(RrDuFields):
 
     @classmethod
     def preset(cls, name: str) -> "RrDu":
-        """Return a named choice of fields.
+        """Return a named set of hyperparameters.
 
         Args:
             name: ``rigorous`` (the defaults), or ``lamri2026``: the source's 100 hops,
@@ -165,54 +182,32 @@ class RrDu(RrDuFields):
         )
 
     def held(self, run: TrainedRun, request: ForgetRequest) -> frozenset[RecordPart]:
-        """Return what of ``needs`` a walk does without: all, from inside a ball.
-
-        Args:
-            run: The trained network.
-            request: The resolved request.
-        """
+        """Return the parts of ``needs`` not required: all, if the ball is used."""
         return frozenset() if choose_variant(self, run).needs_record else self.needs
 
     def check_network(self, topology: Topology, request: ForgetRequest) -> None:
-        """Refuse a network that no token can walk.
+        """Reject a topology that the token cannot walk.
 
         Args:
-            topology: The network.
-            request: Who asks, if that is known yet.
+            topology: The communication graph.
+            request: The request; its peers may not be known yet.
 
         Raises:
-            TopologyError: If it is directed or has one peer, or if a plain walk is to
-                avoid a requester that is somebody's only neighbour.
+            TopologyError: If it is directed or has one peer, or if a plain walk must
+                avoid a requester that is some peer's only neighbour.
         """
         steps.check_network(self, topology, request)
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
-        """Refuse what cannot be walked, proven or paid, before anything is sent.
-
-        Args:
-            run: The trained network.
-            request: The resolved request.
-
-        Raises:
-            UnsupportedRequestError: If ``lightweight`` is asked for several owners, or
-                a gossip average in a network with faults.
-        """
+        """Reject a walk that is unsupported, unprovable or over budget."""
         steps.check_run(self, run, request)
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
-        """Return the public shift that the noise of the start is calibrated to."""
+        """Return the public sensitivity of the initial release."""
         return steps.plan_claim(self, run, request).start.sensitivity
 
     def route(self, run: TrainedRun, request: ForgetRequest) -> Route:
-        """Return where the token will go; it depends on no data.
-
-        Args:
-            run: Gives the network and the draws.
-            request: The resolved request, for its requester and its id.
-
-        Returns:
-            The route, ended early by ``max_visits``.
-        """
+        """Return the token's route, which does not depend on the data."""
         return steps.plan_route(self, run, request)
 
     def unlearn(
@@ -223,13 +218,13 @@ class RrDu(RrDuFields):
         *,
         watch: Watch | None = None,
     ) -> Outcome:
-        """Walk the token and let every peer take its model.
+        """Walk the token and let every peer adopt its model.
 
         Args:
-            run: The trained network.
+            run: The trained run.
             request: The resolved request.
-            rng: The run's draws.
-            watch: Sees what the token carries after every hop, for audits.
+            rng: The run's random streams.
+            watch: Callback that receives the token's model after every hop, for audits.
 
         Returns:
             The outcome; its certificate lists every constant and its origin.

@@ -1,7 +1,7 @@
-"""How far a token moves along a holder's gradient.
+"""Step-size rules of the token walk.
 
-A rule's state travels with the token. It is made of the directions alone, so a rule
-costs no privacy.
+A rule's state travels with the token. It depends only on the step directions, so it
+spends no privacy budget.
 """
 
 import math
@@ -12,32 +12,32 @@ import torch
 from torch import Tensor
 from torch.linalg import vector_norm
 
-_FIRST_STEP = 0.01  # of 1 + the norm of the start; steps grow geometrically from there
+_FIRST_STEP = 0.01  # times 1 + the initial norm; steps then grow geometrically
 
 
 class StepRule(Protocol):
-    """Turns directions into steps.
+    """Interface of a rule that turns directions into steps.
 
     Attributes:
-        vectors: Vectors of the model's size that the token carries, the model included.
+        vectors: Number of model-sized vectors in the token, including the model.
     """
 
     vectors: ClassVar[int]
 
     def step(self, theta: Tensor, direction: Tensor) -> Tensor:
-        """Return what is subtracted from the model; all have shape ``(P,)``."""
+        """Return the step to subtract from the model; all shapes are ``(P,)``."""
         ...
 
 
 @dataclass
 class Constant:
-    """The direction times a rate."""
+    """A constant learning rate."""
 
     rate: float
     vectors: ClassVar[int] = 1
 
     def step(self, theta: Tensor, direction: Tensor) -> Tensor:
-        """Return what is subtracted from the model."""
+        """Return the step to subtract from the model."""
         return self.rate * direction
 
 
@@ -52,7 +52,7 @@ class Adam:
         self._moments = torch.zeros(2, size, dtype=torch.float64)
 
     def step(self, theta: Tensor, direction: Tensor) -> Tensor:
-        """Return what is subtracted from the model."""
+        """Return the step to subtract from the model."""
         self._steps += 1
         first, second = self._moments
         first.mul_(0.9).add_(direction, alpha=0.1)
@@ -64,10 +64,10 @@ class Adam:
 
 
 class DistanceOverGradients:
-    r"""A rate for convex objectives that needs no scale of the inputs.
+    r"""Parameter-free learning rate (DoWG) for convex objectives.
 
-    It is :math:`r_t^2 / (\sum_{k \le t} r_k^2 \|g_k\|^2)^{1/2}`, where :math:`r_t` is
-    the farthest that the token has been from a point that all peers know.
+    The rate is :math:`r_t^2 / (\sum_{k \le t} r_k^2 \|g_k\|^2)^{1/2}`, where
+    :math:`r_t` is the token's largest distance so far from a public point.
 
     References:
         Khaled, Mishchenko and Jin (2023), DoWG unleashed: an efficient universal
@@ -82,7 +82,7 @@ class DistanceOverGradients:
         self._reach = _FIRST_STEP * (1 + float(origin.norm()))
 
     def step(self, theta: Tensor, direction: Tensor) -> Tensor:
-        """Return what is subtracted from the model."""
+        """Return the step to subtract from the model."""
         self._reach = max(self._reach, float(vector_norm(theta - self._origin)))
         length = float(vector_norm(direction))
         self._root = math.hypot(self._root, self._reach * length)

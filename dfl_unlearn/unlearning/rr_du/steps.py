@@ -1,4 +1,4 @@
-"""What every variant of RR-DU goes through: check, plan the route, walk, send."""
+"""Steps shared by all RR-DU variants: check, plan the route, walk, broadcast."""
 
 import numpy as np
 import torch
@@ -34,13 +34,13 @@ from dfl_unlearn.unlearning.rr_du.walk import NaturalVisit, Route, draw_route
 def check_network(
     protocol: RrDuFields, topology: Topology, request: ForgetRequest
 ) -> None:
-    """Refuse a network that no token can walk."""
+    """Reject a topology that the token cannot walk."""
     refuse_single(topology, "rr-du")
     if topology.directed:
         raise TopologyError(
-            "rr-du: needs an undirected network, over whose edges a token can go "
-            f"back, got a directed one ({validate.show(topology.name)}); give "
-            "every arc its way back, or leave rr-du out"
+            "rr-du: needs an undirected topology, so that the token can return over "
+            f"every edge, got a directed one ({validate.show(topology.name)}); add "
+            "the reverse of every edge, or leave rr-du out"
         )
     if request.peers:
         _natural_visit(protocol, topology, request.requester)
@@ -49,7 +49,7 @@ def check_network(
 def _natural_visit(
     protocol: RrDuFields, topology: Topology, source: int
 ) -> NaturalVisit:
-    """Return what moves do about the requester, which a dead end must pass through."""
+    """Return the effective ``natural_visit``; a dead end forces relaying."""
     if protocol.natural_visit == "exclude":
         try:
             refuse_dead_ends(topology, source)
@@ -61,7 +61,7 @@ def _natural_visit(
 
 
 def check_run(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) -> None:
-    """Refuse what cannot be walked, proven or paid, before anything is sent."""
+    """Reject a walk that is unsupported, unprovable or over budget."""
     check_network(protocol, run.topology, request)
     if run.config.faults.unreliable and protocol.dissemination == "gossip_average":
         raise UnsupportedRequestError(
@@ -80,7 +80,7 @@ def check_run(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) -> 
 
 
 def plan_route(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) -> Route:
-    """Return where the token will go; it depends on no data."""
+    """Return the token's route, which does not depend on the data."""
     n = len(run.topology.members)
     complete = len(run.topology.edges) == n * (n - 1) // 2
     auto: Walk = "uniform" if complete else "mh"
@@ -105,7 +105,7 @@ def plan_route(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) ->
 
 
 def plan_claim(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) -> Claim:
-    """Return what the walk will be charged and say."""
+    """Return the releases and the guarantee of the planned walk."""
     route = plan_route(protocol, run, request)
     return Claim.of(protocol, as_trained(run), request, route)
 
@@ -117,7 +117,7 @@ def unlearn(
     rng: RngTree,
     watch: Watch | None,
 ) -> Outcome:
-    """Walk the token and let every peer take its model."""
+    """Walk the token and let every peer adopt its model."""
     route, whole, transport = plan_route(protocol, run, request), run, run.transport()
     start_when_there(run, request, transport)
     run = as_trained(run)

@@ -1,4 +1,4 @@
-"""The token itself: a model on its way, and what its holders do to it."""
+"""The token of RR-DU: the travelling model and the steps that its holders take."""
 
 from collections.abc import Callable
 from copy import deepcopy
@@ -36,7 +36,7 @@ Watch = Callable[[int, Tensor], None]
 
 
 class Token:
-    """The model on its way, in float64, and what its holders do to it."""
+    """The travelling float64 model and the steps that its holders take."""
 
     def __init__(
         self,
@@ -71,8 +71,7 @@ class Token:
     def walk(self, watch: Watch | None = None) -> Tensor:
         """Return the model at the end of the route.
 
-        - watch: Called with the hop and the model that the token carries after it; hop
-          0 is the start.
+        ``watch`` is called with each hop and the model after it; hop 0 is the start.
         """
         protocol, route = self._protocol, self._route
         theta = self._run.state.mean()
@@ -109,27 +108,27 @@ class Token:
         return theta if route.faulty is None else copies[route.last][0]
 
     def noised_start(self) -> Tensor:
-        """Charge the ledger and return the common model, clipped and with its noise."""
+        """Return the clipped and noised common model, and record the release."""
         theta = self._claim.variant.clipped(self._run.state.mean())
         return self._released(theta, self._claim.start, visit=0)
 
     def _copy(self, theta: Tensor) -> tuple[Tensor, StepRule]:
-        """Return what a holder keeps of the token before it sends it on."""
+        """Return the copy that a holder saves before forwarding the token."""
         return theta.clone(), deepcopy(self.rule)
 
     def _back_to(self, copy: tuple[Tensor, StepRule]) -> Tensor:
-        """Go on from a holder's copy; returns its model."""
+        """Resume from a holder's copy and return its model."""
         theta, self.rule = copy[0], deepcopy(copy[1])
         return theta.clone()
 
     def notes(self) -> tuple[str, ...]:
-        """Return what a reader should know of this walk."""
+        """Return diagnostic notes on this walk."""
         last = self._edge[len(self._edge) // 2 :]
         if last and np.mean(last) > 0.5:
             return (
-                "more than half of the last visits ended on the edge of the trust "
-                "region: only the region holds the token; lower learning_rate or use "
-                "alignment='exact'",
+                "more than half of the last visits ended on the boundary of the "
+                "trust region, so only the projection keeps the token in place; "
+                "lower learning_rate or use alignment='exact'",
             )
         return ()
 
@@ -153,7 +152,8 @@ class Token:
         theta = self._moved(theta, direction, hop)
         if claim.visit_noise == 0:
             return theta
-        # The direction is charged in full above; noise after it is post-processing.
+        # The ledger accounts for the direction in full above; later noise is
+        # post-processing.
         after = replace(claim.visit, sensitivity=0.0)
         noise = self._released(torch.zeros_like(theta), after, visit=visit)
         return theta - self._protocol.learning_rate * noise
@@ -183,7 +183,7 @@ class Token:
         return direction * float(self._route.weights[source])
 
     def _takes_part(self, hop: int) -> bool:
-        """Toss the hidden coin of a visit."""
+        """Sample whether a subsampled visit reads the forget set."""
         rate = self._protocol.segment_subsampling
         if rate is None:
             return True
@@ -197,7 +197,7 @@ class Token:
         return bool(coin.random() < rate)
 
     def _forgotten(self, theta: Tensor) -> Tensor:
-        """Return the mean of the forgotten rows' clipped gradients."""
+        """Return the mean clipped gradient of the forget set."""
         rows = torch.from_numpy(np.flatnonzero(self._request.mask(self._run.data)))
         store, clip_norm = self._run.data.store, self._protocol.clip_norm
         assert clip_norm is not None
@@ -227,7 +227,7 @@ class Token:
     def _released(
         self, value: Tensor, release: GaussianRelease, *, visit: int
     ) -> Tensor:
-        """Charge the ledger and add noise."""
+        """Record the release in the ledger and add noise."""
         claim, run, request = self._claim, self._run, self._request
         return release(
             value,
@@ -247,7 +247,7 @@ class Token:
 
 
 class LocalGradients:
-    """Gradients of single peers' retained data."""
+    """Gradients on individual peers' retain sets."""
 
     def __init__(
         self,
@@ -259,10 +259,10 @@ class LocalGradients:
         rng: RngTree,
         request_id: str,
     ) -> None:
-        """Prepare the draws of mini-batches.
+        """Prepare mini-batch sampling.
 
-        - rows: Most rows of a visit; None takes all rows.
-        - dtype: What gradients are computed in; convolutions are slow in float64.
+        ``rows`` limits the samples per visit; None uses all. Gradients are computed in
+        ``dtype``, since convolutions are slow in float64.
         """
         self._model = model
         self._data = data
@@ -278,11 +278,7 @@ class LocalGradients:
         self._kept: dict[int, NDArray[np.int64]] = {}
 
     def data_term(self, theta: Tensor, peer: int, hop: int) -> Tensor:
-        """Return the mean gradient over a visit's rows, without l2.
-
-        - theta: Where, shape ``(P,)`` float64.
-        - returns: Shape ``(P,)``; 0 at a peer that keeps nothing.
-        """
+        """Return a visit's mean gradient without l2; 0 for an empty retain set."""
         if peer not in self._kept:
             own = self._data.rows(peer)
             self._kept[peer] = own.start + np.flatnonzero(self._data.keep[own])
@@ -300,7 +296,7 @@ class LocalGradients:
         return self._all.gradient_on(theta, rows).sub_(self._model.l2 * theta)
 
     def _summed(self, theta: Tensor, rows: Tensor) -> Tensor:
-        """Return the sum of some rows' gradients in the dtype of ``theta``."""
+        """Return the gradient sum of some samples in the dtype of ``theta``."""
         store, total = self._data.store, torch.zeros_like(theta)
         leaf = theta.detach().requires_grad_()
         for some in rows.split(self._model.rows_at_a_time):
@@ -314,12 +310,7 @@ class LocalGradients:
 def clipped_sum(
     model: FlatModel, inputs: Tensor, labels: Tensor, theta: Tensor, clip_norm: float
 ) -> Tensor:
-    """Return the sum of per-sample gradients (data term), each clipped, ``(P,)``.
-
-    - inputs: Shape ``(m, ...)``.
-    - labels: Shape ``(m,)``.
-    - theta: Where, shape ``(P,)`` float64.
-    """
+    """Return the sum of clipped per-sample data gradients, ``(P,)`` float64."""
 
     def sample_loss(row: Tensor, x: Tensor, y: Tensor) -> Tensor:
         return model.sample_losses(row, (x[None], y[None]))[0]

@@ -1,7 +1,7 @@
-"""What the claim of a walk rests on: each variant's cap, noise and sentences.
+"""Variants of RR-DU: the initial-distance bound, noise and certificate text of each.
 
-The cap Delta_0 is a public bound on how far the token's start is from a model that
-never had the data.
+Delta_0 is a public bound on the distance between the token's starting model and a model
+that never had the forget set.
 """
 
 import math
@@ -25,41 +25,41 @@ from dfl_unlearn.unlearning.certificates.shift import Removal
 from dfl_unlearn.unlearning.rr_du.fields import RrDuFields
 from dfl_unlearn.unlearning.rr_du.walk import Route
 
-_BALL_ROUNDING = 1e-9  # more than sums of squares and quotients err
+_BALL_ROUNDING = 1e-9  # exceeds the rounding error of norms and quotients
 _MOSTLY_NOISE = 0.1
 _LEARNS_AGAIN = (
-    "The noise of rr-du drowns the trained model, so its walk learns again from the "
-    "retained rows and the result hardly depends on ε."
+    "The noise of rr-du dominates the trained model, so its random walk relearns "
+    "from the retain set and the result hardly depends on ε."
 )
 
 
 class Variant(ABC):
-    """One way to bound the start; by default start and visits share the budget.
+    """A bound on the initial distance; by default start and visits split the budget.
 
     Attributes:
-        protocol: The settings.
+        protocol: The hyperparameters.
         needs_record: Whether training must have recorded its residual.
-        nominal: Whether epsilon is only what was asked for, and not computed.
-        compares_with: The world without the data, for the certificate.
-        ball: Radius of the ball that the model is put into before its noise, or None.
+        nominal: Whether epsilon is only the requested value rather than computed.
+        compares_with: Description of the reference, for the certificate.
+        ball: Radius of the ball onto which the model is projected before noise, if any.
     """
 
     needs_record = False
     nominal = False
     compares_with = (
-        "the exact minimizer of the retained objective, released with the same noise "
-        "and walked in the same way, not with a finite retraining run"
+        "the exact minimizer on the retain set, released with the same noise and "
+        "followed by the same walk, not a finite retraining run"
     )
 
     def __init__(self, protocol: RrDuFields, ball: float | None = None) -> None:
-        """Take the settings."""
+        """Store the hyperparameters."""
         self.protocol, self.ball = protocol, ball
 
     @abstractmethod
     def cap(
         self, run: TrainedRun, request: ForgetRequest
     ) -> tuple[float, list[Assumption]]:
-        """Return Delta_0 and the constants behind it; refuse if it does not hold."""
+        """Return Delta_0 and its assumptions; raise if it does not hold."""
 
     def noise_stds(
         self,
@@ -69,38 +69,38 @@ class Variant(ABC):
         sensitivity: float,
         scale: float,
     ) -> tuple[float, float]:
-        """Return the noise of the start and of a visit; ``scale`` hides a shift of 1.
+        """Return the initial and per-visit noise; ``scale`` is for sensitivity 1.
 
-        Where both cost something, each gets half of the budget's mu^2.
+        If both have nonzero sensitivity, each gets half of the budget's mu^2.
         """
         visits = len(route.visits) - 1
         halves = math.sqrt(2) if sensitivity > 0 and visits > 0 else 1.0
         return shift * scale * halves, sensitivity * scale * halves * math.sqrt(visits)
 
     def noise_assumptions(self, visit_noise: float) -> list[Assumption]:
-        """Return what the calibration adds to the claim."""
+        """Return the assumptions added by the calibration."""
         return []
 
     def clipped(self, theta: Tensor) -> Tensor:
-        """Return a model as it is before its noise."""
+        """Return the model after any projection, before noise."""
         theta = theta.clone()
         if self.ball is not None:
             project_ball_(theta, self.ball)
         return theta
 
     def start(self, released: Tensor, noise_std: float) -> Tensor:
-        """Return where the token starts; ``released`` may be written to."""
+        """Return the token's starting model; may modify ``released``."""
         if self.protocol.public_radius is not None:
             project_ball_(released, self.protocol.public_radius)
         return released
 
     def start_info(self, noise_std: float, size: int) -> dict[str, float | str]:
-        """Return what readers are told of the start, from public values."""
+        """Return diagnostics of the start, from public values."""
         return {}
 
 
 def choose_variant(protocol: RrDuFields, run: TrainedRun) -> Variant:
-    """Return the variant that the fields ask for; runs of 0.1.0 know no ball."""
+    """Return the variant for the hyperparameters; runs of 0.1.0 use no ball."""
     if protocol.calibration == "lamri_view":
         return PublishedNoise(protocol)
     if protocol.certify == "transcript":
@@ -116,11 +116,11 @@ def choose_variant(protocol: RrDuFields, run: TrainedRun) -> Variant:
 
 
 class StartInBall(Variant):
-    """The start is put into a public ball, which serves any model."""
+    """Project the initial model onto a public ball; works for any model."""
 
     compares_with = (
-        "any model that never had the data, put into the same ball, released with the "
-        "same noise and walked in the same way"
+        "any model that never had the forget set, projected onto the same ball, "
+        "released with the same noise and followed by the same walk"
     )
 
     def cap(
@@ -134,46 +134,46 @@ class StartInBall(Variant):
                 name="residual cap (Delta_0)",
                 value=diameter,
                 source="set",
-                note="public; the start's noise comes from it and from nothing else",
+                note="public; the initial noise is calibrated to this bound only",
             ),
             Assumption(
                 name="ball of the start",
                 value=self.ball,
                 source="clipped",
-                note="the model is put into it before its noise is added, and so is "
-                "any that never had the data: they are at most the cap apart",
+                note="the model is projected onto it before noise is added, as is any "
+                "reference model, so the two are at most the residual cap apart",
             ),
         ]
 
     def signal_share(self, noise_std: float, size: int) -> float:
-        """Return the most of the release's mean square that is not noise."""
+        """Return the largest signal fraction of the release's mean square."""
         assert self.ball is not None
         return (self.ball / math.hypot(self.ball, math.sqrt(size) * noise_std)) ** 2
 
     def start_info(self, noise_std: float, size: int) -> dict[str, float | str]:
-        """Return that share, and a sentence where it is small."""
+        """Return the signal fraction, with a note if it is small."""
         share = self.signal_share(noise_std, size)
         note = {"note": _LEARNS_AGAIN} if share < _MOSTLY_NOISE else {}
         return {"signal_share": share, **note}
 
 
 class NearInitial(StartInBall):
-    """The ball lies around the parameters that training began with; the default.
+    """Centre the ball at training's initial parameters; the default.
 
-    What training added to them is clipped and released. The token takes the release
-    times ``signal_share``, the factor with the least squared error at the ball's edge.
-    So it starts from the initial parameters where the release is noise, and from the
-    clipped model where it is not. The factor is public: this is post-processing.
+    The change made by training is clipped and released. The token uses the release
+    times ``signal_share``, the factor that minimizes the squared error at the ball's
+    boundary. It thus starts from the initial parameters if the release is mostly noise,
+    and from the clipped model if not. The factor is public, so this is post-processing.
     """
 
     def __init__(self, protocol: RrDuFields, run: TrainedRun) -> None:
-        """Take the settings, and the run whose start is the centre."""
+        """Store the hyperparameters and the run that defines the centre."""
         super().__init__(protocol, ball=protocol.public_radius)
         self._run = run
 
     @cached_property
     def initial(self) -> Tensor:
-        """The centre, ``(P,)`` float64; ``TrainedRun.conditions`` says what it saw."""
+        """The centre, ``(P,)`` float64; ``TrainedRun.conditions`` gives its origin."""
         model, config = self._run.untrained_model, self._run.config
         return initial_params(model, 0, config, RngTree(config.seed)).double()
 
@@ -187,7 +187,7 @@ class NearInitial(StartInBall):
 
 
 class CheckedCap(Variant):
-    """The owners show that the common model is near the minimizer without the data."""
+    """The owners verify that the common model is near the retain-set minimizer."""
 
     needs_record = True
 
@@ -211,7 +211,7 @@ class CheckedCap(Variant):
                 name="residual cap (Delta_0)",
                 value=cap,
                 source="set",
-                note="public; the start's noise comes from it and from nothing else",
+                note="public; the initial noise is calibrated to this bound only",
             ),
         ]
         if not provable:
@@ -228,14 +228,14 @@ class CheckedCap(Variant):
 
 
 class AssumedCap(Variant):
-    """``delta0="assumed"``: the cap is taken on trust."""
+    """``delta0="assumed"``: ``residual_cap`` is assumed rather than verified."""
 
     needs_record = True
 
     def cap(
         self, run: TrainedRun, request: ForgetRequest
     ) -> tuple[float, list[Assumption]]:
-        """Return ``residual_cap``; without convexity nobody has a ground for it."""
+        """Return ``residual_cap``, which is unfounded for a non-convex model."""
         assert self.protocol.residual_cap is not None
         # Ledgers of version 0.1.0 are replayed with the status that they were given.
         guessed = run.keyed and not run.model.convex
@@ -244,28 +244,28 @@ class AssumedCap(Variant):
                 name="distance of the start (Delta_0)",
                 value=self.protocol.residual_cap,
                 source="estimated" if guessed else "assumed",
-                note="a guess: a model that is not convex has no one minimizer to be "
-                "near to; leave out delta0 and residual_cap for a certificate"
+                note="a guess: a non-convex model has no unique minimizer to be close "
+                "to; leave out delta0 and residual_cap for a certificate"
                 if guessed
-                else "taken on trust, not checked",
+                else "assumed, not verified",
             )
         ]
 
 
 class TranscriptOnly(Variant):
-    """``certify="transcript"``: both worlds start from the same trained model."""
+    """``certify="transcript"``: the reference starts from the same trained model."""
 
     def cap(
         self, run: TrainedRun, request: ForgetRequest
     ) -> tuple[float, list[Assumption]]:
-        """Return 0, and that nothing is claimed about retraining."""
+        """Return 0 and an assumption stating that retraining is not covered."""
         return 0.0, [
             Assumption(
                 name="likeness to a network that never had the data",
                 value="not claimed",
                 source="set",
                 state="violated",
-                note="both worlds start from the same trained model",
+                note="the reference starts from the same trained model",
             )
         ]
 
@@ -282,14 +282,14 @@ class TranscriptOnly(Variant):
 
 
 class PublishedNoise(Variant):
-    """``calibration="lamri_view"``: the source's noise, which proves nothing."""
+    """``calibration="lamri_view"``: the paper's noise, without a guarantee."""
 
     nominal = True
 
     def cap(
         self, run: TrainedRun, request: ForgetRequest
     ) -> tuple[float, list[Assumption]]:
-        """Return 0, and that the start is not covered."""
+        """Return 0 and an assumption stating that the start is not covered."""
         return 0.0, [
             Assumption(
                 name="distance of the start",
@@ -321,15 +321,16 @@ class PublishedNoise(Variant):
         )
 
     def noise_assumptions(self, visit_noise: float) -> list[Assumption]:
-        """Say why the published noise carries no claim."""
+        """Explain why the published noise gives no guarantee."""
         return [
             Assumption(
                 name="published noise of a visit",
                 value=visit_noise,
                 source="estimated",
-                note="its factor ln(N)/N comes from networks where every peer adds "
-                "noise; with noise at the requester alone the steps after a visit may "
-                "be undone by who knows them, and the visit then costs its full price",
+                note="its factor ln(N)/N comes from settings where every peer adds "
+                "noise; with noise only at the requester, an observer who knows "
+                "the steps after a visit may invert them, and the visit then has "
+                "its full privacy loss",
             )
         ]
 
@@ -337,7 +338,7 @@ class PublishedNoise(Variant):
 def _measured_start(
     run: TrainedRun, request: ForgetRequest, removal: Removal, cap: float
 ) -> Assumption:
-    """Return the bound on the start's distance, or refuse one above the cap."""
+    """Return the measured bound on the initial distance; raise above the cap."""
     model = run.model
     assert run.record is not None
     residual = run.record.training_residual.get(run.state.round, math.inf)
@@ -348,10 +349,10 @@ def _measured_start(
     if not measured <= cap:
         raise ResidualExceedsCapError(
             f"residual_cap: the start could not be shown to lie within {cap:.3g} of "
-            "the minimizer without the data; nothing was sent. Leave it out and set "
-            "public_radius, which needs no such bound, train for more rounds or with a "
-            "falling learning rate, or fix a larger cap for all requests in advance; "
-            f"{HINDSIGHT}",
+            "the minimizer on the retain set; nothing was sent. Leave it out and set "
+            "public_radius, which needs no such bound, train for more rounds or with "
+            "a decaying learning rate, or choose a larger cap for all requests in "
+            f"advance; {HINDSIGHT}",
             evidence=f"the bound on the distance is {measured:.3g} (recorded residual "
             f"{residual:.3g}, removed gradient {taken:.3g}, l2 {model.l2:g})",
         )
@@ -359,9 +360,9 @@ def _measured_start(
         name="distance of the start",
         value=measured,
         source="measured",
-        note="(kappa tau + |removed gradient|) / lambda at the common model: tau "
-        "was recorded before the request, the rest is at the owners"
-        + (", each of whom checks a public share" if len(request.peers) > 1 else "")
+        note="(kappa tau + |removed gradient|) / lambda at the common model: tau was "
+        "recorded before the request, the rest is computed at the owners"
+        + (", each of whom checks a public fraction" if len(request.peers) > 1 else "")
         + "; at most the cap",
     )
 
@@ -369,7 +370,7 @@ def _measured_start(
 def _gradient_bound(
     run: TrainedRun, request: ForgetRequest
 ) -> tuple[float, list[Assumption]]:
-    """Return L from public constants, and where it comes from."""
+    """Return L from public constants, with its assumptions."""
     bias = any(name.endswith("bias") for name in run.model.segments)
     gone = ~run.data.without(request).keep if run.keyed else None
     radius, public = run.data.input_radius(bias=bias, gone=gone)
@@ -380,7 +381,7 @@ def _gradient_bound(
             f"gradients and l2 > 0 (loss {run.model.loss_name}, l2 {run.model.l2:g}), "
             "got None; state how far the common model may be from the minimizer"
         )
-    if run.model.jacobian_bound is not None:  # L does not rest on the inputs
+    if run.model.jacobian_bound is not None:  # L does not depend on the inputs
         return float(found.value), [found]
     radius_source = Assumption(
         name="input radius (B)",
@@ -388,7 +389,7 @@ def _gradient_bound(
         source="proven" if public else "assumed",
         note="from the public range of the features"
         if public
-        else "largest norm among the rows that stay, taken as public; state "
-        "feature_bound for the data, or residual_cap",
+        else "largest norm in the retain set, treated as public; set feature_bound "
+        "for the data, or residual_cap",
     )
     return float(found.value), [radius_source, found]

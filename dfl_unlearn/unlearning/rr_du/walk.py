@@ -1,7 +1,7 @@
-"""The walk of a token: who holds it, what it computes there, what it sends.
+"""The route of the token: its holders, their steps and its messages.
 
-Where the token goes is drawn before anything is computed, from the run's keys alone:
-it depends on no data, and the number of visits is known when noise is calibrated.
+The route is sampled before any computation, from the run's keys only. It does not
+depend on the data, so the number of visits is known when the noise is calibrated.
 """
 
 from collections import deque
@@ -34,17 +34,17 @@ NaturalVisit = Literal["exclude", "relay", "noisy"]
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Route:
-    """Where a token goes.
+    """The route of a token.
 
     Attributes:
-        source: The peer u of the restarts; the token starts there.
-        holders: Who holds it at every hop, shape ``(T,)``; the first is the source.
-        restarted: Whether it came by a restart, shape ``(T,)``; True at the start.
+        source: The peer u at which the token starts and restarts.
+        holders: The holder at every hop, shape ``(T,)``; the first is the source.
+        restarted: Whether each hop is a restart, shape ``(T,)``; True at the start.
         acts: Whether the holder does a local step, shape ``(T,)``.
         weights: Factor on the steps of every peer, shape ``(N,)``.
-        law: Share of hops that every peer holds in the long run, shape ``(N,)``.
-        faulty: How it came about in a network with faults, where a hop may go on from
-            an earlier one than the one before it.
+        law: Stationary distribution of the holders, shape ``(N,)``.
+        faulty: Details for a network with faults, where a hop may resume from an
+            earlier hop than its predecessor.
     """
 
     source: int
@@ -57,11 +57,11 @@ class Route:
 
     @property
     def last(self) -> int:
-        """The hop whose model is handed out."""
+        """The hop whose model is broadcast."""
         return len(self.holders) - 1 if self.faulty is None else self.faulty.last
 
     def parent(self, hop: int) -> int:
-        """Return the hop whose model another one goes on from."""
+        """Return the hop whose model ``hop`` continues from."""
         return hop - 1 if self.faulty is None else self.faulty.hops[hop].parent
 
     @property
@@ -72,7 +72,7 @@ class Route:
     def cut(self, visits: int) -> "Route":
         """Return the route up to the hop before visit number ``visits + 1``.
 
-        Under faults it was drawn so.
+        A route under faults is already sampled with this limit.
         """
         if self.faulty is not None or len(self.visits) <= visits:
             return self
@@ -89,11 +89,13 @@ class Route:
     def send(
         self, transport: Transport, payload_bytes: int, work: NDArray[np.float64]
     ) -> NDArray[np.int64]:
-        """Carry the token along the route, edge by edge.
+        """Send the token along the route, edge by edge.
 
-        - work: Per-sample gradients that the holder takes at every hop, ``(T,)``.
-        - returns: Messages of every hop, shape ``(T,)``; none at the start and where
-          the token stays, several where a restart is forwarded.
+        ``work``, shape ``(T,)``, is the holder's per-sample gradients at every hop.
+
+        Returns:
+            Messages per hop, shape ``(T,)``: none at the start or if the token stays,
+            and several if a restart is forwarded.
         """
         messages = np.zeros(len(self.holders), dtype=np.int64)
         if self.faulty is not None:
@@ -137,14 +139,10 @@ def draw_route(
     clock: int = 0,
     max_visits: int | None = None,
 ) -> Route:
-    """Draw where a token goes.
+    """Sample the token's route, independently of the data.
 
-    - natural_visit: What a move that is no restart does about u: ``exclude`` never goes
-      there, ``relay`` passes through without a step, ``noisy`` visits.
-    - clock: Network round of the start, with ``draws``; the source is up in it.
-    - max_visits: The walk ends before a visit more than this, with ``draws``; without
-      them see ``Route.cut``.
-    - returns: The route; it depends on no data.
+    ``natural_visit`` is as in ``RrDu``. ``clock``, a network round in which the source
+    is up, and ``max_visits`` apply only with ``draws``; otherwise see ``Route.cut``.
     """
     avoid = source if natural_visit == "exclude" else None
     chain, law = _chain(topology, walk, lazy, avoid, source, restart)
@@ -200,6 +198,6 @@ def _chain(
     source: int,
     restart: float,
 ) -> tuple[csr_array, NDArray[np.float64]]:
-    """Return the walk's matrix and its long-run law; kept, nobody writes to them."""
+    """Return the transition matrix and stationary law; cached, do not modify."""
     chain = walk_matrix(topology, walk, lazy=lazy, avoid=avoid)
     return chain, restart_law(chain, source, restart)

@@ -181,7 +181,7 @@ def test_the_nearest_recorded_round_before_is_taken():
     thin = replace(run, record=replace(run.record, checkpoints=known))
     outcome = unlearn(thin, REQUEST, rewind(4))
     assert outcome.info["rewind_rounds"] == 7
-    assert any("4 rounds were asked for" in note for note in outcome.notes)
+    assert any("4 rounds were requested" in note for note in outcome.notes)
     full = unlearn(run, REQUEST, rewind(7))
     assert torch.equal(outcome.state.params, full.state.params)
 

@@ -102,12 +102,12 @@ def test_private_training_lifts_the_claim_and_prints_the_total(private):
     assert 1.0 + public <= certificate.epsilon <= (1.0 + public) * 1.00001
     assert certificate.delta == 2e-5
     note = lifted(outcome).note
-    assert "at delta 2e-05, for all that was seen before and after together" in note
+    assert "at delta 2e-05 covers everything observed before and after" in note
     assert f"epsilon_public = {certificate.epsilon:g} " in note
     # The release alone still costs what was asked for.
     spent = outcome.ledger.epsilon("peer:1", "public", 1e-5, request="r0")
     assert spent == pytest.approx(1.0)
-    assert "(private for any one record: account *" in certificate.exposure[0]
+    assert "private for each sample: account *" in certificate.exposure[0]
     covers = str(certificate).split("does not cover:")[1]
     assert "adaptive requests" not in covers
     owned = [e for e in outcome.ledger.entries if e.owner == "peer:1"]

@@ -114,7 +114,7 @@ def test_a_secure_walk_is_certified_by_renyi_orders(run):
     spent = outcome.ledger.epsilon("peer:2", "public", 1e-5)
     assert 1 - 1e-6 < spent <= 1.0
     assert by_name(certificate)["grid of the start"].value == grid
-    assert any("cannot be repeated" in note for note in certificate.notes)
+    assert any("cannot be reproduced" in note for note in certificate.notes)
 
 
 def test_the_start_of_a_secure_walk_lies_on_its_grid(run, monkeypatch):
@@ -313,7 +313,7 @@ def test_secure_models_lie_on_a_grid_and_cost_what_is_claimed(
     grid = by_name(certificate)["grid of the release"]
     assert grid.value == mechanism.grid
     assert f"2**{round(math.log2(mechanism.grid))}; " in grid.note
-    assert "cannot be repeated" in str(certificate)
+    assert "cannot be reproduced" in str(certificate)
 
 
 def test_rounding_leaves_models_as_near_to_their_target_as_charged(
@@ -394,7 +394,7 @@ def test_a_heuristic_release_with_secure_noise_claims_nothing(exact_run):
     [
         (
             {"noise_placement": "broadcast_correction", "scope": "release"},
-            r"noise_placement: .* got 'broadcast_correction'; .* last bits tell",
+            r"noise_placement: .* got 'broadcast_correction'; .* bits reveal",
         ),
         ({"calibration": "classic", "epsilon": 0.5}, r"calibration: .* got 'classic'"),
         ({"calibration": "oracle_residual"}, r"calibration: .* got 'oracle_residual'"),

@@ -217,7 +217,7 @@ def test_bytes_that_were_noted_are_the_only_ones_that_are_sent(
         monkeypatch.setattr(
             RngTree, "normal", lambda *args, **more: normal(*args, **more) + 1e-6
         )
-        with pytest.raises(ReplayDivergedError, match=r"bytes .* noted before"):
+        with pytest.raises(ReplayDivergedError, match=r"previously recorded bytes"):
             asked(folder, protocol)
     assert sent == []
     ledger = PrivacyLedger.load(note.with_name("ledger.jsonl"))
@@ -426,8 +426,8 @@ def test_a_commit_removes_checkpoints_and_says_what_is_kept(copies):
         for p in folder.rglob(f"{x}/**/*")
     )
     assert (
-        f"pre-request state kept: {files} files, the run's own: a trial leaves the run "
-        "as it is, a commit removes them"
+        f"pre-request state kept: {files} files of the original run: a trial leaves "
+        "the run unchanged, a commit removes them"
     ) in outcome.certificate.exposure
     kept = copies(folder)
     commit_outcome(load_outcomes(load_run(kept, data=DATA))[0], keep_checkpoints=True)

@@ -126,12 +126,12 @@ def test_other_noise_another_charge_or_another_release_is_no_replay(
         patch.setattr(
             RngTree, "normal", lambda *args, **more: normal(*args, **more) + 1e-6
         )
-        with pytest.raises(ReplayDivergedError, match=r"bytes .* that were noted"):
+        with pytest.raises(ReplayDivergedError, match=r"previously recorded bytes"):
             replay_request(base, tmp_path / "a", "r0")
     place = tmp_path / "a/outcomes/r0.newton-fisher/outcome.json"
     text = place.read_text()
     place.write_text(text.replace('"epsilon": 1.0', '"epsilon": 0.9'))
-    with pytest.raises(ReplayDivergedError, match="must be charged as in the attempt"):
+    with pytest.raises(ReplayDivergedError, match="must get the same entries as in"):
         replay_request(base, tmp_path / "a", "r0")
     place.write_text(text.replace('"recovery_rounds": 1', '"recovery_rounds": 2'))
     with pytest.raises(ReplayDivergedError, match="r0: the result must have"):

@@ -56,13 +56,13 @@ def test_the_bounds_of_logistic_regression_before_and_after(rested):
     distance = measured(outcome, "distance to the exact minimizer")
     assert distance == pytest.approx(0.0858093, abs=5e-8)
     text = str(outcome.evidence)
-    assert "on which nothing rests: Delta_pri" in text
+    assert "not used by the certificate: Delta_pri" in text
     assert "(vacuous: above the cap)" in text
     assert "|grad F-| / lambda was 0.2403507 at the mean model" in text
     assert "and 0.0858093 after it" in text
     for constant in ("lambda = 0.05 (l2, proven)", "M = 0.096225", "beta = 0.3 "):
         assert constant in text
-    assert "B = 1 from the stored rows" in text
+    assert "B = 1 from the stored samples" in text
     for sentence in outcome.evidence.notes:
         assert sentence not in str(certificate)
     assert not {"0.0858093", "0.240351", "Delta_pri"} & set(str(certificate).split())

@@ -95,7 +95,7 @@ def test_noise_from_the_measured_bound_proves_nothing(run, placement):
     assert certificate.nominal_epsilon == 1.0
     assert certificate.bound == "a_posteriori"
     assert certificate.reasons == ("noise from a public number: violated",)
-    assert "depends on the forgotten data" in str(certificate)
+    assert "scale depends on the forget set" in str(certificate)
     seen = distance(outcome) + measured(outcome, "rounding of the released model")
     assert seen < 3.0  # the cap
     seen *= np.sqrt(5) if placement == "independent" else 1.0

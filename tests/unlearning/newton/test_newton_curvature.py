@@ -293,7 +293,7 @@ def test_a_requester_without_rows_has_no_curvature(convex):
     refused(
         convex,
         UnsupportedRequestError,
-        "keeps no rows, got peer 3",
+        "retains no samples, got peer 3",
         curvature="local",
         request=ForgetRequest.whole_peer(3),
     )

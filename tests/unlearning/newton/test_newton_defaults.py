@@ -182,7 +182,7 @@ def test_a_fit_that_is_not_regained_is_told(poisoned, monkeypatch):
     monkeypatch.setattr(natural, "_RATE", 1e-6)
     empty = TensorBatch(poisoned.data.test.inputs[:0], poisoned.data.test.labels[:0])
     untested = poisoned.replaced(data=replace(poisoned.data, test=empty))
-    assert "did not regain the fit" in str(unlearn(untested, REQUEST, "newton-fisher"))
+    assert "did not recover the fit" in str(unlearn(untested, REQUEST, "newton-fisher"))
 
 
 @pytest.mark.long

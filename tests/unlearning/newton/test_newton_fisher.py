@@ -219,9 +219,9 @@ def test_every_constant_is_named_with_its_origin(run):
         assert f"{number:.3g}" not in text
         assert f"{number!r}" not in certificate.to_json()
     assert "messages of 8 training rounds, sent before the request" in text
-    assert "carry no noise" in text
-    assert "not with a finite retraining run" in text
-    assert "is taken as public" in text
+    assert "are not noised" in text
+    assert "not a finite retraining run" in text
+    assert "are treated as public" in text
 
 
 def test_the_number_of_rows_is_disclosed_on_demand_only(run):
@@ -289,7 +289,7 @@ def test_taking_training_as_converged_proves_nothing(run, curvature):
     protocol = NewtonFisher(curvature=curvature, assume_stationary=True)
     outcome = unlearn(run, REQUEST, protocol)
     assert outcome.certificate.status == "heuristic"
-    assert "carry no noise" in str(outcome.certificate)  # the mean model at least
+    assert "are not noised" in str(outcome.certificate)  # the mean model at least
     assert {m.kind for m in outcome.messages} >= {"mean model", "noised model"}
 
 
@@ -327,7 +327,7 @@ def test_every_request_pays_for_its_own_release(run):
     assert (four.certificate.epsilon, four.certificate.delta) == (1.0, 1e-5)
     assert spent(four, "peer:1") == pytest.approx([1.0] * 4)
     assert four.ledger.epsilon("peer:1", "public", 1e-5) == pytest.approx(1.0)
-    (seen,) = [e for e in four.certificate.exposure if "the rows were still in" in e]
+    (seen,) = [e for e in four.certificate.exposure if "still contained the" in e]
     assert seen.startswith("3 earlier noised releases, for requests r0, r1, r2: ")
 
 
@@ -346,7 +346,7 @@ def test_releases_from_secret_state_are_charged_to_all_who_went_into_it(run):
     assert last.ledger.epsilon("peer:1", "public", 1e-5) == pytest.approx(four)
     assert spent(last, "peer:2")[0] == 0  # it had no part in that request
     assert last.certificate.epsilon == 1.0
-    assert "is charged to these rows again" in str(last.certificate)
+    assert "these samples' privacy budget again" in str(last.certificate)
     # From the noised models alone nothing is paid again.
     before = unlearn(run, requests[:3], secret)
     after = unlearn(before.as_run(), requests[3], NewtonFisher())
@@ -372,7 +372,7 @@ def test_an_id_names_one_request_of_an_owner(run):
     with pytest.raises(InvalidForgetSetError, match="twice in one list"):
         unlearn(run, [first, second], NewtonFisher())
     after = unlearn(run, first, NewtonFisher()).as_run()
-    with pytest.raises(InvalidForgetSetError, match="carries already"):
+    with pytest.raises(InvalidForgetSetError, match="already applied"):
         unlearn(after, second, NewtonFisher())
 
 
@@ -399,7 +399,7 @@ def test_a_claim_does_not_rest_on_earlier_ones(run, request_, protocol, status, 
     second = ForgetRequest.samples(peer=peer, indices=[1])
     later = unlearn(first.as_run(), second, NewtonFisher())
     assert (later.certificate.status, later.certificate.epsilon) == ("certified", 1.0)
-    assert "for request r0: made from data that the rows" in str(later.certificate)
+    assert "for request r0: computed from data that still" in str(later.certificate)
     assert [e.status for e in later.ledger.entries] == [status, "certified"]
 
 

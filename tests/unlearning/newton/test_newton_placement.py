@@ -128,7 +128,7 @@ def test_every_peer_adds_the_one_noised_correction_to_its_own_model(run):
     assert certificate.sensitivity == pytest.approx(3.03)
     assert certificate.noise_std == gaussian_noise_std(1.0, 1e-5, 3 * 1.01)
     assert len(outcome.ledger.entries) == 1
-    assert "differ by no noise" in str(certificate)
+    assert "final models is not noised" in str(certificate)
     assert {m.kind for m in outcome.messages} >= {"noised correction"}
 
 
@@ -165,7 +165,7 @@ def test_weights_from_the_data_scale_the_noise_and_prove_nothing(run, how):
 
 
 def test_models_too_far_apart_are_refused_before_any_charge(run):
-    with pytest.raises(ResidualExceedsCapError, match="how far the peers' models lie"):
+    with pytest.raises(ResidualExceedsCapError, match="disagreement between the"):
         unlearn(run, REQUEST, replace(CORRECTION, residual_cap=1e-3))
     assert run.ledger.entries == ()
 
@@ -230,7 +230,7 @@ def test_secret_state_keeps_the_models_before_the_noise_for_the_next_request(run
     """With noise of every peer's own, published models lie too far apart."""
     requests = [ForgetRequest.samples(peer=1, indices=[k]) for k in (0, 1)]
     even = replace(INDEPENDENT, influence_weights="uniform")
-    with pytest.raises(ResidualExceedsCapError, match="how far the peers' models lie"):
+    with pytest.raises(ResidualExceedsCapError, match="disagreement between the"):
         unlearn(run, requests, even)
     run = run.replaced(refusals=Refusals())
     secret = replace(even, state_policy="secret_state")
@@ -241,7 +241,7 @@ def test_secret_state_keeps_the_models_before_the_noise_for_the_next_request(run
         kept + first.certificate.noise_std * noises(first),
         atol=1e-12,
     )
-    assert "stay at the peers as secret state" in str(first.certificate)
+    assert "remain at the peers as secret state" in str(first.certificate)
     assert "secret state" not in str(unlearn(run, REQUEST, even).certificate)
     second = unlearn(first.as_run(), requests[1], secret)
     certificate = second.certificate
@@ -320,7 +320,9 @@ def test_models_that_are_together_are_not_aligned(run):
 
 def test_alignment_is_refused_where_it_changes_nothing():
     for protocol in (NewtonFisher(), STACK):
-        with pytest.raises(InvalidHyperparameterError, match="keeps the mean model"):
+        with pytest.raises(
+            InvalidHyperparameterError, match="preserves the mean model"
+        ):
             replace(protocol, align_to=0.1)
     with pytest.raises(InvalidHyperparameterError, match="align_to"):
         replace(CORRECTION, align_to=0.0)
@@ -344,10 +346,8 @@ def test_averaging_leaves_public_multiples_of_one_release(run, monkeypatch):
         outcome.state.params, N * held[:, None] * tree.state.params.numpy(), rtol=1e-12
     )
     assert len(outcome.ledger.entries) == 1
-    assert "numbers of the network alone, so this is post-processing" in str(
-        certificate
-    )
-    assert "numbers of the network" not in str(tree.certificate)
+    assert "only on the topology, so this is post-processing" in str(certificate)
+    assert "only on the topology" not in str(tree.certificate)
     kinds = [m.kind for m in outcome.messages]
     assert kinds.count("noised model") == 2 * N * run.topology.mixing_rounds()
 
@@ -383,7 +383,7 @@ def test_the_token_ends_the_same_ways(run, how, monkeypatch):
     np.testing.assert_allclose(
         outcome.state.params, held[:, None] * tree.state.params.numpy(), rtol=1e-12
     )
-    assert ("numbers of the network" in str(outcome.certificate)) == (how != "push")
+    assert ("only on the topology" in str(outcome.certificate)) == (how != "push")
 
 
 # --- influence weights ---------------------------------------------------------
@@ -485,7 +485,7 @@ def test_the_stack_is_solved_by_neighbours_alone(resting):
     rounds = sum(m.kind == "correction" for m in outcome.messages) / (2 * N)
     assert rounds == outcome.cost.solver_iterations
     assert outcome.cost.hvps == rounds * (len(DATA.store) - 2)
-    assert "that neighbours exchange carry no noise" in str(outcome.certificate)
+    assert "that neighbours exchange are not noised" in str(outcome.certificate)
 
 
 def test_a_stack_may_be_trained_on_and_pays_once(resting):
@@ -591,7 +591,7 @@ def test_the_sources_preset_is_heuristic_and_says_why(run):
         "Fisher error: estimated",
         "recovery rounds: violated",
     )
-    assert "training is taken as converged" in str(certificate)
+    assert "training is assumed to have converged" in str(certificate)
     flooded = [m for m in outcome.messages if m.kind == "noised correction"]
     assert len(flooded) == 2 * N - N + 1  # 2|E| - N + 1 on a ring
 

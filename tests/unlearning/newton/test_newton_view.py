@@ -93,7 +93,7 @@ def test_the_requester_corrects_alone_and_is_certified(run, scope):
     target = exact_minimizer(run, DATA.without(REQUEST), gradient_norm=1e-13).theta
     bound = measured(outcome, "distance to the exact minimizer")
     assert float((corrected - target).norm()) <= bound + 1e-9
-    assert "without noise: scope" not in str(certificate)
+    assert "not noised: scope" not in str(certificate)
     assert "none" in assumption(certificate, "messages before the release").value
     text = str(certificate)
     assert "tau was recorded before the" in text
@@ -285,7 +285,7 @@ def test_owners_of_a_class_check_public_shares_and_all_are_charged(run):
     assert [e.owner for e in outcome.ledger.entries] == owners
     assert len({e.release_id for e in outcome.ledger.entries}) == 1
     assert not set(certificate.observers) & set(owners)
-    assert "each of whom checks a public share" in str(certificate)
+    assert "each of whom checks a public fraction" in str(certificate)
     first = next(iter(outcome.messages))
     assert first.source == outcome.request.requester
 
@@ -536,7 +536,7 @@ def test_secure_aggregation_is_assumed_and_printed(run):
     assert certificate.status == "certified_conditional"
     assert certificate.epsilon == 1.0
     assert certificate.reasons == ("secure aggregation: assumed",)
-    assert "the simulator does not do this" in str(certificate)
+    assert "the simulator does not implement this" in str(certificate)
     assert certificate.noise_std == gaussian_noise_std(1.0, 1e-5, 1.01e-3)
     assert {m.kind for m in outcome.messages} == {
         "mean model",
@@ -561,7 +561,7 @@ def test_the_bound_before_says_what_l_comes_from(run):
     text = str(unlearn(run, REQUEST, VIEW).evidence)
     assert "L = " in text
     assert "(proven for B); B = " in text
-    assert "from the stored rows" in text
+    assert "from the stored samples" in text
 
 
 def test_who_saw_the_sums_of_one_request_is_not_covered_by_the_next():

@@ -198,7 +198,7 @@ def test_the_certificate_lists_the_statistics_as_exposure(model):
     certificate = unlearn(trained(model), SAMPLES, NAME).certificate
     expected = {"ridge-head": "exact", "logistic": "certified", "mlp": "heuristic"}
     assert certificate.status == expected[model]
-    assert any("they contain the forget set" in line for line in certificate.exposure)
+    assert any("they depend on the forget set" in line for line in certificate.exposure)
 
 
 # The exact variant.

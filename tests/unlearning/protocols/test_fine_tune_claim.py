@@ -93,7 +93,7 @@ def test_the_noise_follows_the_cap_and_is_one_release_of_the_whole_stack(logisti
     (entry,) = outcome.ledger.entries
     assert (entry.state, entry.owner, entry.scope) == ("committed", "peer:1", "joint")
     assert entry.mechanism.sensitivity == certificate.sensitivity
-    assert "carry no noise: scope joint covers final models" in str(certificate)
+    assert "not noised: scope joint covers only the final" in str(certificate)
     assert certificate.group_size is None
     disclosed = unlearn(logistic, SAMPLES, replace(protocol, disclose_m=True))
     assert disclosed.certificate.group_size == 2
@@ -143,7 +143,7 @@ def test_float32_that_is_too_coarse_for_the_cap_is_refused():
     config = replace(full_batch("cta", rounds=200, rate=0.02), dtype="float32")
     run = simulate("ring", blobs([12, 7, 9, 10]), model, config)
     protocol = FineTune(rounds=1000, epsilon=1.0, residual_cap=1e-5)
-    with pytest.raises(ResidualExceedsCapError, match=r"float32 may move them"):
+    with pytest.raises(ResidualExceedsCapError, match=r"models to torch.float32"):
         unlearn(run, SAMPLES, protocol)
     run = run.replaced(refusals=Refusals())
     outcome = unlearn(run, SAMPLES, replace(protocol, residual_cap=5e-3))
@@ -182,7 +182,7 @@ def test_a_step_too_large_to_contract_has_no_formula_but_a_measured_bound():
     assert "descent_to_delete_bound" not in outcome.info
     with pytest.raises(ResidualExceedsCapError) as caught:
         unlearn(run, SAMPLES, replace(protocol, residual_cap=1.0))
-    assert "no round is sure to bring it down" in caught.value.evidence
+    assert "no round is guaranteed to shrink it" in caught.value.evidence
     assert outcome.certificate.status == "certified"
 
 
@@ -202,7 +202,7 @@ def test_each_request_pays_for_its_own_release(logistic):
     for request in ("r0", "r1"):
         spent = second.ledger.epsilon("peer:1", "public", 1e-5, request=request)
         assert spent == pytest.approx(1.0)
-    assert "for request r0: made from data that the rows" in str(second.certificate)
+    assert "for request r0: computed from data that still" in str(second.certificate)
     adaptive = replace(SAMPLES, adaptive=True)
     certificate = unlearn(logistic, adaptive, protocol).certificate
     assert certificate.status == "certified_conditional"

@@ -106,8 +106,7 @@ def test_coalesced_requests_cost_one_release(run, protocol):
     assert outcome.certificate.group_size == 6
     assert outcome.certificate.epsilon == 1.0
     assert any(
-        note == "3 requests (mine, 2, 3) carried out as one: one correction, one "
-        "release"
+        note == "3 requests (mine, 2, 3) executed as one: one correction, one release"
         for note in outcome.certificate.notes
     )
 
@@ -184,7 +183,7 @@ def test_requests_that_do_not_combine_are_refused(run, monkeypatch):
         unlearn(run, [THREE[0], fixed], NEWTON, coalesce=True)
     monkeypatch.setattr(NewtonFisher, "kinds", frozenset({"peer"}), raising=False)
     peers = [ForgetRequest.whole_peer(1), ForgetRequest.whole_peer(2)]
-    with pytest.raises(UnsupportedRequestError, match="do not combine for it, send"):
+    with pytest.raises(UnsupportedRequestError, match="cannot coalesce these requests"):
         unlearn(run, peers, NEWTON, coalesce=True)
     monkeypatch.setattr(NewtonFisher, "kinds", frozenset({"samples"}), raising=False)
     with pytest.raises(UnsupportedRequestError, match="got kind 'peer'; use"):
@@ -201,7 +200,7 @@ def test_a_trial_names_the_state_it_leaves_and_a_commit_does_not(tmp_path, run, 
     own = 1 + len(list((saved.folder / "record").glob("*")))
     trial = unlearn(saved, THREE[0], name, folder=saved.folder)
     (line,) = kept_lines(trial.certificate)
-    assert line.startswith(f"pre-request state kept: {own} files, the run's own: a tr")
+    assert line.startswith(f"pre-request state kept: {own} files of the original run:")
     assert trial.certificate.status == protocols.get(name).claim
     again = unlearn(saved, THREE[2], name, folder=saved.folder)
     assert kept_lines(again.certificate) == [line]  # whatever was tried before
@@ -230,12 +229,12 @@ def test_a_kept_state_is_counted_on_the_committed_certificate(tmp_path, run):
 
 
 def test_a_delta_as_large_as_one_row_is_warned_of_beside_it(run):
-    words = r"δ = 0\.2 is not below 1/n = 0\.143 \(n = 7 rows of peer 1\)"
+    words = r"δ = 0\.2 is not below 1/n = 0\.143 \(n = 7 samples of peer 1\)"
     with pytest.warns(UserWarning, match=words):
         outcome = unlearn(run, THREE[0], NewtonFisher(delta=0.2))
     assert any(note.startswith("weak: δ = 0.2") for note in outcome.certificate.notes)
     # Of several owners the one with the fewest rows counts; 1/n itself is too much.
-    with pytest.warns(UserWarning, match="n = 7 rows of peer 1"):
+    with pytest.warns(UserWarning, match="n = 7 samples of peer 1"):
         unlearn(run, THREE, NewtonFisher(delta=1 / 7), coalesce=True)
     fine = unlearn(run, THREE[0], NewtonFisher(delta=0.14))
     assert not any("1/n" in note for note in fine.certificate.notes)

@@ -468,7 +468,7 @@ def test_an_owner_that_left_cannot_ask():
 
 def test_an_owner_that_leaves_before_the_release_is_refused():
     run = ring(6, plan_of((8, 0, "leave")))
-    with pytest.raises(RefusedError, match="peer 0, which left before"):
+    with pytest.raises(RefusedError, match="peer 0, which left earlier"):
         unlearn(run, asked(), NewtonFisher())
     assert len(run.ledger.entries) == 0
 
@@ -492,7 +492,7 @@ def test_retraining_starts_when_all_were_told_and_names_who_left():
     assert outcome.certificate.nominal_epsilon == 0
     assert torch.equal(outcome.state.params[3], run.state.params[3])
     run = ring(6, plan_of((4, 2, "down"), patience=10))
-    with pytest.raises(RefusedError, match="got no way to peer 2; no model"):
+    with pytest.raises(RefusedError, match="got no route to peer 2; no model"):
         unlearn(run, asked(), Retrain())
 
 
@@ -594,7 +594,7 @@ def test_an_id_that_comes_twice_has_one_effect():
     twice = unlearn(run, [asked(), asked()], NewtonFisher())
     assert torch.equal(once.state.params, twice.state.params)
     assert len(once.ledger.entries) == len(twice.ledger.entries)
-    with pytest.raises(InvalidForgetSetError, match="its outcome stands"):
+    with pytest.raises(InvalidForgetSetError, match="its outcome remains valid"):
         unlearn(once.as_run(), asked(), NewtonFisher())
     other = replace(asked(), peers=(1,))
     with pytest.raises(InvalidForgetSetError, match="twice in one list"):
@@ -632,7 +632,7 @@ def test_more_sums_than_the_public_number_make_the_claim_conditional(monkeypatch
     outcome = unlearn(run, asked(), NewtonFisher())
     assert outcome.certificate.status == "certified_conditional"
     assert part_of(outcome).source == "assumed"
-    assert "more than the 8 sums that are public" in part_of(outcome).note
+    assert "more than the public number of 8 all-reduces" in part_of(outcome).note
 
 
 # --- the clock tells nothing of the rows -----

@@ -359,8 +359,8 @@ def test_a_certified_release_says_what_it_rests_on_and_what_it_leaves_out(run):
     }
     text = str(claim)
     assert "model released before the request" in text
-    assert "each certificate stands alone" in text
-    assert "choosing it by data that the forgotten rows are part of" in text
+    assert "each certificate applies separately" in text
+    assert "choosing it from data that includes the forget set" in text
     assert "same noise" in text
 
 
@@ -657,7 +657,7 @@ def test_a_network_of_one_peer_forgets_one_request_after_another(run, stored, tm
     with pytest.raises(MissingRecordError, match="companions"):
         unlearn(first, request((5, 8), "r1"), more)
     other = unlearn(run, request((0, 3), "r0"), AtPeer(method=FineTune())).as_run()
-    with pytest.raises(MissingRecordError, match="stayed behind"):
+    with pytest.raises(MissingRecordError, match="was dropped"):
         unlearn(other, request((5, 8), "r1"), noisy)
 
 
@@ -713,9 +713,9 @@ def test_what_an_undone_start_measured_is_not_in_the_certificate(run):
     (start,) = [a for a in outcome.certificate.assumptions if a.name == "start"]
     assert f"{outcome.info['start_error']:.3g}" not in start.note
     assert "1e-07" in start.note
-    assert any("carry no noise" in line for line in outcome.certificate.exposure)
+    assert any("are not noised" in line for line in outcome.certificate.exposure)
     kept = carried_out(run, steps=4).certificate
-    assert not any("carry no noise" in line for line in kept.exposure)
+    assert not any("are not noised" in line for line in kept.exposure)
 
 
 def test_an_undone_state_without_a_bound_on_curvature_is_heuristic():
@@ -735,7 +735,7 @@ def test_what_cannot_be_undone_is_refused(run):
         with pytest.raises(UnsupportedRequestError, match=name):
             carried_out(other, start="proximal")
     later = replace(run, data=run.data.without(request((1, 2))))
-    with pytest.raises(MissingInputError, match="all 48 rows of training"):
+    with pytest.raises(MissingInputError, match="all 48 training samples"):
         carried_out(later, start="proximal")
     long = one_peer(*scaled_rows(), softmax(), learning_rate=2.0)
     with pytest.raises(ReconstructionError, match="learning_rate"):
@@ -745,7 +745,9 @@ def test_what_cannot_be_undone_is_refused(run):
 def test_a_state_that_may_be_too_far_off_is_refused_without_a_number(run):
     with pytest.raises(ResidualExceedsCapError, match="start_error") as refused:
         carried_out(run, start="proximal", start_error=1e-18)
-    off = refused.value.evidence.removeprefix("the undone state may be off by ")
+    off = refused.value.evidence.removeprefix(
+        "the error of the reconstructed state may be "
+    )
     assert 1e-18 < float(off) < 1e-6
     assert off not in str(refused.value)
     asked = AtPeer(method=R2d(start="proximal", start_error=1e-18))

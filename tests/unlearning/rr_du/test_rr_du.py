@@ -451,7 +451,7 @@ def test_a_neural_network_is_certified_from_inside_its_ball(deep, fields):
     assert (certificate.status, certificate.scope) == ("certified", "view_joint")
     assert (certificate.epsilon, certificate.reasons) == (1.0, ())
     assert "convex loss" not in by_name(certificate)
-    assert any("any model that never had the data" in x for x in certificate.notes)
+    assert any("model that never had the forget set" in x for x in certificate.notes)
     spent = outcome.ledger.epsilon("peer:2", "public", 1e-5)
     assert spent == pytest.approx(1.0, rel=1e-6)
 
@@ -543,7 +543,7 @@ def test_the_trust_region_holds_the_token_and_says_so(run):
         alignment="lightweight", clip_norm=1.0, radius=1e-3, learning_rate=5.0, **QUICK
     )
     outcome = unlearn(run, REQUEST, protocol)
-    assert any("edge of the trust region" in note for note in outcome.notes)
+    assert any("boundary of the trust region" in note for note in outcome.notes)
 
 
 @pytest.mark.parametrize(
