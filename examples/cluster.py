@@ -1,9 +1,9 @@
 """
-Many cores or a cluster
-=======================
+Multiple cores or a cluster
+===========================
 
-Ray spreads the peers over worker processes, on this machine or on a cluster. The result
-has the same bits as in one process.
+Ray distributes the peers over worker processes, on one machine or on a cluster. The
+result is bitwise identical to that of a single process.
 """
 
 from dfl_unlearn import ExecutionConfig, PeerData, plot, simulate
@@ -13,20 +13,20 @@ workers = ExecutionConfig(engine="ray", workers=2)
 
 spread = simulate("torus", data, "logistic", rounds=40, execution=workers)
 alone = simulate("torus", data, "logistic", rounds=40)
-print("same bits:", spread.digest == alone.digest)
+print("bitwise identical:", spread.digest == alone.digest)
 
 grid = [divmod(peer, 8) for peer in range(64)]
 plot(spread, "topology", peer=27, rounds=[4], positions=grid).save("torus.png")
 
 # %%
-# Starting Ray takes longer than this small run. ``engine="auto"`` begins in one process
-# and moves to workers only where that pays; :doc:`/docs/benchmarks` has figures.
+# Starting Ray takes longer than this small run. ``engine="auto"`` starts in one process
+# and switches to workers only if that is faster (see :doc:`/docs/benchmarks`).
 #
 # Join a cluster
 # --------------
-# Install the same versions on all machines. Set ``RAY_AUTH_MODE=token`` and
-# ``RAY_AUTH_TOKEN_PATH``, a file with a secret, both where Ray is started and where
-# your script runs: a cluster that asks for no token is refused. Then name its head::
+# Install the same versions on all machines. The cluster must use token authentication:
+# set ``RAY_AUTH_MODE=token`` and ``RAY_AUTH_TOKEN_PATH`` (a file with a secret) both
+# where Ray starts and where your script runs. Then give the head node's address::
 #
 #     workers = ExecutionConfig(
 #         engine="ray", workers=16, ray_address="HOST:6379", ray_allow_remote=True
@@ -36,8 +36,8 @@ plot(spread, "topology", peer=27, rounds=[4], positions=grid).save("torus.png")
 #
 # In a batch system
 # -----------------
-# For many small runs, give each core a run of its own. If the job meets its time limit,
-# submit it again: the :doc:`sweep </docs/sweeps>` goes on where it was.
+# For many small runs, use one core per run. If the job reaches its time limit, submit
+# it again and the :doc:`sweep </docs/sweeps>` resumes.
 #
 # .. code-block:: sh
 #

@@ -1,9 +1,9 @@
 """
-Forget a peer
-=============
+Unlearn a peer
+==============
 
-A peer has taught the network a backdoor. Four protocols remove all of its data, and one
-table says which of them worked and what each cost.
+One peer has planted a backdoor. Four protocols unlearn all of its data, and a table
+compares their effectiveness and cost.
 """
 
 from dfl_unlearn import (
@@ -22,14 +22,14 @@ data, _ = backdoored(data, peer=3, fraction=0.5, trigger=Trigger(size=2), target
 run = simulate("ring", data, "logistic")
 
 # %%
-# A name gives a protocol with its defaults; its class takes settings.
+# Use a protocol's name for its defaults, or its class to set hyperparameters.
 
 protocols = ["newton-fisher", RrDu(epsilon=2), "fine-tune", "retrain"]
 comparison = compare(run, ForgetRequest.whole_peer(3), protocols)
 print(comparison)
 
 # %%
-# The same as a figure, as a figure for one column of a paper, as a table and as a page.
+# Save the comparison as figures, as a CSV file and as an HTML report.
 
 comparison.plot("protocols.png")
 comparison.plot("protocols.pdf", size="column")
@@ -37,13 +37,13 @@ comparison.to_frame().to_csv("protocols.csv")
 comparison.write_report("report.html")
 
 # %%
-# Each outcome has its :doc:`certificate </docs/concepts/certificates>`, unless its
-# protocol claims nothing.
+# If a protocol gives a guarantee, its outcome has a
+# :doc:`certificate </docs/concepts/certificates>`.
 
 print(comparison["newton-fisher"].certificate)
 
 # %%
-# So far the peer stays in the network and passes others' models on. It can also
-# :doc:`leave </docs/leaving>`, and the others go on without it.
+# By default, the peer stays in the network and relays its neighbours' models. It can
+# also :doc:`leave the network </docs/leaving>`.
 
 print(unlearn(run, ForgetRequest.whole_peer(3, departure="leave"), "newton-fisher"))

@@ -1,9 +1,9 @@
 """
-Your own graph
-==============
+A custom topology
+=================
 
-Train on any connected NetworkX graph or graph file. Its names become the peers' names,
-and figures use your positions.
+Train on any connected NetworkX graph or graph file. Node names become peer names, and
+figures can use your own layout.
 """
 
 import networkx as nx
@@ -16,7 +16,7 @@ run = simulate(graph, data, "logistic", rounds=100)
 print(run)
 
 # %%
-# Wherever a peer is asked for, its name will do.
+# You can refer to a peer by its name or by its index.
 
 outcome = unlearn(run, ForgetRequest.whole_peer("Medici"), "newton-fisher")
 print(outcome)
@@ -26,8 +26,8 @@ figure = plot(run, "topology", peer="Medici", rounds=[2], positions=positions)
 figure.save("families.png")
 
 # %%
-# ``load_topology`` reads a file or draws from a family of graphs, and ``simulate``
-# takes what it returns. :doc:`/docs/inputs` lists the formats.
+# ``load_topology`` reads a file or generates a graph, which you can pass to
+# ``simulate``. :doc:`/docs/inputs` lists the file formats.
 
 nx.write_graphml(graph, "families.graphml")
 for network in (

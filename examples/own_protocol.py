@@ -1,9 +1,9 @@
 """
-Your own protocol
+A custom protocol
 =================
 
-A protocol is a frozen dataclass with one method. This one shrinks every peer's model
-towards zero and trains on without the forgotten rows.
+A protocol is a frozen dataclass with an ``unlearn`` method. This one shrinks every
+peer's model towards zero, then continues training on the retain set.
 """
 
 from dataclasses import dataclass
@@ -25,7 +25,7 @@ from dfl_unlearn import (
 @protocols.register("shrink")
 @dataclass(frozen=True, kw_only=True)
 class Shrink:
-    """Scale all parameters down, then train on what is kept."""
+    """Scale all parameters down, then train on the retain set."""
 
     keep: float = 0.1
     rounds: int = 30
@@ -45,7 +45,7 @@ class Shrink:
             request=request,
             protocol=self,
             state=state,
-            certificate=None,  # no proof, so no claim
+            certificate=None,  # no guarantee
             cost=Cost(rounds=self.rounds, sample_gradients=gradients),
             ledger=run.ledger,
             messages=transport.log,
@@ -53,7 +53,7 @@ class Shrink:
 
 
 # %%
-# Does it remove a backdoor? It is compared like any other protocol.
+# Compare it with built-in protocols at removing a backdoor.
 
 data = PeerData.load("digits", peers=8)
 data, request = backdoored(
@@ -66,5 +66,5 @@ print(comparison)
 comparison.plot("shrink.png", size="column")
 
 # %%
-# :doc:`/docs/adding` shows how a protocol draws noise and issues a certificate, how the
-# command line finds it, and how the package's contract tests run on it.
+# :doc:`/docs/adding` explains how to add noise, issue a certificate, register the
+# protocol for the command line and run the contract tests on it.

@@ -2,8 +2,8 @@
 Resume a run
 ============
 
-A run in a folder survives a crash, a kill or Ctrl-C. It goes on from its last
-checkpoint and ends with the same bits as if nothing had happened.
+A run that is stored in a folder survives a crash or Ctrl-C. It resumes from its last
+checkpoint, and the result is bitwise identical to that of an uninterrupted run.
 """
 
 from tempfile import mkdtemp
@@ -22,7 +22,7 @@ from dfl_unlearn import (
 class PowerCut:
     def on_round(self, info):
         if info.round == 70:
-            raise RuntimeError("the power went in round 70")
+            raise RuntimeError("simulated power failure in round 70")
 
 
 data = PeerData.load("digits", peers=8, partition="dirichlet", alpha=0.5)
@@ -42,15 +42,15 @@ except RuntimeError as error:
     print(error)
 
 # %%
-# The folder is all that ``resume`` needs, or ``dfl-unlearn resume FOLDER``. Arrays and
-# modules of your own are not stored: pass them again as ``data=`` and ``model=``.
+# Call ``resume``, or run ``dfl-unlearn resume FOLDER``. Custom data and modules are not
+# stored in the folder, so pass them again as ``data=`` and ``model=``.
 
 resumed = resume(folder)
 unbroken = simulate("ring", data, "logistic", config)
-print("same bits:", resumed.digest == unbroken.digest)
+print("bitwise identical:", resumed.digest == unbroken.digest)
 
 # %%
-# A finished run can be trained further, and opened on another day.
+# You can also extend a finished run, and load it later.
 # :doc:`/docs/run-folder` lists its files.
 
 resume(folder, rounds=300)

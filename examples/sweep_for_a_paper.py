@@ -2,8 +2,8 @@
 A sweep and a figure for a paper
 ================================
 
-What does a stronger guarantee cost? Run one experiment at four values of ε with three
-seeds each, and draw the answer one column wide.
+Measure the trade-off between privacy and accuracy. This script runs one experiment at
+four values of ε, with three seeds each, and plots the result at column width.
 """
 
 from dfl_unlearn import Sweep, SweepView, failed_cases, plot, run_sweep
@@ -24,9 +24,9 @@ run_sweep(sweep, "runs/epsilons")
 assert not failed_cases("runs/epsilons")
 
 # %%
-# ``base`` has the tables of an :doc:`experiment file </docs/running>`, and an axis is
-# the path of any field in them. Called again, a sweep runs only what is missing, so you
-# can add values or seeds later (:doc:`/docs/sweeps`).
+# ``base`` has the structure of an :doc:`experiment file </docs/running>`, and an axis
+# is the path of a setting in it. Running a sweep again computes only the missing cases,
+# so you can add values or seeds later (:doc:`/docs/sweeps`).
 
 results = SweepView.open("runs/epsilons")
 figure = plot(results, "privacy-utility", size="column", font="serif", font_size=8)
@@ -34,7 +34,7 @@ figure.save("privacy.pdf")
 figure.save("privacy.png")
 
 # %%
-# The numbers for a table:
+# Print the results as a table.
 
 after = results.summary().query("world == 'after'")
 print(after[["unlearning.0.epsilon", "mean", "count", "claim"]].to_string(index=False))

@@ -1,4 +1,4 @@
-"""What the documents show, runs; what they name, exists."""
+"""Code blocks in the documentation run, and the files that it names exist."""
 
 import json
 import re
@@ -120,6 +120,26 @@ def test_the_readme_has_two_shell_commands_one_line_each():
         assert "-c constraints.txt" in command
     assert first.endswith(".venv/bin/dfl-unlearn demo\n")
     assert second.endswith(".venv/bin/python -m pytest -n 2 --dist worksteal\n")
+
+
+def table_rows(path, column):
+    """Rows, as dictionaries, of the first table that has this column."""
+    for table in re.findall(r"(?:^\|.*\n)+", path.read_text(), re.MULTILINE):
+        head, _, *rows = (
+            [cell.strip() for cell in line.split("|")[1:-1]]
+            for line in table.splitlines()
+        )
+        if column in head:
+            return [dict(zip(head, row, strict=True)) for row in rows]
+    raise AssertionError(f"{path.name} has no table with the column {column}")
+
+
+def test_the_readme_quotes_its_results_from_the_manual():
+    quoted = table_rows(ROOT / "README.md", "classifier")
+    source = table_rows(ROOT / "docs" / "features.md", "classifier")
+    assert quoted
+    for row in quoted:
+        assert any(row.items() <= full.items() for full in source), row
 
 
 @pytest.mark.parametrize("registry", [unlearners, methods], ids=lambda r: r.kind)

@@ -28,8 +28,8 @@ SAYS = {
     "sweep_for_a_paper": r"(3 +certified.*){4}",
     "own_protocol": r"shrink +\d",
     "own_metric": r"confidence +.*\d",
-    "resume_a_run": r"round 70.*same bits: True.*300 rounds",
-    "cluster": r"same bits: True",
+    "resume_a_run": r"round 70.*bitwise identical: True.*300 rounds",
+    "cluster": r"bitwise identical: True",
 }
 
 
