@@ -7,7 +7,7 @@ that are forgotten later, so every guarantee for samples lists it as an assumpti
 
 import contextlib
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -17,8 +17,8 @@ from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.engine.folder.progress import Progress
 from dfl_unlearn.engine.rounds.history import Evaluated
+from dfl_unlearn.engine.training.checkpointer import NullCheckpointer, TakeSnapshot
 from dfl_unlearn.engine.training.loop import train
-from dfl_unlearn.engine.training.saving import Keeper
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
@@ -27,11 +27,11 @@ from dfl_unlearn.topology.graph import Topology
 _log = logging.getLogger(__name__)
 
 
-class _EnoughError(Exception):
+class _PatienceExhaustedError(Exception):
     """The test score has not improved for ``patience`` evaluations."""
 
 
-class _Best(Keeper):
+class _BestRoundTracker(NullCheckpointer):
     """Checkpointer that keeps the best evaluated state in memory."""
 
     def __init__(self, execution: ExecutionConfig, patience: int) -> None:
@@ -40,22 +40,22 @@ class _Best(Keeper):
         self._score, self._is_best = -np.inf, False
         self.progress: Progress | None = None
 
-    def evaluated(self, row: Evaluated) -> None:
+    def on_evaluate(self, row: Evaluated) -> None:
         """Compare the score of an evaluated round with the best so far."""
         score = float(np.mean(row[2]))
         self._is_best = score > self._score
         self._worse = 0 if self._is_best else self._worse + 1
         self._score = max(score, self._score)
 
-    def after(
-        self, done: int, rounds: int, seconds: float, progress: Callable[[], Progress]
+    def after_round(
+        self, done: int, rounds: int, seconds: float, snapshot: TakeSnapshot
     ) -> None:
         """Keep the state if it is the best so far; stop if patience has run out."""
         if self._is_best:
-            self.progress, self._is_best = progress(), False
+            self.progress, self._is_best = snapshot(), False
         if self._worse >= self._patience:
-            raise _EnoughError
-        super().after(done, rounds, seconds, progress)
+            raise _PatienceExhaustedError
+        super().after_round(done, rounds, seconds, snapshot)
 
 
 def with_fixed_rates(config: SimulationConfig) -> SimulationConfig:
@@ -85,9 +85,9 @@ def best_rounds(
             "config.patience: must be None without a test set, got "
             f"{config.patience}; give the data a test set"
         )
-    keeper = _Best(execution, config.patience)
+    tracker = _BestRoundTracker(execution, config.patience)
     config = with_fixed_rates(config)
-    with contextlib.suppress(_EnoughError):
+    with contextlib.suppress(_PatienceExhaustedError):
         train(
             topology,
             data,
@@ -97,9 +97,9 @@ def best_rounds(
             callbacks,
             RngTree(config.seed),
             label="training",
-            keeper=keeper,
+            checkpointer=tracker,
         )
-    best = keeper.progress
+    best = tracker.progress
     assert best is not None
     _log.info(
         "training: keeping round %d of at most %d, which had the best test score",

@@ -48,9 +48,9 @@ from dfl_unlearn.engine.run import TrainedRun, config_of_more_steps
 from dfl_unlearn.engine.scoring.estimate import describe_scoring
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.engine.training.checkpointer import Checkpointer, NullCheckpointer
 from dfl_unlearn.engine.training.loss_watch import LossWatch
 from dfl_unlearn.engine.training.private import charge_rounds, draws_after, record_plan
-from dfl_unlearn.engine.training.saving import Keeper
 from dfl_unlearn.engine.training.statistics import with_statistics
 from dfl_unlearn.engine.training.timing import untimed
 from dfl_unlearn.models.flat import FlatModel
@@ -72,7 +72,7 @@ def train(
     *,
     label: str,
     ledger: PrivacyLedger | None = None,
-    keeper: Keeper | None = None,
+    checkpointer: Checkpointer | None = None,
     start: Progress | None = None,
     arithmetic: dict[str, Any] | None = None,
     keeps_record: bool = True,
@@ -92,7 +92,7 @@ def train(
     if ledger is None:
         ledger = PrivacyLedger(config.privacy_budget)
         charge_rounds(ledger, config.private, config.rounds)
-    keeper = Keeper(execution) if keeper is None else keeper
+    checkpointer = checkpointer or NullCheckpointer(execution)
     initial = initial_state(model, data.n, config, rng)
     first = initial if start is None else start.state
     rows = [] if start is None else list(start.rows)
@@ -102,7 +102,7 @@ def train(
     progress = ProgressLog(config.rounds, label=label) if shown else None
     hooks = [*callbacks, *([progress] if progress else [])]
     try:
-        with keeper.telling_how(), limited_threads(named.blas_threads):
+        with checkpointer.resume_hints(), limited_threads(named.blas_threads):
             used = describe_arithmetic(model, named) | describe_scoring(data, config)
             used |= (arithmetic or {}) | {"kernel": named.kernel}
             used = {key: value for key, value in used.items() if value is not None}
@@ -118,7 +118,7 @@ def train(
             recorder = Recorder(setup, initial, start.recorded if start else None)
             backend.start(setup, first, recorder)
 
-            def so_far() -> Progress:
+            def snapshot() -> Progress:
                 return Progress(
                     state=backend.gather(),
                     recorded=recorder.so_far() if keeps_record else None,
@@ -127,7 +127,7 @@ def train(
                     seconds=time.perf_counter() - began,
                 )
 
-            with keeper.between_rounds():
+            with checkpointer.deferred_signals():
                 for t in range(first.round, config.rounds):
                     info = backend.advance(t)
                     if not isinstance(backend, Events | ClosedForm):
@@ -152,11 +152,13 @@ def train(
                                 info.simulated_seconds,
                             )
                         )
-                        keeper.evaluated(rows[-1])
+                        checkpointer.on_evaluate(rows[-1])
                         notify(hooks, "on_evaluate", rows_to_history(rows))
                     notify(hooks, "on_round", info)
                     if not (isinstance(backend, OnDevice) and backend.ahead):
-                        keeper.after(t + 1, config.rounds, info.seconds, so_far)
+                        checkpointer.after_round(
+                            t + 1, config.rounds, info.seconds, snapshot
+                        )
             state = backend.gather().without(topology.left)
             done_by = backend.report()
             record = backend.stop() if keeps_record else None

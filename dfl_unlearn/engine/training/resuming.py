@@ -245,9 +245,9 @@ def go_on(
     _charge_missing(ledger, config, manifest["planned"])
     if start is not None:
         _log.info("%s: resuming after round %d", folder.root, start.state.round)
-    keeper = Keeper(execution, folder=folder, identity=run.identity, ledger=ledger)
+    writer = Keeper(execution, folder=folder, identity=run.identity, ledger=ledger)
     for row in () if start is None else start.rows:
-        keeper.evaluated(row)
+        writer.on_evaluate(row)
     recorded = manifest["info"]["arithmetic"]
     finished = train(
         run.topology,
@@ -259,7 +259,7 @@ def go_on(
         RngTree(config.seed),
         label="training",
         ledger=ledger,
-        keeper=keeper,
+        checkpointer=writer,
         start=start,
         arithmetic=as_begun(recorded),
         keeps_record=start is None or start.recorded is not None,
