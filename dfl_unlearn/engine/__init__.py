@@ -1,1 +1,1 @@
-"""Training the network: configuration, state, kernels, trainers, backends."""
+"""The training engine: configuration, state, kernels, trainers and backends."""

@@ -1,4 +1,4 @@
-"""How much of a row a network keeps between its two passes."""
+"""Activation memory per sample, held between the forward and the backward pass."""
 
 import torch
 from torch import Tensor
@@ -8,17 +8,17 @@ from dfl_unlearn.models.flat import FlatModel
 
 
 def row_bytes(model: FlatModel, inputs: Tensor, dtype: torch.dtype) -> int:
-    """Return the bytes that a gradient needs of one row, found by passing it on.
+    """Return the bytes that autograd saves for one sample, measured by a forward pass.
 
-    It is an upper bound on what one layer takes where no gradient is asked for.
+    This is also an upper bound on the memory of one layer when no gradient is needed.
 
     Args:
         model: The model.
-        inputs: One row on the CPU, shape ``(1, ...)``.
-        dtype: Type of the arithmetic.
+        inputs: One sample on the CPU, shape ``(1, ...)``.
+        dtype: Floating-point type of the computation.
 
     Returns:
-        Bytes of what its layers read and return, parameters left out; at least 1.
+        Bytes of the layers' inputs and outputs, excluding parameters; at least 1.
     """
     params = torch.zeros(model.size, dtype=dtype, requires_grad=True)
     kept = {}

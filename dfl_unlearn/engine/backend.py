@@ -1,7 +1,7 @@
-"""What a backend promises: it holds the stacked state and advances it round by round.
+"""The backend interface: hold the stacked state and advance it round by round.
 
-Any backend runs the same block functions in the same blocks, so the results are the
-same bits.
+All backends run the same functions on the same blocks of peers, so their results are
+bitwise identical.
 """
 
 from collections.abc import Mapping
@@ -26,17 +26,17 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, kw_only=True)
 class EngineSetup:
-    """Everything a backend needs besides the state it starts from.
+    """Everything a backend needs besides its initial state.
 
     Attributes:
-        schedule: The network of every round when nothing fails.
-        data: What the peers hold.
-        model: What they train.
-        config: How.
-        rng: The run's draws.
-        ahead: Rounds by which the network's clock, which faults go by, is ahead of the
-            rounds of training.
-        draws: What goes wrong, where it is not what the configuration's plan draws.
+        schedule: Topology of every round in the absence of faults.
+        data: The peers' data.
+        model: The model to train.
+        config: Simulation settings.
+        rng: Random streams of the run.
+        ahead: Offset in rounds of the network clock, which indexes faults, from the
+            training round.
+        draws: Realized faults, overriding those drawn from ``config.faults``.
     """
 
     schedule: TopologySchedule
@@ -50,19 +50,19 @@ class EngineSetup:
 
 @dataclass(frozen=True, kw_only=True)
 class RoundInfo:
-    """What one round tells its callers.
+    """Statistics of one training round, as passed to callbacks.
 
     Attributes:
         round: Rounds completed, this one included.
-        loss: Batch loss of every peer before its first step, shape ``(N,)``; NaN of a
-            peer whose batch had no row, as some Poisson batches have none. Average it
-            by ``np.nanmean``.
+        loss: Batch loss of every peer before its first step, shape ``(N,)``. NaN for a
+            peer whose batch was empty, as Poisson batches can be; average it with
+            ``np.nanmean``.
         gradient_norms: Sum over the local steps of the norm of the data term's
             gradient, shape ``(N,)``.
-        seconds: Elapsed time of the round.
-        simulated_seconds: When the last peer was done with it, since the start, on
-            the clock of ``engine.messages.clock``; the training loop fills it in.
-        faults: How often what went wrong; see ``fault_draws.RoundFaults.counts``.
+        seconds: Wall time of the round.
+        simulated_seconds: Simulated time (see ``engine.messages.clock``) from the start
+            until the last peer finished the round; set by the training loop.
+        faults: Number of faults of each kind; see ``RoundFaults.counts``.
     """
 
     round: int
@@ -74,23 +74,23 @@ class RoundInfo:
 
 
 class Backend(Protocol):
-    """Holds the stacked state, whole or in row blocks, and advances it."""
+    """Holds the stacked state, in one piece or in blocks of peers, and advances it."""
 
     def start(
         self, setup: EngineSetup, state: PeerState, recorder: "Recorder | None" = None
     ) -> None:
-        """Take over a state, and a record that was begun; the state is not written to.
+        """Start from a state, which is not modified, and an existing recorder.
 
-        Without a recorder one is started.
+        A new recorder is created if none is given.
         """
         ...
 
     def advance(self, t: int) -> RoundInfo:
-        """Run round t (from 0) of the trainer at every peer; write the record."""
+        """Run round t (from 0) at every peer and record it."""
         ...
 
     def gather(self) -> PeerState:
-        """Return the whole state (N, P)."""
+        """Return the state of all peers, shape ``(N, P)``."""
         ...
 
     def stop(self) -> TrainingRecord:
@@ -98,17 +98,20 @@ class Backend(Protocol):
         ...
 
     def close(self) -> None:
-        """End what the backend started; may be called at any time, also twice."""
+        """Release the backend's resources; safe to call at any time, even twice."""
         ...
 
     def report(self) -> dict[str, Any]:
-        """Return who did what, for the manifest; it changes no result."""
+        """Return execution details for the manifest; they affect no result."""
         ...
 
 
 def glance(backend: Backend) -> PeerState:
-    """Return the whole state for a reader that is done with it before the next round.
+    """Return the state of all peers, valid only until the next round.
 
-    A backend whose ``gather`` costs a copy that this can save has a method ``glance``.
+    A backend can avoid the copy made by ``gather`` by defining a method ``glance``.
+
+    Returns:
+        The state; it may share memory with the backend.
     """
     return getattr(backend, "glance", backend.gather)()

@@ -1,9 +1,9 @@
-"""Hooks after a round: progress and whatever a user adds.
+"""Training callbacks and progress reporting.
 
-A callback has any of ``on_round(info)``, ``on_evaluate(history)`` (all evaluations so
-far) and ``on_end(run)``. One that raises ends the call that it watches, with its own
-error and between two rounds: a run in a folder goes on from its newest checkpoint by
-``resume``, to the bits of a run that was never stopped.
+A callback defines any of ``on_round(info)``, ``on_evaluate(history)`` (all evaluations
+so far) and ``on_end(run)``. An exception raised by a callback stops training between
+two rounds and propagates to the caller. If the run has a folder, ``resume`` continues
+from the latest checkpoint, with results bitwise identical to an uninterrupted run.
 """
 
 import logging
@@ -28,7 +28,7 @@ _RAREST_SECONDS = 60.0
 
 
 def notify(callbacks: Sequence[Callback], hook: str, *args: Any) -> None:
-    """Call one hook of every callback that has it."""
+    """Call a hook on every callback that defines it."""
     for callback in callbacks:
         method = getattr(callback, hook, None)
         if method is not None:
@@ -40,7 +40,7 @@ _SHOWN: ContextVar[bool] = ContextVar("progress", default=False)
 
 @contextmanager
 def showing_progress(shown: bool) -> Iterator[None]:
-    """Let training in a block show its progress, such as a protocol's retraining."""
+    """Set whether nested training, such as a protocol's retraining, shows progress."""
     token = _SHOWN.set(shown)
     try:
         yield
@@ -49,19 +49,19 @@ def showing_progress(shown: bool) -> Iterator[None]:
 
 
 def progress_is_shown() -> bool:
-    """Tell whether a block of ``showing_progress`` asks for it."""
+    """Return whether an enclosing ``showing_progress`` block enables progress."""
     return _SHOWN.get()
 
 
 class LateLines:
-    """Writes what is going on to standard error, once the work has taken a while."""
+    """Writes status lines to standard error once the work has taken a few seconds."""
 
     def __init__(self) -> None:
         """Start the clock."""
         self._begun = time.monotonic()
 
     def __call__(self, line: str) -> None:
-        """Write a line, unless the work has only just begun."""
+        """Write a line unless less than ``QUIET_SECONDS`` have passed."""
         if time.monotonic() - self._begun >= QUIET_SECONDS:
             _write(line)
 
@@ -73,7 +73,7 @@ def _write(line: str) -> None:
 
 
 def duration(seconds: float) -> str:
-    """Return seconds in words: ``40 s``, ``12 min``, ``3 h 5 min``."""
+    """Format a duration, e.g. ``40 s``, ``12 min`` or ``3 h 5 min``."""
     if seconds < 90:
         return f"{max(1, round(seconds))} s"
     minutes = round(seconds / 60)
@@ -83,19 +83,14 @@ def duration(seconds: float) -> str:
 
 
 class ProgressLog:
-    """A progress bar on a terminal; elsewhere lines with the time that is left.
+    """A progress bar on a terminal; otherwise text lines with the remaining time.
 
-    Lines are at least five seconds apart and become rarer as the run goes on, down to
-    one a minute. The logger also gets one for each tenth of the run.
+    Lines are at least five seconds apart and slow down to one per minute as the run
+    proceeds. A line is also logged after each tenth of the run.
     """
 
     def __init__(self, rounds: int, *, label: str = "training") -> None:
-        """Prepare the bar.
-
-        Args:
-            rounds: Rounds to come.
-            label: What is going on.
-        """
+        """Set up progress output for ``rounds`` rounds, titled ``label``."""
         self._rounds = rounds
         self._label = label
         self._every = max(1, rounds // 10)
@@ -125,7 +120,7 @@ class ProgressLog:
             self._bar.start()
 
     def on_round(self, info: RoundInfo) -> None:
-        """Move the bar."""
+        """Update the bar, or write a line if one is due."""
         if self._bar is not None:
             self._bar.update(self._task, completed=info.round)
             return
@@ -142,11 +137,13 @@ class ProgressLog:
 
     def _line(self, info: RoundInfo) -> str:
         known = info.loss[~np.isnan(info.loss)]
-        loss = f"mean loss {known.mean():.4f}" if len(known) else "no rows drawn"
+        loss = f"mean loss {known.mean():.4f}" if len(known) else "no samples drawn"
         line = f"{self._label}: round {info.round} of {self._rounds}"
-        return f"{line}, {loss}" if len(info.loss) else line  # an app may tell none
+        return (
+            f"{line}, {loss}" if len(info.loss) else line
+        )  # a Flower app may report no loss
 
     def close(self) -> None:
-        """Take the bar away."""
+        """Remove the bar."""
         if self._bar is not None:
             self._bar.stop()

@@ -1,4 +1,4 @@
-"""What changes results, and apart from it what changes speed only."""
+"""Simulation settings, which affect results, and execution settings, which do not."""
 
 import math
 import re
@@ -47,10 +47,10 @@ trainers: Registry[Trainer] = Registry(
 foreign: Registry[Any] = Registry(
     "foreign", packages=("dfl_unlearn.flower.steps", "dfl_unlearn.flower.serving")
 )
-"""Local steps and trainers that run others' code, by their names in folders.
+"""Local steps and trainers that run third-party code, by their stored names.
 
-Each has a ``trusted`` assumption, and a class method ``stored`` that makes it of a
-folder's fields without running that code. Reading this registry imports Flower.
+Each has a ``trusted`` assumption and a class method ``stored`` that builds it from the
+fields in a run folder without running that code. Reading this registry imports Flower.
 """
 
 
@@ -60,31 +60,36 @@ def _default_trainer() -> Trainer:
 
 @dataclass(frozen=True, kw_only=True)
 class LocalSteps:
-    """Gradient steps that every peer takes in one round.
+    """Settings of the local optimization that every peer runs in each round.
 
     Attributes:
-        epochs: Passes over the peer's own rows per round; None counts ``steps``.
-        steps: Gradient steps per round where ``epochs`` is None.
-        batch_size: Rows per step; None is the full batch.
-        learning_rate: Step size of the first round.
-        lr_schedule: ``constant``; ``cosine`` falls to almost 0 at the last round;
-            ``inverse_sqrt`` divides by sqrt(1 + round).
+        epochs: Passes over the peer's local data per round; None uses ``steps``.
+        steps: Gradient steps per round if ``epochs`` is None.
+        batch_size: Samples per step; None uses the full batch.
+        learning_rate: Initial learning rate.
+        lr_schedule: ``constant``; ``cosine``, which decays to almost 0 in the last
+            round; or ``inverse_sqrt``, which divides by sqrt(1 + round).
         momentum: Heavy-ball momentum, in [0, 1).
-        weight_decay: Added times the parameters to each gradient; unlike the model's
-            ``l2`` it is not part of the objective. Optimizers that treat it in another
-            way, such as ``adamw``, do so.
-        clip_norm: Bound on the L2 norm of every sample's gradient (data term).
-        optimizer: ``sgd``, or another one of ``torch.optim`` by its name or class, e.g.
-            ``adam`` or ``adamw``; ``nesterov`` is SGD with Nesterov's momentum. Its
-            state stays at the peer.
-        optimizer_options: Its arguments, e.g. ``{"betas": (0.9, 0.99)}``.
-        warmup: First rounds in which the step size grows evenly to its full size.
-        lr_steps: Pairs of a round and a factor: from that round on the step size is
-            multiplied by it, instead of earlier ones. ``scheduled`` makes them of a
-            function or of a scheduler of torch.
-        cosine_rounds: Round at which ``cosine`` has fallen; None is the run's last.
-        known: Whether these fields say all that the steps do. False in a subclass whose
-            steps are taken by other code; no bound may then be made of them.
+        weight_decay: Coefficient of the parameters added to each gradient. Unlike the
+            model's ``l2`` it is not part of the objective. Optimizers with their own
+            rule, such as ``adamw``, apply that rule.
+        clip_norm: Bound on the L2 norm of every per-sample gradient (data term).
+        optimizer: ``sgd``, or another optimizer of ``torch.optim`` by name or class,
+            e.g. ``adam`` or ``adamw``; ``nesterov`` is SGD with Nesterov momentum. The
+            optimizer state stays local to the peer.
+        optimizer_options: Optimizer arguments, e.g. ``{"betas": (0.9, 0.99)}``.
+        warmup: Number of initial rounds over which the learning rate rises linearly.
+        lr_steps: Pairs ``(round, factor)``. From that round on, the learning rate is
+            multiplied by the factor, which replaces earlier factors. ``scheduled``
+            builds them from a function or a torch scheduler.
+        cosine_rounds: Round at which the cosine decay ends; None is the last round.
+        known: Whether these settings describe the steps completely. False in subclasses
+            whose steps run in external code; no bound may then be derived from them.
+
+    Example:
+        >>> from dfl_unlearn import LocalSteps, SimulationConfig
+        >>> local = LocalSteps(steps=5, batch_size=16, learning_rate=0.05, momentum=0.9)
+        >>> config = SimulationConfig(rounds=20, local=local)
     """
 
     epochs: float | None = None
@@ -104,7 +109,7 @@ class LocalSteps:
     known: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the settings."""
         if self.epochs is not None:
             validate.number(epochs=self.epochs, above=0, at_most=1e4)
             if self.steps != 1:
@@ -121,8 +126,8 @@ class LocalSteps:
         own: object = self.lr_schedule
         if callable(own) or hasattr(own, "get_last_lr"):
             raise InvalidArgumentError(
-                f"lr_schedule: must be a name, got a {type(own).__name__}; for one of "
-                "your own use LocalSteps(...).scheduled(schedule, rounds)"
+                f"lr_schedule: must be a name, got a {type(own).__name__}; for a "
+                "custom schedule use LocalSteps(...).scheduled(schedule, rounds)"
             )
         validate.one_of(
             ("constant", "cosine", "inverse_sqrt"), lr_schedule=self.lr_schedule
@@ -136,7 +141,8 @@ class LocalSteps:
         if self.optimizer != "sgd" and self.momentum:
             raise InvalidArgumentError(
                 f"momentum: must be 0 with optimizer={self.optimizer!r}, got "
-                f"{self.momentum:g}; give what it has instead in optimizer_options"
+                f"{self.momentum:g}; set the optimizer's equivalent in "
+                "optimizer_options"
             )
         validate.integer(warmup=self.warmup, at_least=0, at_most=MAX_ROUNDS)
         check_lr_steps(self.lr_steps)
@@ -151,21 +157,22 @@ class LocalSteps:
                 )
 
     def check(self, config: "SimulationConfig") -> None:
-        """Accept any other settings; steps that are not ``known`` refuse some."""
+        """Accept any configuration; subclasses that are not ``known`` reject some."""
 
     def scheduled(self, schedule: Schedule, rounds: int) -> "LocalSteps":
-        """Return the same steps with a schedule of your own as ``lr_steps``.
+        """Return a copy with a custom learning-rate schedule as ``lr_steps``.
 
         Args:
-            schedule: Gives the factor on ``learning_rate`` for a round, counted from 0;
-                or a scheduler of torch, whose own rates are taken, one step a round.
-                The factor 0 becomes 1e-12.
-            rounds: For how many rounds; later ones keep the last factor.
+            schedule: A function from the round (from 0) to a factor on
+                ``learning_rate``, or a torch scheduler, which is stepped once per round
+                and whose own rates are used. A factor of 0 becomes 1e-12.
+            rounds: Number of rounds to tabulate; later rounds keep the last factor.
 
         Returns:
-            The steps; ``warmup`` and ``lr_schedule`` act on top.
+            The new settings; ``warmup`` and ``lr_schedule`` apply in addition.
 
         Example:
+            >>> from dfl_unlearn import LocalSteps
             >>> LocalSteps().scheduled(lambda t: 0.5 ** (t // 10), 30).lr_steps
             ((10, 0.5), (20, 0.25))
         """
@@ -174,17 +181,17 @@ class LocalSteps:
 
     @property
     def plain(self) -> bool:
-        """Whether a step is the gradient times the rate, as theory has it."""
+        """Whether the steps are vanilla SGD without momentum, as the theory assumes."""
         return self.known and self.optimizer == "sgd" and self.momentum == 0
 
     @property
     def rates(self) -> str:
-        """How the step size changes in words; ``constant`` where it does not."""
+        """Description of the learning-rate schedule; ``constant`` if there is none."""
         more = ("with warm-up", self.warmup > 1), ("in steps", bool(self.lr_steps))
         return " ".join([self.lr_schedule, *(word for word, there in more if there)])
 
     def rate(self, t: int, rounds: int) -> float:
-        """Return the step size of round t.
+        """Return the learning rate of round t.
 
         Args:
             t: Round, counted from 0; rounds past the end keep the last one's rate.
@@ -208,7 +215,7 @@ class LocalSteps:
         return rate
 
     def batches(self, sizes: NDArray[np.int64]) -> NDArray[np.int64]:
-        """Return the number of batches in one epoch of peers of the given sizes."""
+        """Return the number of batches per epoch for peers of the given sizes."""
         if self.batch_size is None:
             return np.ones_like(sizes)
         return -(-sizes // self.batch_size)
@@ -217,7 +224,7 @@ class LocalSteps:
         """Return how many steps each peer takes in a round.
 
         Args:
-            sizes: Stored rows per peer, shape ``(N,)``.
+            sizes: Stored samples per peer, shape ``(N,)``.
 
         Returns:
             At least 1 each, shape ``(N,)``; ``epochs`` times the batches of an epoch,
@@ -232,52 +239,60 @@ class LocalSteps:
 
 @dataclass(frozen=True, kw_only=True)
 class SimulationConfig:
-    """Everything besides topology, data and model that changes a run's results.
+    """All settings besides topology, data and model that affect a run's results.
 
     Attributes:
-        rounds: Gossip rounds T.
-        seed: Seed of every draw of the run.
-        trainer: The training iteration, e.g. ``DSgd()``.
-        local: Local gradient steps of a round.
+        rounds: Number of gossip rounds T.
+        seed: Seed of all random streams of the run.
+        trainer: The training algorithm, e.g. ``DSgd()``.
+        local: Local optimization in each round.
         peer_weighting: ``uniform`` gives every peer's mean loss the same weight;
-            ``size`` weights it by the peer's number of rows, as if data were pooled.
-            ``updates`` gives that weight to the change that a peer's local steps made
-            instead of to each gradient, as federated averaging does.
-        schedule: Networks that change with the round; None is the topology itself.
-            A function of the round stands for ``ListedNetworks.of(function, rounds)``.
-        faults: What goes wrong in the simulated network; nothing by default.
-        record: What training writes down.
+            ``size`` weights it by the peer's number of samples, as if the data were
+            pooled. ``updates`` applies that weight to the peer's local update instead
+            of to each gradient, as FedAvg does.
+        schedule: Time-varying topology; None uses the fixed topology. A function of the
+            round is converted by ``ListedNetworks.of(function, rounds)``.
+        faults: Simulated network faults and Byzantine peers; none by default.
+        record: Quantities to record during training.
         common_init: Whether all peers start from the same parameters.
-        dtype: Type of the training arithmetic.
-        device: Where the peers' parameters lie: ``cpu``, ``cuda`` or ``cuda:<k>``. Both
-            give the same batches, and results that agree as far as the type does.
+        dtype: Floating-point type of training.
+        device: Device of the peers' parameters: ``cpu``, ``cuda`` or ``cuda:<k>``. All
+            use the same batches, and results agree up to floating-point precision.
         block_peers: Peers per unit of work; part of the run's identity.
         chunk_peers: Peers trained together in cache; ``auto`` is 16, on a GPU 1024.
-        threads: Threads of the linear algebra; changes the last bits of results. Those
-            of the kernel ``compiled`` share the peers and change none.
-        kernel: What computes local steps; ``auto`` chooses by the model and the size of
-            a round, never by timing. ``compiled`` is the fastest for most perceptrons
-            and convolutional networks, and needs a C compiler. ``stacked``,
-            ``convolutional``, ``vmap``, ``recurrent``, ``attention``,
-            ``channels-last``, ``ghost`` and ``loop``: see docs/kernels.md. ``probe``
-            times all that suit the model before the first round and puts the fastest
-            one's name here, so that two such runs may differ in the last bits.
+        threads: Number of BLAS threads; affects the last bits of results. With the
+            ``compiled`` kernel, threads divide the peers and affect no result.
+        kernel: Implementation of the local steps. ``auto`` chooses by the model and the
+            size of a round, never by timing. ``compiled`` is the fastest for most MLPs
+            and CNNs, and needs a C compiler. For ``stacked``, ``convolutional``,
+            ``vmap``, ``recurrent``, ``attention``, ``channels-last``, ``ghost`` and
+            ``loop`` see docs/kernels.md. ``probe`` times all applicable kernels before
+            the first round and stores the name of the fastest here, so two such runs
+            may differ in the last bits.
         evaluate_every: Rounds between evaluations; 0 evaluates only at the end.
-        evaluate_rows: Most test rows of these evaluations, >= 1, evenly spaced by
-            label; or ``all``. None takes all up to 20 million answers (peers times
-            rows) and a part above (``data.sample``); scores of more than 2,000 peers
-            are then estimated from 128 rows (``engine.scoring.estimate``). Parameters
-            of a round and the metrics of a request do not depend on it.
-        privacy_budget: Caps that the ledger enforces.
-        clock: How fast the peers and their lines are, for simulated time. It changes
-            parameters only under event-driven trainers, whose events it orders.
-        patience: Evaluations without a better test score after which training stops.
-            The run is then that of the best one, as if ``rounds`` had been its number.
-            None trains all rounds.
-        local_layers: Names of the model's layers or parameters, e.g. ``("head",)``,
-            that stay at each peer and are never averaged: personalized models. Their
-            own part of influence does not travel; protocols that give all peers one
-            model refuse such a run.
+        evaluate_rows: Maximum number (>= 1) of test samples in these evaluations,
+            evenly spaced by label, or ``all``. None uses all samples up to 20 million
+            predictions (peers times samples) and a subset above that (``data.sample``);
+            with more than 2,000 peers, scores are then estimated from 128 samples
+            (``engine.scoring.estimate``). It affects neither the parameters of a round
+            nor the metrics of a forget request.
+        privacy_budget: Limits enforced by the privacy ledger.
+        clock: Speeds of the peers and their connections, for simulated time. It affects
+            parameters only with event-driven trainers, whose events it orders.
+        patience: Early stopping: the number of evaluations without a better test score
+            after which training stops. The run then ends at the best evaluation, as if
+            ``rounds`` had been that round. None trains for all rounds.
+        local_layers: Names of layers or parameters, e.g. ``("head",)``, that stay at
+            each peer and are never averaged (personalization). Influence on them does
+            not spread, and protocols that give all peers one model reject such a run.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, SimulationConfig, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> config = SimulationConfig(rounds=2, seed=1)
+        >>> run = simulate("ring", data, "logistic", config)
+        >>> run.state.round
+        2
     """
 
     rounds: int = 100
@@ -303,7 +318,7 @@ class SimulationConfig:
     evaluate_rows: int | Literal["all"] | None = None
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the settings."""
         validate.integer(rounds=self.rounds, at_least=1, at_most=MAX_ROUNDS)
         if callable(self.schedule) and not hasattr(self.schedule, "at"):
             listed = ListedNetworks.of(self.schedule, self.rounds)
@@ -346,20 +361,21 @@ class SimulationConfig:
         if self.local_layers and self.private is not None:
             raise InvalidArgumentError(
                 "local_layers: must be empty with private training, got "
-                f"{validate.show(self.local_layers)}; its account is for whole models"
+                f"{validate.show(self.local_layers)}; its privacy accounting covers "
+                "entire models"
             )
         if self.faults:
             check_faults(self.faults, self)
 
     @property
     def private(self) -> PrivateSteps | None:
-        """How the trainer's steps hide single records; None if they do not."""
+        """The trainer's differential-privacy settings; None if it is not private."""
         found: PrivateSteps | None = getattr(self.trainer, "private", None)
         return found
 
     @property
     def chosen(self) -> Assumption | None:
-        """What claims on rows rest on where these chose the number of rounds."""
+        """The assumption that early stopping adds to certificates; None without it."""
         if self.patience is None:
             return None
         return Assumption(
@@ -367,43 +383,43 @@ class SimulationConfig:
             value=self.rounds,
             source="assumed",
             state="unknown",
-            note="early stopping chose it by models that the forgotten rows were in; "
-            "give rounds without patience for a claim that does not rest on it",
+            note="early stopping chose it using models trained on the forget set; set "
+            "rounds without patience for a guarantee that does not assume this",
         )
 
     @property
     def trusted(self) -> tuple[Assumption, ...]:
-        """What claims about training take on trust of code that is not the engine's."""
+        """Assumptions that guarantees about training make about external code."""
         found = (getattr(part, "trusted", None) for part in (self.local, self.trainer))
         return tuple(each for each in found if isinstance(each, Assumption))
 
     @property
     def clip_norm(self) -> float | None:
-        """Bound on every sample's gradient: the trainer's own, else ``local``'s."""
+        """Per-sample clipping norm: the trainer's if private, else ``local``'s."""
         return self.local.clip_norm if self.private is None else self.private.clip_norm
 
     @property
     def torch_dtype(self) -> torch.dtype:
-        """The training type as torch knows it."""
+        """``dtype`` as a torch dtype."""
         return torch.float64 if self.dtype == "float64" else torch.float32
 
     @property
     def blas_threads(self) -> int:
-        """Threads of the linear algebra in training; waiting ones take time."""
+        """Number of BLAS threads in training; idle threads cost time."""
         return 1 if self.kernel == "compiled" else self.threads
 
     @property
     def item_size(self) -> int:
-        """Bytes of one number of the training arithmetic."""
+        """Bytes per number of ``dtype``."""
         return 8 if self.dtype == "float64" else 4
 
 
 def _check_patience(config: SimulationConfig) -> None:
-    """Refuse early stopping where it cannot give the run of fewer rounds."""
+    """Reject early stopping where it cannot reproduce a run of fewer rounds."""
     validate.integer(patience=config.patience, at_least=1)
     reasons = {
         "evaluate_every=0": config.evaluate_every == 0,
-        "private training, whose rounds are charged in advance": config.private
+        "private training, whose privacy budget is spent in advance": config.private
         is not None,
     }
     for reason, applies in reasons.items():
@@ -416,27 +432,36 @@ def _check_patience(config: SimulationConfig) -> None:
 
 @dataclass(frozen=True, kw_only=True)
 class ExecutionConfig:
-    """What changes speed and display only, never results; not hashed.
+    """Settings that affect only speed and display, never results; not hashed.
 
     Attributes:
-        engine: ``inline`` trains in this process; ``ray`` on worker processes; ``auto``
-            starts inline and moves to Ray where measured rounds say that it pays.
-        workers: Ray workers; each owns whole blocks of peers, so there are never more
-            than blocks. With ``auto``, 1 means one per core.
+        engine: ``inline`` trains in this process and ``ray`` on worker processes;
+            ``auto`` starts inline and switches to Ray if measured round times predict a
+            speed-up.
+        workers: Number of Ray workers. Each owns entire blocks of peers, so there are
+            never more workers than blocks. With ``auto``, 1 means one per core.
         checkpoint_every: Rounds between checkpoints in the run folder; ``auto`` is one
             about every 30 seconds.
-        keep: Checkpoints that stay in the run folder.
-        max_block_retries: Times that a block's worker is replaced in one round.
-        block_timeout_s: Seconds that a round may take before it counts as lost.
+        keep: Number of checkpoints retained in the run folder.
+        max_block_retries: Maximum replacements of a block's worker in one round.
+        block_timeout_s: Seconds after which a round counts as lost.
         stall_timeout_s: Seconds without any finished block after which the run ends.
-        max_wall_s: Seconds after which training stops with a checkpoint; None never.
+        max_wall_s: Seconds after which training stops with a checkpoint; None sets no
+            limit.
         ray_address: ``host:port`` of a running Ray cluster to join; None starts Ray on
             this machine.
-        ray_allow_remote: Permission to send code and data to other machines, which a
-            cluster needs, also one on this machine.
-        progress: Whether to show a progress bar (on a terminal) or plain lines.
-        allow_large: Whether to start although the estimated memory is above 80 % of
-            what is available.
+        ray_allow_remote: Permission to send code and data to other machines. Required
+            to join any cluster, even one on this machine.
+        progress: Whether to show progress: a bar on a terminal, otherwise text lines.
+        allow_large: Whether to start even if the estimated memory exceeds 80 % of the
+            available memory.
+
+    Example:
+        >>> from dfl_unlearn import ExecutionConfig, PeerData, SimulationConfig
+        >>> from dfl_unlearn import simulate
+        >>> data, config = PeerData.load("digits", peers=4), SimulationConfig(rounds=2)
+        >>> execution = ExecutionConfig(max_wall_s=600)
+        >>> run = simulate("ring", data, "logistic", config, execution=execution)
     """
 
     engine: Literal["inline", "ray", "auto"] = "inline"
@@ -453,7 +478,7 @@ class ExecutionConfig:
     allow_large: bool = False
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the settings."""
         validate.one_of(("inline", "ray", "auto"), engine=self.engine)
         validate.integer(workers=self.workers, at_least=1, at_most=1024)
         if self.engine == "inline" and self.workers != 1:
@@ -484,6 +509,6 @@ def _check_address(address: str, engine: str) -> None:
         )
     if not re.fullmatch(r"(\[[0-9a-fA-F:.]+\]|[A-Za-z0-9.-]+):[0-9]{1,5}", address):
         raise InvalidArgumentError(
-            f"ray_address: must be host:port of a running cluster, got "
-            f"{address[:200]!r}; 'auto' and ray:// are not offered"
+            "ray_address: must be host:port of a running cluster, got "
+            f"{address[:200]!r}; 'auto' and ray:// are not supported"
         )

@@ -1,10 +1,10 @@
-"""Where the stacked state lies: the CPU, or a GPU that torch reaches through CUDA.
+"""The device of the stacked state: the CPU or a CUDA GPU.
 
-On a device all peers are one unit of work, local steps are batched over peers, and
-nothing comes back to the CPU within a round. Draws stay the CPU's, so a peer sees
-the same batches on both; results agree as far as float32 does.
+On a GPU all peers form one unit of work, local steps are batched over peers, and
+nothing is copied back to the CPU within a round. Random numbers are still drawn on the
+CPU, so a peer sees the same batches on both; results agree up to float32 precision.
 
-No other module asks torch for a GPU.
+No other module queries torch for a GPU.
 """
 
 from collections.abc import Iterator
@@ -21,31 +21,27 @@ from dfl_unlearn.errors import InvalidArgumentError, ResourceError
 if TYPE_CHECKING:
     from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 
-_EXHAUSTED = ("out of memory", "alloc_failed")  # CUDA's own words, and its libraries'
+_EXHAUSTED = ("out of memory", "alloc_failed")  # messages of CUDA and its libraries
 
 
 def device_of(config: "SimulationConfig") -> torch.device:
-    """Return the device of a configuration as torch knows it."""
+    """Return the torch device of a configuration."""
     return torch.device(config.device)
 
 
 def check_device(config: "SimulationConfig", execution: "ExecutionConfig") -> None:
-    """Refuse a device that is not there, or that the other settings cannot use.
-
-    Args:
-        config: Names the device.
-        execution: The engine.
+    """Reject a device that is unavailable or incompatible with the other settings.
 
     Raises:
-        ResourceError: If torch sees no such GPU.
-        InvalidArgumentError: If Ray or simulated faults are asked for with it.
+        ResourceError: If torch finds no such GPU.
+        InvalidArgumentError: If a GPU is combined with Ray or simulated faults.
     """
     if config.device == "cpu":
         return
     if execution.engine != "inline":
         raise InvalidArgumentError(
             f"engine: must be 'inline' with device={config.device!r}, got "
-            f"{execution.engine!r}; one GPU holds the whole network"
+            f"{execution.engine!r}; one GPU holds all peers"
         )
     if config.faults:
         raise InvalidArgumentError(
@@ -54,61 +50,59 @@ def check_device(config: "SimulationConfig", execution: "ExecutionConfig") -> No
     count = torch.cuda.device_count() if torch.cuda.is_available() else 0
     if (device_of(config).index or 0) >= count:
         raise ResourceError(
-            f"device: must be a GPU that torch sees, got {config.device!r} and "
-            f"{count} of them; use device='cpu', or check nvidia-smi and that torch "
+            f"device: must be a GPU visible to torch, got {config.device!r} with "
+            f"{count} visible; use device='cpu', or check nvidia-smi and that torch "
             "was built for CUDA"
         )
 
 
 def device_name(config: "SimulationConfig") -> str:
-    """Return what computes, for the manifest and the digest of a run."""
+    """Return the device's name, for the manifest and the digest of a run."""
     if config.device == "cpu":
         return "cpu"
     return f"cuda: {torch.cuda.get_device_name(device_of(config))}"
 
 
 def free_memory(device: torch.device) -> int:
-    """Return the bytes that this process may still take on a GPU.
+    """Return the GPU memory still available to this process, in bytes.
 
     Args:
         device: The GPU.
 
     Returns:
-        What is free there, and what torch keeps for itself without using it.
+        Free memory plus the memory that torch has reserved but not allocated.
 
     Raises:
-        ResourceError: If the GPU does not answer.
+        ResourceError: If the GPU does not respond.
     """
     try:
         free, _ = torch.cuda.mem_get_info(device)
         spare = torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
     except RuntimeError as error:
         raise ResourceError(
-            f"device: must be a GPU that answers, got {device} with "
-            f"{str(error).splitlines()[0]!r}; see in nvidia-smi who uses it, name "
-            "another one, or use device='cpu'"
+            f"device: must be a GPU that responds, got {device} with "
+            f"{str(error).splitlines()[0]!r}; check its use with nvidia-smi, choose "
+            "another GPU, or use device='cpu'"
         ) from error
     return int(free) + int(spare)
 
 
 def wait_for(device: torch.device) -> None:
-    """Return when a device has done all that was asked of it; a CPU always has."""
+    """Wait until a device has finished all queued work; a no-op on the CPU."""
     if device.type != "cpu":
         torch.cuda.synchronize(device)
 
 
 @contextmanager
 def device_arithmetic(device: torch.device) -> Iterator[None]:
-    """Run a block with the same bits every time and full float32 precision.
+    """Run a block deterministically and in full float32 precision.
 
-    Everything that computes on a device, or brings something there, belongs into one.
-
-    Args:
-        device: Where; on the CPU nothing has to be said.
+    All computation on a GPU and all transfers to it must be inside such a block. It is
+    a no-op on the CPU.
 
     Raises:
-        ResourceError: If the device's memory runs out.
-        RuntimeError: If anything else goes wrong in the block.
+        ResourceError: If the device runs out of memory.
+        RuntimeError: If the block fails for another reason.
     """
     if device.type == "cpu":
         yield
@@ -129,10 +123,10 @@ def device_arithmetic(device: torch.device) -> Iterator[None]:
 
 @contextmanager
 def _exact_products() -> Iterator[None]:
-    """Keep products and convolutions from TF32 and from choosing by the clock.
+    """Disable TF32 and cuDNN benchmarking for matrix products and convolutions.
 
-    Only through torch's newer names: who has set them cannot even read the older
-    ``allow_tf32``, nor enter ``cudnn.flags``, which reads it.
+    Only torch's newer settings are used: once a user has set them, reading the older
+    ``allow_tf32`` fails, and so does entering ``cudnn.flags``, which reads it.
     """
     backends: Any = torch.backends
     cudnn = backends.cudnn
@@ -151,7 +145,7 @@ def _exact_products() -> Iterator[None]:
 
 
 def to_device(values: NDArray[Any], device: torch.device) -> Tensor:
-    """Return an array on a device, without waiting for what is computed there."""
+    """Copy an array to a device without blocking."""
     tensor = torch.from_numpy(values)
     if device.type == "cpu":
         return tensor
@@ -159,5 +153,5 @@ def to_device(values: NDArray[Any], device: torch.device) -> Tensor:
 
 
 def to_host(values: "NDArray[np.float64] | Tensor") -> NDArray[np.float64]:
-    """Return figures as an array; those of a device are waited for."""
+    """Return values as a NumPy array, waiting for the device if necessary."""
     return values.cpu().numpy() if isinstance(values, Tensor) else values

@@ -1,7 +1,7 @@
-"""Cores and memory that this process may use, whoever limits them.
+"""Cores and memory available to this process.
 
-A machine has more of both than a container, a batch job or a login shell may take.
-Everybody who may set a limit is asked, and the smallest answer counts.
+A container, batch job or login shell may be limited to less than the machine has. Every
+source of limits is queried, and the smallest limit applies.
 """
 
 import math
@@ -12,10 +12,10 @@ from pathlib import Path
 _GROUPS = Path("/sys/fs/cgroup")
 _MEMBERSHIP = Path("/proc/self/cgroup")
 
-_NO_LIMIT = 2**62  # version 1 of control groups writes a number above this
-_WORKER_BYTES = 400 * 10**6  # one with torch, before it has any data, as measured
+_NO_LIMIT = 2**62  # cgroup v1 reports "unlimited" as a number above this
+_WORKER_BYTES = 400 * 10**6  # measured for a worker with torch and no data
 
-# Where batch systems say how many cores a task has; of one line the first that is set.
+# Variables with a task's cores, per batch system; the first one that is set applies.
 _BATCH_CORES = (
     ("SLURM_CPUS_PER_TASK", "SLURM_CPUS_ON_NODE"),
     ("NSLOTS",),  # Grid Engine
@@ -25,10 +25,11 @@ _BATCH_CORES = (
 
 
 def cores() -> int:
-    """Return how many cores this process may keep busy, at least 1.
+    """Return the number of cores that this process may use, at least 1.
 
-    Asks the processor mask, control groups (part of a core counts as one) and batch
-    systems.
+    Returns:
+        The minimum over the CPU affinity mask, control groups (a fractional core is
+        rounded up) and batch systems.
     """
     if hasattr(os, "sched_getaffinity"):
         found = [len(os.sched_getaffinity(0))]
@@ -50,18 +51,16 @@ def cores() -> int:
 
 
 def workers() -> int:
-    """Return how many worker processes suit the machine, at least 1.
-
-    One per core, where the memory has room for so many.
-    """
+    """Return the number of workers: one per core as memory permits, at least 1."""
     return max(1, min(cores(), available_memory() // _WORKER_BYTES))
 
 
 def available_memory() -> int:
-    """Return the bytes that this process may still take.
+    """Return the memory still available to this process, in bytes.
 
-    Asks the system, control groups (files that are only cached count as free), Slurm
-    and the limit of the address space.
+    Returns:
+        The minimum over the system, control groups (cached files count as free), Slurm
+        and the address-space limit.
     """
     import psutil
 
@@ -79,7 +78,7 @@ def available_memory() -> int:
             if most is None or most >= _NO_LIMIT:
                 continue
             now = _words(group / used, 1)[0]
-            # The statistics are slow to read, and can only add room.
+            # The statistics are slow to read and can only increase the result.
             if now is not None and most - now < min(rooms):
                 idle = _count(group / "memory.stat", cached) or 0
                 rooms.append(most - max(now - idle, 0))
@@ -92,10 +91,11 @@ def available_memory() -> int:
 
 
 def memory_kills() -> int:
-    """Return how often the kernel ended a process because memory ran out.
+    """Return the number of processes killed by the kernel's OOM killer.
 
-    Counted in this process's control group, else on the whole machine; 0 where neither
-    says so.
+    Returns:
+        The count for this process's control group, else for the entire machine; 0 if
+        neither is available.
     """
     for group in control_groups("memory"):
         for name in ("memory.events", "memory.oom_control"):
@@ -106,14 +106,14 @@ def memory_kills() -> int:
 
 
 def control_groups(controller: str) -> Iterator[Path]:
-    """Iterate over the folders of the control groups that this process is in.
+    """Iterate over the directories of this process's control groups.
 
     Args:
         controller: ``"cpu"`` or ``"memory"``.
 
     Yields:
-        Folders, innermost first, of version 2 and of version 1; some may not exist, as
-        in a container that sees only its own part.
+        Directories of cgroup v2 and v1, innermost first. Some may not exist, e.g. in a
+        container that sees only its own subtree.
     """
     lines = [*_text(_MEMBERSHIP).splitlines(), "::/", f":{controller}:/"]
     seen = set()
@@ -132,7 +132,7 @@ def control_groups(controller: str) -> Iterator[Path]:
 
 
 def _slurm_memory() -> int | None:
-    """Return the bytes that Slurm gives this job here; None where it does not say."""
+    """Return the job's Slurm memory limit on this node in bytes, or None."""
     megabytes = _variable("SLURM_MEM_PER_NODE")
     if megabytes is None and (each := _variable("SLURM_MEM_PER_CPU")):
         megabytes = each * (_variable("SLURM_CPUS_ON_NODE") or 1)
@@ -148,7 +148,7 @@ def _address_space() -> int | None:
 
 
 def _variable(name: str) -> int | None:
-    """Return a variable's positive number; None where it has none."""
+    """Return an environment variable as a positive integer, or None."""
     value = os.environ.get(name, "").strip()
     return int(value) or None if value.isascii() and value.isdigit() else None
 
@@ -161,13 +161,13 @@ def _text(path: Path) -> str:
 
 
 def _words(path: Path, count: int) -> list[int | None]:
-    """Return a file's first words as numbers; None for ``max`` and a missing one."""
+    """Parse a file's first words as integers; None for ``max`` or a missing word."""
     words = [*_text(path).split()[:count], *[""] * count][:count]
     return [int(w) if w.removeprefix("-").isdecimal() else None for w in words]
 
 
 def _count(path: Path, name: str) -> int | None:
-    """Return the number beside a name, one pair a line; None where it is not there."""
+    """Return the value of a key in a file of "key value" lines, or None."""
     for line in _text(path).splitlines():
         key, _, value = line.partition(" ")
         if key == name and value.strip().isdecimal():

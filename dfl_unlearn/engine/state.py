@@ -6,18 +6,25 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-_AT_ONCE = 2**20  # parameters that are averaged together: float64 fits a cache
+_AT_ONCE = 2**20  # parameters averaged together; fits in cache as float64
 _PEERS = 64
 
 
 @dataclass(frozen=True, kw_only=True)
 class PeerState:
-    """Parameters of every peer, one row each; readers never write to it.
+    """The parameters of all peers, one row per peer; treat it as read-only.
 
     Attributes:
         params: Stacked flat parameters, shape ``(N, P)``.
-        slots: Extra per-peer vectors by name, e.g. ``momentum``, each ``(N, P)``.
-        round: Number of rounds that led here.
+        slots: Additional per-peer state by name, e.g. ``momentum``, each ``(N, P)``.
+        round: Number of rounds completed.
+
+    Example:
+        >>> import torch
+        >>> from dfl_unlearn import PeerState
+        >>> state = PeerState(params=torch.tensor([[0.0, 2.0], [2.0, 4.0]]))
+        >>> state.n, state.mean().tolist(), state.consensus_distance()
+        (2, [1.0, 3.0], 2.0)
     """
 
     params: Tensor
@@ -25,7 +32,7 @@ class PeerState:
     round: int = 0
 
     def __repr__(self) -> str:
-        """Return sizes and round; the numbers are in ``params``."""
+        """Return the shape and round, without the values."""
         shape = " x ".join(map(str, self.params.shape))
         slots = f", slots {', '.join(self.slots)}" if self.slots else ""
         return f"PeerState(params {shape}, round {self.round}{slots})"
@@ -40,16 +47,18 @@ class PeerState:
         columns = self.params.split(max(64, _AT_ONCE // self.n), dim=1)
         if self.params.dtype == torch.float64 or not self.params.is_contiguous():
             return torch.cat([some.double().mean(0) for some in columns])
-        # One buffer for all: the pages of new ones take ten times as long as the sums.
+        # Reuse one buffer: page faults in new ones take ten times as long as the sums.
         wide = self.params.new_empty(columns[0].numel(), dtype=torch.float64)
         return torch.cat(
             [wide[: c.numel()].view(c.shape).copy_(c).mean(0) for c in columns]
         )
 
     def without(self, left: Sequence[int]) -> "PeerState":
-        """Return the state with the others' average in the rows of peers that left.
+        """Return the state with departed peers' rows replaced by the others' average.
 
-        Nothing of their own stays, and the average of all rows is that of the others.
+        Returns:
+            A state that retains nothing from those rows; its mean over all rows equals
+            that over the remaining peers.
         """
         if not left:
             return self
@@ -67,7 +76,7 @@ class PeerState:
         return sorted(set(range(self.n)).difference(left))
 
     def consensus_distance(self, left: Sequence[int] = ()) -> float:
-        """Return the mean squared distance to the average, without peers that left."""
+        """Return the mean squared distance to the average, excluding departed peers."""
         if left:
             others = PeerState(params=self.params[self._others(left)])
             return others.consensus_distance()

@@ -1,4 +1,4 @@
-"""A fixed number of linear-algebra threads, since their number changes last bits."""
+"""Control of the number of BLAS threads, which affects the last bits of results."""
 
 import functools
 import sys
@@ -11,15 +11,15 @@ import torch
 
 _LIMIT: ContextVar[int | None] = ContextVar("_LIMIT", default=None)
 BLAS_FIELDS = ("internal_api", "version", "architecture", "num_threads")
-"""What a report says of a library, in the order that digests have it in."""
+"""Fields reported per BLAS library, in the order used by digests."""
 
 
 @contextmanager
 def limited_threads(threads: int) -> Iterator[None]:
     """Run a block with ``threads`` threads in torch and every BLAS, then restore.
 
-    A block inside another with the same number costs nothing: looking for the BLAS
-    libraries takes milliseconds, and an audit enters thousands of times.
+    Nested blocks with the same number are free. This matters because locating the BLAS
+    libraries takes milliseconds, and an audit enters thousands of blocks.
     """
     if _LIMIT.get() == threads and torch.get_num_threads() == threads:
         yield
@@ -38,8 +38,8 @@ def limited_threads(threads: int) -> Iterator[None]:
 def blas_report() -> list[dict[str, Any]]:
     """Return name, version, kernels and threads of every BLAS that training may use.
 
-    SciPy's own copy is left out: no training arithmetic runs there, and whether it is
-    loaded depends on what else a program imported.
+    SciPy's bundled copy is omitted: training does not use it, and whether it is loaded
+    depends on the program's other imports.
     """
     rows = [
         {key: pool.get(key) for key in BLAS_FIELDS}
@@ -52,7 +52,7 @@ def blas_report() -> list[dict[str, Any]]:
 
 @functools.lru_cache(maxsize=1)
 def _libraries(modules: int) -> Any:
-    """Return the libraries with threads; they are looked for again after an import."""
+    """Return the thread-pool controller, refreshed after any import."""
     from threadpoolctl import ThreadpoolController
 
     return ThreadpoolController()

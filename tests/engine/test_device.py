@@ -364,7 +364,7 @@ def test_the_estimate_covers_what_the_gpu_holds(monkeypatch, data, training, ker
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
 def test_missing_gpu_is_refused_before_anything_starts(data, tmp_path):
-    with pytest.raises(ResourceError, match=r"device: .* 'cuda' and 0 of them; use"):
+    with pytest.raises(ResourceError, match=r"device: .* 'cuda' with 0 visible; use"):
         simulate(
             "ring", data, "mlp", SimulationConfig(device="cuda"), folder=tmp_path / "x"
         )

@@ -1,1 +1,1 @@
-"""Event-driven training: a round is planned on the clock, then computed in batches."""
+"""Event-driven training: each round is planned in simulated time, then batched."""

@@ -1,8 +1,8 @@
-"""What is still to happen after a round, and how it lies in the slots of a state.
+"""The queue of pending events and its serialization in ``PeerState.slots``.
 
-Checkpoints and folders keep slots, so a run goes on in the middle of its messages. A
-state without these slots starts with an empty network. So does one whose peers or rows
-have become fewer: no model from before a request arrives after it.
+Checkpoints and run folders store the slots, so a run resumes with its messages in
+flight. A state without these slots starts with an empty queue, as does one from which
+peers or samples were removed: no model from before a forget request arrives after it.
 """
 
 import heapq
@@ -18,17 +18,17 @@ from dfl_unlearn.engine.events.program import Row
 from dfl_unlearn.engine.trainers.asynchronous.contract import Event, Model
 
 PEERS = "events.peers"
-"""Slot of each peer's turns, note, end of work and ages; ``(N, 3 + parts)`` float64."""
+"""Slot of each peer's turns, note, busy time and ages; ``(N, 3 + parts)`` float64."""
 AGENDA = "events.agenda"
-"""Slot of the coming events, float64; see ``spread``."""
+"""Slot of the pending events, float64; see ``spread``."""
 CARRIED = "events.carried"
-"""Slot of the models that travel or wait; see ``spread``."""
+"""Slot of the models that are in flight or waiting; see ``spread``."""
 
-_HEAD, _FIELDS = 3, 7  # numbers before the entries; of an entry before its ages
+_HEAD, _FIELDS = 3, 7  # header length; entry length without its ages
 
 
 class Entry(NamedTuple):
-    """An event with its time in periods; those of one time keep their order."""
+    """An event with its time in periods; ties are resolved by insertion order."""
 
     time: float
     order: int
@@ -37,16 +37,16 @@ class Entry(NamedTuple):
 
 
 class Agenda:
-    """The coming events and what every peer remembers.
+    """The queue of pending events and the bookkeeping of every peer.
 
     Attributes:
-        entries: A heap.
-        models: The peers' own.
-        turns: How often each peer has taken its local steps.
-        notes: The trainer's number of each peer.
-        busy: When each peer is done with the work that it has begun.
-        carried: How many other models the entries hold; their rows follow the peers'.
-        fresh: Whether the trainer has yet to say when peers wake.
+        entries: The pending events, as a heap.
+        models: The peers' local models.
+        turns: Number of times each peer has run its local steps.
+        notes: One number per peer, for the trainer's use.
+        busy: Time at which each peer finishes its current work.
+        carried: Number of other models held by entries; their rows follow the peers'.
+        fresh: Whether the trainer has yet to schedule the first wake-ups.
     """
 
     def __init__(
@@ -59,10 +59,10 @@ class Agenda:
         steps: Sequence[int],
         parts: int,
     ) -> None:
-        """Read the slots of a state before round t.
+        """Restore the queue from the slots of a state before round t.
 
-        - retained: Rows that all peers keep.
-        - steps: Of each peer's turn; without slots a round behind counts as one turn.
+        ``retained`` is the total number of retained samples, and ``steps`` each peer's
+        steps per turn. Without slots, each past round counts as one turn.
         """
         self._members, self._parts = list(members), parts
         self._stamp = [float(len(members)), float(retained)]
@@ -79,18 +79,18 @@ class Agenda:
             self._read(slots[AGENDA].numpy()[self._members])
 
     def add(self, time: float, event: Event, *, insists: bool = False) -> None:
-        """Note an event."""
+        """Schedule an event."""
         heapq.heappush(self.entries, Entry(time, self._order, insists, event))
         self._order += 1
 
     def next_before(self, end: float) -> Entry | None:
-        """Take out the first event, if it comes before a time."""
+        """Pop the earliest event if it precedes ``end``."""
         if self.entries and self.entries[0].time < end:
             return heapq.heappop(self.entries)
         return None
 
     def close_round(self) -> list[int]:
-        """Number the models in the entries anew; return the rows that they had."""
+        """Renumber the models held by entries and return their previous rows."""
         self.entries.sort()
         held = dict.fromkeys(entry.event.model for entry in self.entries)
         models = [model for model in held if model is not None]
@@ -101,7 +101,7 @@ class Agenda:
         return rows
 
     def slots(self) -> dict[str, Tensor]:
-        """Return all but the models' parameters, between two rounds."""
+        """Serialize everything but the models' parameters, between two rounds."""
         ages = [model.ages for model in self.models]
         known = np.column_stack([self.turns, self.notes, self.busy, ages])
         found = {PEERS: torch.from_numpy(known.astype(np.float64))}
@@ -134,7 +134,7 @@ class Agenda:
 
 
 def spread(rows: Sequence[Row], members: Sequence[int], n: int) -> Tensor:
-    """Lay M >= 1 rows side by side into a slot of N, none at a peer that has left."""
+    """Pack M >= 1 vectors into a slot of N rows, skipping peers that have left."""
     each = -(-len(rows) // len(members))
     slot = np.zeros((n, each, len(rows[0])), dtype=rows[0].dtype)
     for k, row in enumerate(rows):
@@ -145,14 +145,14 @@ def spread(rows: Sequence[Row], members: Sequence[int], n: int) -> Tensor:
 def carried_slot(
     rows: Sequence[Row], members: Sequence[int], n: int
 ) -> dict[str, Tensor]:
-    """Return the slot of the models that travel or wait, if there are any."""
+    """Return the slot of the in-flight or waiting models, if there are any."""
     return {CARRIED: spread(rows, members, n)} if rows else {}
 
 
 def carried_rows(
     slots: Mapping[str, Tensor], members: Sequence[int], count: int, size: int
 ) -> list[Row]:
-    """Return copies of the first rows that ``carried_slot`` was given; none without."""
+    """Return copies of the first ``count`` rows packed by ``carried_slot``, if any."""
     if CARRIED not in slots:
         return []
     rows = slots[CARRIED].numpy()[list(members)].reshape(-1, size)

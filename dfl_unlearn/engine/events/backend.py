@@ -1,7 +1,7 @@
-"""The backend of event-driven trainers: plan a round, then compute its stages.
+"""The backend of event-driven trainers: plan a round, then execute its stages.
 
-Stages are short and each needs the one before, so they run in this process whatever
-engine is asked for.
+Stages are short and depend on each other, so they always run in this process,
+regardless of the requested engine.
 """
 
 import time
@@ -33,12 +33,12 @@ Floats = NDArray[np.float64]
 
 
 class Events:
-    """Trains all peers of an event-driven trainer; a ``Backend``."""
+    """The ``Backend`` that trains all peers with an event-driven trainer."""
 
     def start(
         self, setup: EngineSetup, state: PeerState, recorder: Recorder | None = None
     ) -> None:
-        """Take over a state with the messages in its slots; it is not written to."""
+        """Start from a state, including its in-flight messages; it is not modified."""
         config, size = setup.config, setup.model.size
         check_events(config, setup.schedule, setup.model)
         self.recorder = recorder if recorder is not None else Recorder(setup, state)
@@ -62,7 +62,7 @@ class Events:
         began = time.perf_counter()
         assert t == self._planner.round
         period = self._planner.plan()
-        with np.errstate(over="ignore", invalid="ignore"):  # found by the recorder
+        with np.errstate(over="ignore", invalid="ignore"):  # the recorder detects these
             loss, norms = self._compute(t, period.program)
         self.recorder.after(t, loss, norms, lambda: self.gather().params)
         return RoundInfo(
@@ -80,7 +80,7 @@ class Events:
         return round(float(self._samples @ np.array(self._planner.agenda.turns)))
 
     def gather(self) -> PeerState:
-        """Return a copy of the whole state, with what is on its way."""
+        """Return a copy of the state of all peers, including in-flight messages."""
         planner = self._planner
         slots = {k: torch.from_numpy(v.copy()) for k, v in self._optimizer.items()}
         slots |= planner.agenda.slots()
@@ -93,10 +93,10 @@ class Events:
         return self.recorder.record()
 
     def close(self) -> None:
-        """End nothing: there is only this process."""
+        """Do nothing; this backend starts no processes."""
 
     def report(self) -> dict[str, Any]:
-        """Return who did what, for the manifest."""
+        """Return execution details for the manifest."""
         return {"engine": "inline"}
 
     def _compute(self, t: int, program: Program) -> tuple[Floats, Floats]:
@@ -128,9 +128,9 @@ class Events:
 
 
 def in_process(config: SimulationConfig) -> Backend:
-    """Return the backend of a configuration's trainer where no workers are asked for.
+    """Return the in-process backend for a configuration's trainer.
 
-    A trainer with a method ``backend()`` brings its own.
+    A trainer can supply a custom one through a method ``backend()``.
     """
     if own := method_of(config.trainer, "backend"):
         return cast(Backend, own())

@@ -1,4 +1,4 @@
-"""What event-driven training does not go with, refused before anything is made."""
+"""Up-front validation of the settings of event-driven training."""
 
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.trainers.asynchronous.contract import EventTrainer
@@ -10,16 +10,20 @@ from dfl_unlearn.topology.graph import Topology, TopologySchedule
 def check_events(
     config: SimulationConfig, network: TopologySchedule, model: FlatModel
 ) -> None:
-    """Refuse settings that an event-driven trainer would not follow; others pass."""
+    """Reject settings unsupported by an event-driven trainer; ignore other trainers."""
     trainer, weighting = config.trainer, config.peer_weighting
     if not isinstance(trainer, EventTrainer):
         return
     for wrong, rule, value in (
         (config.device != "cpu", "device: must be 'cpu'", repr(config.device)),
         (config.local_layers, "local_layers: must be empty", config.local_layers),
-        (not config.local.known, "local: must be LocalSteps", "steps of an app"),
-        (config.private, "trainer: must take no private steps", "such steps"),
-        (model.mix_block, "model: must be averaged plainly", "a way of its own"),
+        (
+            not config.local.known,
+            "local: must be LocalSteps",
+            "the steps of a Flower app",
+        ),
+        (config.private, "trainer: must not use private steps", "private steps"),
+        (model.mix_block, "model: must use plain averaging", "a custom mixing rule"),
         (
             weighting not in ("uniform", "size"),
             "peer_weighting: must be 'uniform' or 'size'",
@@ -34,7 +38,7 @@ def check_events(
     if trainer.model_parts > model.size:
         raise InvalidArgumentError(
             f"trainer.parts: must be at most the model's {model.size} parameters, got "
-            f"{trainer.model_parts}; take fewer"
+            f"{trainer.model_parts}; use fewer parts"
         )
     check_links(
         trainer, (network if config.schedule is None else config.schedule).at(0)
@@ -42,16 +46,15 @@ def check_events(
 
 
 def check_links(trainer: EventTrainer, topology: Topology) -> None:
-    """Refuse a network that lacks links which a trainer's messages need."""
+    """Reject a topology that lacks edges required by the trainer's messages."""
     name = type(trainer).__name__
     if topology.server:
         raise InvalidArgumentError(
-            f"topology: must link peers to peers for {name}, got a server; use "
-            "'complete'"
+            f"topology: must be peer-to-peer for {name}, got a server; use 'complete'"
         )
     if trainer.answers and topology.directed:
         raise InvalidArgumentError(
-            f"topology: must be undirected where neighbours answer, as in this {name}, "
-            "got a directed one; use async-gossip with exchange='push', random-walk or "
-            "push-sum"
+            f"topology: must be undirected when neighbours reply, as in this {name}, "
+            "got a directed one; use async-gossip with exchange='push', random-walk "
+            "or push-sum"
         )

@@ -1,4 +1,4 @@
-"""The links of one round as single messages meet them: who is up, what gets through."""
+"""The edges of one round and the faults that individual messages meet on them."""
 
 from collections import Counter
 from itertools import pairwise
@@ -13,13 +13,13 @@ class RoundLinks:
     """Neighbours and faults of one round.
 
     Attributes:
-        up: Who takes part.
-        neighbours: Whom each peer can send to, ascending; both ends are up.
-        shares: Each of these neighbours' share of the peer's column of W.
+        up: Whether each peer is up.
+        neighbours: Each peer's out-neighbours, ascending; both ends are up.
+        shares: Each such neighbour's fraction of the peer's column of W.
     """
 
     def __init__(self, topology: Topology, faults: RoundFaults | None) -> None:
-        """Look up the links; None is a round in which nothing fails."""
+        """Collect the usable edges; ``faults`` is None in a fault-free round."""
         self.topology, self.faults = topology, faults
         up = np.ones(topology.n, dtype=np.bool_) if faults is None else faults.up
         weights = topology.weights.tocsc().sorted_indices().tocoo()
@@ -35,9 +35,9 @@ class RoundLinks:
         self._copies: Counter[tuple[int, int]] = Counter()
 
     def delay(self, source: int, target: int, counts: Counter[str]) -> int | None:
-        """Return the rounds that a link's next message is late; None if it never comes.
+        """Return the delay in rounds of an edge's next message; None if it is lost.
 
-        - counts: What happens to it is added, by the names of ``RoundFaults.counts``.
+        Its faults are added to ``counts`` under the keys of ``RoundFaults.counts``.
         """
         if self.faults is None:
             return 0

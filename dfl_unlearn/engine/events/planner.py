@@ -1,8 +1,8 @@
-"""The discrete-event simulation: a trainer's reactions, in the order of the clock.
+"""The discrete-event simulation: a trainer's event handlers, run in time order.
 
-No parameter is read. A round gives its messages and a program of arithmetic. Its draws
-come from one key, in the order of its events; faults have the keys that they have for
-every trainer.
+No parameter is read. Planning a round yields its messages and a program of arithmetic
+operations. Its random numbers come from one key, in the order of its events; faults use
+the same keys as with every other trainer.
 """
 
 import math
@@ -34,22 +34,22 @@ from dfl_unlearn.engine.trainers.asynchronous.contract import (
 )
 from dfl_unlearn.errors import InvalidArgumentError
 
-_MOST_EVENTS = 1_000_000  # of one round, and as many again for every 1,000 peers
-_NEVER = 1e300  # the time of entries that hold a peer's own checkpoint
+_MOST_EVENTS = 1_000_000  # per round, and as many again per 1,000 peers
+_NEVER = 1e300  # time of the entries that hold a peer's local checkpoint
 
 
 class Sent(NamedTuple):
     """One message of event-driven training.
 
     Attributes:
-        round: In which it was made, from 1; it holds the model of that moment.
-        made_s: That moment, in simulated seconds.
-        due_s: When it reaches its target, up or not; infinite if it is lost on its way.
+        round: Round of creation, from 1; the message holds the model of that moment.
+        made_s: Time of creation, in simulated seconds.
+        due_s: Time of arrival, whether or not the target is up; infinite if lost.
         source: The sender.
         target: The receiver.
-        tag: The trainer's own; ``async-gossip`` has 1 where it wants an answer.
-        part: Which part of the model it is about; -1 for all.
-        nbytes: Its size with the header.
+        tag: Defined by the trainer; ``async-gossip`` uses 1 to request a reply.
+        part: Index of the model part concerned; -1 for the entire model.
+        nbytes: Size including the header.
     """
 
     round: int
@@ -64,13 +64,13 @@ class Sent(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Period:
-    """What happens in one round.
+    """The plan of one round.
 
     Attributes:
-        program: Its arithmetic.
-        messages: Those that were made in it, in order.
-        faults: How often what went wrong; ``idle`` counts local steps that a peer left
-            out because it was behind.
+        program: Arithmetic operations of the round.
+        messages: Messages created in the round, in order.
+        faults: Number of faults of each kind; ``idle`` counts turns that a peer skipped
+            because it was behind.
     """
 
     program: Program
@@ -78,18 +78,18 @@ class Period:
     faults: dict[str, int]
 
     def turns(self, n: int) -> NDArray[np.int64]:
-        """Return how often each of n peers takes its local steps."""
+        """Return how many times each of n peers runs its local steps."""
         peers = [work.peer for stage in self.program.stages for work in stage.works]
         return np.bincount(np.array(peers, dtype=np.int64), minlength=n)
 
 
 class Planner:
-    """Plans round after round; the ``Network`` that a trainer acts on."""
+    """Plans successive rounds; implements the ``Network`` that a trainer acts on."""
 
     def __init__(
         self, setup: EngineSetup, slots: Mapping[str, Tensor] | None = None, t: int = 0
     ) -> None:
-        """Stand before round t (from 0), with the slots of the state there."""
+        """Initialize the planner before round t (from 0) from that state's slots."""
         config, data = setup.config, setup.data
         assert isinstance(config.trainer, EventTrainer)
         self._setup, self._trainer, self.round = setup, config.trainer, t
@@ -119,7 +119,7 @@ class Planner:
         self.traits: Sequence[float] = traits.tolist()
 
     def plan(self) -> Period:
-        """Let the next round happen."""
+        """Simulate the events of the next round and return its plan."""
         agenda, faults = self.agenda, self._open()
         if faults is not None:
             self._meet(faults)
@@ -133,7 +133,7 @@ class Planner:
         else:
             raise InvalidArgumentError(
                 f"trainer.period_s: must be short enough for {most:,} events in a "
-                f"round, got {self.timing.period_s:g}; take shorter and more rounds"
+                f"round, got {self.timing.period_s:g}; use more and shorter rounds"
             )
         self.round += 1
         every = self._setup.config.faults.own_checkpoints
@@ -171,18 +171,18 @@ class Planner:
             if insists:
                 self._give_back(event)
 
-    # --- what a trainer may ask and do; see ``Network`` -------------------------------
+    # --- the interface for trainers; see ``Network`` ---
 
     def uniform(self) -> float:
-        """Return the round's next draw."""
+        """Return the round's next uniform random number."""
         return next(self._uniforms)
 
     def neighbours(self, peer: int) -> Sequence[int]:
-        """Return whom a peer can send to."""
+        """Return the peers that a peer can send to."""
         return self._links.neighbours[peer]
 
     def partner(self, peer: int, *, weighted: bool = False) -> int | None:
-        """Draw a neighbour."""
+        """Sample a neighbour."""
         near, u = self.neighbours(peer), self.uniform()
         if weighted:
             ends = zip(near, accumulate(self._links.shares[peer]), strict=True)
@@ -190,7 +190,7 @@ class Planner:
         return near[int(u * len(near))] if near else None
 
     def pace(self, peer: int) -> float:
-        """Return the periods of a peer's local steps and one message."""
+        """Return the duration in periods of a peer's local steps plus one message."""
         return self.timing.work[peer] + self.timing.way(peer, peer, self.timing.whole)
 
     def copy(self, model: Model, into: Model | None = None) -> Model:
@@ -203,14 +203,14 @@ class Planner:
     def blend(
         self, model: Model, other: Model, *, keep: float, take: float, part: int = WHOLE
     ) -> None:
-        """Make a model a weighted sum of two."""
+        """Replace a model by a weighted sum of itself and another."""
         columns = self._columns[part]
         self._program.blend(Blend(model.row, other.row, keep, take, columns))
 
     def train(
         self, peer: int, model: Model, *, by_age: bool = False, may_skip: bool = False
     ) -> None:
-        """Take a peer's local steps on a model."""
+        """Run a peer's local steps on a model."""
         busy, turns = self.agenda.busy, self.agenda.turns
         if may_skip and busy[peer] > self._now + 1:
             self._counts["idle"] += 1
@@ -222,7 +222,7 @@ class Planner:
         turns[peer] += 1
 
     def sleep(self, peer: int, periods: float, *, model: Model | None = None) -> None:
-        """Wake a peer later."""
+        """Schedule a peer to wake up after a delay."""
         if not 0 <= periods < _NEVER:
             raise InvalidArgumentError(
                 f"periods: must be finite and >= 0, got {periods}; a peer can only "
@@ -257,7 +257,7 @@ class Planner:
         self._log(message, due, nbytes)
 
     def average(self, peer: int, other: int) -> None:
-        """Give two neighbours their mean, or leave both as they are."""
+        """Replace two neighbours' models by their mean, or change neither."""
         came = [self._at_once(peer, other), self._at_once(other, peer)]
         if all(came):
             one, two = self.models[peer], self.models[other]
@@ -268,7 +268,7 @@ class Planner:
             self._counts["dropped"] += sum(came)
 
     def _at_once(self, source: int, target: int) -> bool:
-        """Send a model that is of use only now; tell whether it came."""
+        """Send a model that is useless if delayed; return whether it came in time."""
         self._check_link(source, target)
         late = self._links.delay(source, target, self._counts)
         due = math.inf if late is None else self._now + late
@@ -277,12 +277,12 @@ class Planner:
         return late == 0
 
     def _check_link(self, source: int, target: int) -> None:
-        """Refuse a message without a link; one of a schedule outlasts its round."""
+        """Reject a message without an edge; a scheduled edge outlasts its round."""
         topology = self._links.topology
         fixed = topology is self._setup.schedule
         if source == target or (fixed and not topology.graph.has_edge(source, target)):
             raise InvalidArgumentError(
-                f"trainer: must send along links, got a message from peer {source} to "
+                f"trainer: must send along edges, got a message from peer {source} to "
                 f"peer {target}; choose among network.neighbours({source})"
             )
 
@@ -299,10 +299,10 @@ class Planner:
         times = self._now * self.timing.period_s, due * self.timing.period_s
         self._sent.append(Sent(self.round + 1, *times, source, target, tag, part, size))
 
-    # --- peers that fail --------------------------------------------------------------
+    # --- peer failures ---
 
     def _meet(self, faults: RoundFaults) -> None:
-        """Count who is away at the start of a round, and restart who crashed."""
+        """Count the absent peers at the start of a round and restart crashed ones."""
         self._counts["down"] = int((~faults.up & ~faults.left).sum())
         self._counts["left"] = int(faults.left.sum())
         self._counts["crashed"] = int(faults.crashed.sum())
@@ -322,7 +322,7 @@ class Planner:
         return {event.peer: event.model for event in events if event.model}
 
     def _wipe(self, peer: int) -> None:
-        """Lose a peer's optimizer, note and work, and the models that wait with it."""
+        """Discard a peer's optimizer state, note, current work and waiting models."""
         self._program.crashed.append(peer)
         self.notes[peer] = self.agenda.busy[peer] = 0.0
         entries = self.agenda.entries
@@ -331,7 +331,7 @@ class Planner:
                 entries[k] = entry._replace(event=Event(peer, peer))
 
     def _from_neighbours(self, peer: int, faults: RoundFaults) -> None:
-        """Make a peer's model the mean, by their weights, of those that reach it."""
+        """Set a peer's model to the weighted mean of the models that reach it."""
         weights, own = self._links.topology.weights, self.models[peer]
         own.ages, total = [0.0] * len(own.ages), 0.0
         for other in self.members:
@@ -347,7 +347,7 @@ class Planner:
 def periods(
     setup: EngineSetup, rounds: int, state: PeerState | None = None
 ) -> Iterator[Period]:
-    """Yield what happens in so many rounds after a state; None is the start."""
+    """Yield the plans of the rounds that follow a state; None starts at round 0."""
     planner = Planner(setup, state.slots, state.round) if state else Planner(setup)
     for _ in range(rounds):
         yield planner.plan()

@@ -1,8 +1,9 @@
-"""The arithmetic of one round of events, in stages whose local steps are independent.
+"""The arithmetic of one event-driven round, in stages of independent local steps.
 
-Rows 0 to N - 1 are the peers' models; those that were on their way when the round began
-follow, then new copies. Whatever touches a row keeps its order, as does the work of one
-peer, so the stages give what the events give one after the other.
+Rows 0 to N - 1 hold the peers' models, followed by the models in flight at the start of
+the round and then by new copies. Operations on the same row keep their order, as do the
+turns of one peer, so running the stages is equivalent to running the events
+sequentially.
 """
 
 from collections.abc import Sequence
@@ -16,7 +17,7 @@ Row = NDArray[np.floating[Any]]
 
 
 class Blend(NamedTuple):
-    """``row = keep * row + take * other``, in some columns."""
+    """The operation ``row = keep * row + take * other`` on a slice of columns."""
 
     row: int
     other: int
@@ -25,7 +26,7 @@ class Blend(NamedTuple):
     columns: slice
 
     def apply_(self, rows: Sequence[Row]) -> None:
-        """Change the row; without a share of its own it is not read."""
+        """Update the row in place; it is not read if ``keep`` is 0."""
         mine, theirs = rows[self.row][self.columns], rows[self.other][self.columns]
         if self.keep == 0:
             np.multiply(theirs, self.take, out=mine)
@@ -35,7 +36,7 @@ class Blend(NamedTuple):
             mine += taken
 
     def transpose_(self, rows: Sequence[Row]) -> None:
-        """Carry the derivatives of a number in the rows back to before the blend."""
+        """Backpropagate gradients with respect to the rows through the blend."""
         mine = rows[self.row][self.columns]
         given = mine * self.take
         mine *= self.keep
@@ -43,13 +44,13 @@ class Blend(NamedTuple):
 
 
 class Work(NamedTuple):
-    """A peer's local steps on a row.
+    """One turn: a peer's local steps on one model.
 
     Attributes:
-        row: The model.
-        peer: Whose rows and optimizer.
-        turn: How often the peer has worked before; names its batches.
-        ages: Steps behind each part where they divide the gradient, else empty.
+        row: Row of the model.
+        peer: The peer whose samples and optimizer state are used.
+        turn: Number of the peer's earlier turns; determines its batches.
+        ages: Past steps of each model part if they scale the gradient, else empty.
     """
 
     row: int
@@ -60,23 +61,23 @@ class Work(NamedTuple):
 
 @dataclass
 class Stage:
-    """Blends in their order, then work of different peers on different rows."""
+    """Blends in order, followed by turns of distinct peers on distinct rows."""
 
     blends: list[Blend] = field(default_factory=list)
     works: list[Work] = field(default_factory=list)
 
 
 class Program:
-    """Collects a round's arithmetic, every piece in the earliest stage it can have.
+    """The operations of one round, each scheduled in the earliest possible stage.
 
     Attributes:
-        stages: In order.
-        crashed: Peers whose optimizer starts anew before the first stage.
-        carried: Rows besides the peers' that the next round begins with, in order.
+        stages: The stages, in order.
+        crashed: Peers whose optimizer state is reset before the first stage.
+        carried: Rows other than the peers' that carry over to the next round, in order.
     """
 
     def __init__(self, rows: int) -> None:
-        """Begin with so many rows and nothing to do."""
+        """Create an empty program over the given number of rows."""
         self.stages: list[Stage] = []
         self.crashed: list[int] = []
         self.carried: list[int] = []
@@ -84,25 +85,25 @@ class Program:
         self._peer_free: dict[int, int] = {}
 
     def new_row(self) -> int:
-        """Return the number of a row that holds nothing yet."""
+        """Allocate an unused row and return its index."""
         self._row_free.append(0)
         return len(self._row_free) - 1
 
     def blend(self, blend: Blend) -> None:
-        """Add a blend after all that touched its two rows."""
+        """Add a blend after all earlier operations on its two rows."""
         free = self._row_free
         at = max(free[blend.row], free[blend.other])
         free[blend.row] = free[blend.other] = at
         self._stage(at).blends.append(blend)
 
     def work(self, work: Work) -> None:
-        """Add local steps after all that touched their row, and the peer's last."""
+        """Add a turn after all operations on its row and the peer's previous turn."""
         at = max(self._row_free[work.row], self._peer_free.get(work.peer, 0))
         self._row_free[work.row] = self._peer_free[work.peer] = at + 1
         self._stage(at).works.append(work)
 
     def rows(self, own: Row, carried: Sequence[Row]) -> list[Row]:
-        """Return the round's rows: views of ``own``, ``(N, P)``, the carried, zeros."""
+        """Return all rows: views of ``own`` (N, P), then ``carried``, then zeros."""
         new = len(self._row_free) - len(own) - len(carried)
         width = own.shape[1]
         return [*own, *carried, *(np.zeros(width, own.dtype) for _ in range(new))]

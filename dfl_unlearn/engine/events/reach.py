@@ -1,4 +1,4 @@
-"""Where one peer's steps go, through the merges that really took place."""
+"""Propagation of a peer's influence through the realized model merges."""
 
 from collections.abc import Sequence
 
@@ -9,16 +9,16 @@ from dfl_unlearn.engine.backend import EngineSetup
 from dfl_unlearn.engine.events.planner import Planner
 from dfl_unlearn.engine.events.program import Row
 
-_TRACE = 1e-100  # the share of a peer that is reached, however faintly
+_TRACE = 1e-100  # lower bound on the influence at any peer that is reached
 
 
 def shares(setup: EngineSetup, source: int, rounds: int) -> NDArray[np.float64]:
-    """Return how many of a peer's turns every model holds after each round, ``(T, N)``.
+    """Return the weight of a peer's turns in every model per round, shape ``(T, N)``.
 
-    Every turn of the source adds 1 to the model that it trains; parts count alike. An
-    entry is 0 exactly where no chain of events leads from those turns. Chains also run
-    through other peers' steps, which pass from one part to all and through the state
-    of their optimizers.
+    Every turn of the source adds 1 to the model it trains; model parts count equally.
+    An entry is 0 if and only if no chain of events leads to it from those turns. Chains
+    also run through other peers' steps, which couple all parts, and through their
+    optimizer state.
     """
     return shares_of(setup, [source], rounds)[:, :, 0]
 
@@ -26,10 +26,10 @@ def shares(setup: EngineSetup, source: int, rounds: int) -> NDArray[np.float64]:
 def shares_of(
     setup: EngineSetup, sources: Sequence[int], rounds: int
 ) -> NDArray[np.float64]:
-    """Return ``shares`` of S peers by one pass through the events, ``(T, N, S)``."""
+    """Return ``shares`` for S sources in one pass over the events, ``(T, N, S)``."""
     planner, n = Planner(setup), setup.data.n
     parts, remembers = len(planner.models[0].ages), not setup.config.local.plain
-    # Shares of the parts, then whether each is reached: both fall in a part's columns.
+    # Weights per part, then reached flags; both lie in that part's column slice.
     is_source, half = np.arange(n)[:, None] == np.array(sources), len(sources) * parts
     own, marked = np.zeros((n, 2 * half)), np.zeros_like(is_source)
     carried: list[Row] = []

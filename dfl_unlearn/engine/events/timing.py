@@ -1,7 +1,7 @@
-"""How long work and messages take, in periods.
+"""Durations of local work and of messages, in periods.
 
-Times go by the rows that peers store, not by those that they keep: training without
-some rows has the events of training with them.
+Durations depend on the stored samples, not the retained ones, so training has the same
+events with and without the forget set.
 """
 
 from dataclasses import replace
@@ -16,17 +16,17 @@ from dfl_unlearn.engine.messages.transport import HEADER_BYTES
 
 
 class Timing:
-    """The speeds of ``SimulationConfig.clock`` for single events.
+    """The speeds of ``SimulationConfig.clock``, applied to individual events.
 
     Attributes:
-        period_s: Simulated seconds of a round.
-        whole: Bytes of a message with a whole model.
-        slowdown: Factor on every peer's work; above 1 for stragglers.
-        work: Periods that every peer's local steps take.
+        period_s: Simulated seconds per round.
+        whole: Bytes of a message that holds an entire model.
+        slowdown: Factor on each peer's compute time; above 1 for stragglers.
+        work: Duration of each peer's local steps, in periods.
     """
 
     def __init__(self, setup: EngineSetup, period_s: float | None) -> None:
-        """Draw the peers' speeds; for the period see ``EventTrainer``."""
+        """Sample the peers' speeds; see ``EventTrainer`` for the period."""
         config, sizes = setup.config, setup.data.sizes
         clock, local = config.clock, config.local
         samples = local.per_round(sizes) * sizes / local.batches(sizes)
@@ -36,7 +36,7 @@ class Timing:
             + clock.latency_s
             + self.whole / clock.bandwidth_bytes_per_s
         )
-        # Nobody waits for a straggler, so both policies only make its work longer.
+        # No peer waits for a straggler, so both policies only lengthen its work.
         slow = [m for m in config.faults.models if isinstance(m, Straggler)]
         plan = FaultPlan(models=tuple(replace(m, policy="wait") for m in slow))
         slowdown = FaultDraws.of(plan, setup.schedule, setup.rng).slowness
@@ -48,5 +48,5 @@ class Timing:
         self._line: list[float] = (pace.bytes_per_s * self.period_s).tolist()
 
     def way(self, source: int, target: int, nbytes: int) -> float:
-        """Return the periods that a message takes; it has the line to itself."""
+        """Return a message's transit time in periods, assuming no contention."""
         return self._access[source] + self._access[target] + nbytes / self._line[source]

@@ -1,4 +1,4 @@
-"""What training sends, for every trainer; counted again from settings and seed."""
+"""Communication cost of training, recomputed from the settings and the seed."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -18,12 +18,12 @@ from dfl_unlearn.engine.trainers.contract import message_bytes, mixing_networks
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Traffic:
-    """What all peers had sent by the end of each round, lost messages included.
+    """Cumulative communication cost per round, including lost messages.
 
     Attributes:
         rounds: Rounds completed, 1 to T.
-        messages: Messages until then, shape ``(T,)``.
-        bytes: Their bytes with headers, shape ``(T,)``.
+        messages: Messages sent so far, shape ``(T,)``.
+        bytes: Bytes sent so far, including headers, shape ``(T,)``.
     """
 
     rounds: NDArray[np.int64]
@@ -39,7 +39,7 @@ class Traffic:
 
 
 def traffic(setup: EngineSetup, rounds: int) -> Traffic:
-    """Count the messages of the first rounds of a training."""
+    """Count the messages and bytes sent in the first ``rounds`` rounds of training."""
     if isinstance(setup.config.trainer, EventTrainer):
         each = [
             (len(period.messages), sum(sent.nbytes for sent in period.messages))
@@ -56,7 +56,7 @@ def traffic(setup: EngineSetup, rounds: int) -> Traffic:
 
 
 def _in_common_rounds(setup: EngineSetup, rounds: int) -> Iterator[int]:
-    """Yield each round's messages: one on every link whose ends are both up."""
+    """Yield each round's message count: one per edge whose ends are both up."""
     networks = mixing_networks(setup.config.trainer, setup.schedule)
     plan, last, up = setup.config.faults, None, np.ones(networks.n, dtype=np.bool_)
     draws = FaultDraws.of(plan, networks, setup.rng)

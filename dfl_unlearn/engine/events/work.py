@@ -1,4 +1,4 @@
-"""Local steps of peers that are each at a turn of their own, by the usual kernels."""
+"""Local steps of peers that are at different turns, using the standard kernels."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import nullcontext
@@ -21,7 +21,7 @@ Floats = NDArray[np.float64]
 
 
 class Chunk(NamedTuple):
-    """The fields of ``Work`` for k peers, those with more steps first."""
+    """The fields of ``Work`` for k peers, sorted by descending number of steps."""
 
     rows: list[int]
     peers: Index
@@ -29,24 +29,24 @@ class Chunk(NamedTuple):
     ages: Floats
 
     def shrink(self, step: int, size: int) -> Floats:
-        """Return one over every parameter's age at a step from 0, ``(k, size)``."""
+        """Return 1 / age of every parameter at a step (from 0), shape ``(k, size)``."""
         return (1 / (self.ages + step + 1))[:, np.arange(size) % self.ages.shape[1]]
 
 
 class TurnBatches(BatchPlan):
-    """Batches by each peer's own count of turns, whatever the round.
+    """Batches indexed by each peer's own turn count instead of by the round.
 
-    Peers that work together are in different blocks and epochs, so every pair of row
-    and epoch has a place of its own in the sequence of one key.
+    Peers that are processed together belong to different blocks and epochs, so every
+    (sample, epoch) pair has its own position in the random sequence of one key.
 
     Attributes:
-        turns: Of the peers that are asked for next.
+        turns: Turn counts of the peers whose batches are requested next.
     """
 
     turns: Index
 
     def several(self, peers: Index, first: Index, counts: Index) -> Iterator[Batch]:
-        """Yield the batches of the peers' turns; ``first``, a round's, is not used."""
+        """Yield the batches of the peers' turns; ``first`` is ignored."""
         return super().several(peers, self.turns * counts, counts)
 
     def _shuffle(self, peers: Index, epochs: Index) -> None:
@@ -61,7 +61,7 @@ class TurnBatches(BatchPlan):
 
 
 class TurnWork(LocalWork):
-    """Takes the local steps that a stage of a program holds."""
+    """Executes the local steps in one stage of a program."""
 
     def __init__(self, setup: EngineSetup) -> None:
         """Prepare batches and kernel."""
@@ -78,7 +78,7 @@ class TurnWork(LocalWork):
         )
 
     def cut(self, works: Sequence[Work]) -> Iterator[Chunk]:
-        """Yield a stage's work in chunks, without that of peers that keep no row."""
+        """Yield a stage's turns in chunks, skipping peers without retained samples."""
         for aged in (False, True):
             some = [w for w in works if bool(w.ages) == aged and self.scale[w.peer] > 0]
             some.sort(key=lambda work: -self.steps[work.peer])
@@ -87,12 +87,12 @@ class TurnWork(LocalWork):
                 yield Chunk(list(rows), *map(np.array, rest))
 
     def batches(self, chunk: Chunk) -> Iterator[Batch]:
-        """Yield a chunk's batches; later ones may be of its first peers only."""
+        """Yield a chunk's batches; later ones may cover only its first peers."""
         self._batches.turns = chunk.turns
         return self._batches.several(chunk.peers, chunk.turns, self.steps[chunk.peers])
 
     def masks(self, t: int, peers: Index) -> list[torch.Generator]:
-        """Return the draws of dropout of the turns that are being taken."""
+        """Return the dropout generators of the current turns."""
         return [
             self._rng.torch("dropout", who=int(peer), round=int(turn))
             for peer, turn in zip(peers, self._batches.turns, strict=True)
@@ -101,9 +101,10 @@ class TurnWork(LocalWork):
     def turn(
         self, t: int, chunk: Chunk, params: Tensor, state: Mapping[str, Tensor]
     ) -> tuple[Figures, Figures]:
-        """Take a chunk's steps at the rate of round t, in place; see ``round``.
+        """Run a chunk's steps in place at the learning rate of round t.
 
-        - state: The optimizer's slots, k rows each; written to.
+        ``state`` is the optimizer state, k rows per entry; it is updated in place. See
+          ``round`` for the result.
         """
         self._batches.turns = chunk.turns
         if chunk.ages.size:
@@ -115,7 +116,7 @@ class TurnWork(LocalWork):
         return self.round(t, chunk.peers, params, state.get("momentum"))
 
     def _by_age(self, t: int, chunk: Chunk, params: Tensor) -> tuple[Figures, Figures]:
-        """Take plain steps, and keep of each what the ages leave."""
+        """Run vanilla SGD steps, scaling each update by 1 / age."""
         local, scale = self.config.local, self.scale[chunk.peers]
         rate = local.rate(t, self.config.rounds)
         losses, norms = [], np.zeros(len(scale))

@@ -1,1 +1,1 @@
-"""What can go wrong in a network, drawn by the seed."""
+"""Simulated network faults and Byzantine peers, determined by the seed."""

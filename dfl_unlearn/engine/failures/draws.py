@@ -1,13 +1,14 @@
-"""What goes wrong in each round of a simulated network: a plan's realization.
+"""The realization of a fault plan: the faults that occur in each round.
 
-Everything is a function of keys (purposes ``churn``, ``loss`` and ``delay``; the round;
-the peer or the pair of peers), so any round can be asked for in any order, by training
-on any number of workers and by protocols that go on after it, and all see the same.
+Every fault is a function of RNG keys (purpose ``churn``, ``loss`` or ``delay``; the
+round; the peer or pair of peers). Rounds can therefore be queried in any order, and
+training on any number of workers and the protocols that follow it all see the same
+faults.
 
-Rounds are those of the network's clock, counted from 0 for the first training round.
-Some things have a memory: who is up under Markov churn, who waits to restart after a
-crash, and the mass of push-sum. They are carried from round 0 on, in every round of the
-clock, whether the network trained in it or not.
+Rounds are those of the network clock, where 0 is the first training round. Three
+quantities are stateful: which peers are up under Markov churn, which wait to restart
+after a crash, and the push-sum mass. They evolve from round 0 through every round of
+the clock, whether or not training took place in it.
 """
 
 from collections import OrderedDict
@@ -36,20 +37,20 @@ from dfl_unlearn.topology.graph import TopologySchedule
 Bools = NDArray[np.bool_]
 Index = NDArray[np.int64]
 
-_MARK_EVERY = 64  # rounds between kept memories of the chain
-_RECENT = 8  # rounds kept whole, besides those whose rows may still be on their way
+_MARK_EVERY = 64  # rounds between snapshots of the chain state
+_RECENT = 8  # cached rounds, besides those whose messages may be in flight
 _UP, _DOWN, _LEFT = 0, 1, 2
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class _Memory:
-    """What round t hands to round t + 1.
+    """The state passed from round t to round t + 1.
 
     Attributes:
-        markov: Who is up in each Markov model, shape ``(K, N)``.
-        status: ``_UP``, ``_DOWN`` or ``_LEFT`` of the scheduled events, shape ``(N,)``.
-        waits: Who lost its state and has not restarted, shape ``(N,)``.
-        mass: Mass of push-sum after the round, shape ``(N,)``, or None.
+        markov: Whether each peer is up in each Markov model, shape ``(K, N)``.
+        status: ``_UP``, ``_DOWN`` or ``_LEFT`` under scheduled churn, shape ``(N,)``.
+        waits: Whether each peer has crashed and not yet restarted, shape ``(N,)``.
+        mass: Push-sum mass after the round, shape ``(N,)``, or None.
     """
 
     markov: Bools
@@ -59,13 +60,13 @@ class _Memory:
 
 
 class FaultDraws:
-    """The realization of a plan on a network.
+    """The realization of a fault plan on a topology schedule.
 
     Attributes:
-        plan: What can go wrong.
-        schedule: The network of every round.
+        plan: The fault plan.
+        schedule: Topology of every round.
         n: Number of peers.
-        since: Rows sent before this round are in no inbox.
+        since: Messages sent before this round are never delivered.
     """
 
     def __init__(
@@ -75,7 +76,7 @@ class FaultDraws:
         rng: RngTree,
         since: int = 0,
     ) -> None:
-        """Prepare the draws; see ``of``."""
+        """Initialize the realization; see ``of``."""
         plan.check(schedule.n)
         self.plan, self.schedule, self.n = plan, schedule, schedule.n
         self.since = since
@@ -97,17 +98,11 @@ class FaultDraws:
         *,
         since: int = 0,
     ) -> "FaultDraws":
-        """Return the realization of a plan.
-
-        - returns: The draws; nothing is drawn yet.
-        """
+        """Return the realization of a plan; faults are drawn lazily."""
         return cls(plan, schedule, rng, since)
 
     def at(self, t: int) -> RoundFaults:
-        """Return what goes wrong in a round.
-
-        - returns: The round's faults; the same for any order of calls.
-        """
+        """Return the faults of round t, independently of the order of calls."""
         validate.integer(t=t, at_least=0)
         if t in self._recent:
             self._recent.move_to_end(t)
@@ -121,7 +116,7 @@ class FaultDraws:
     # --- the chain of rounds ---------------------------------------------------------
 
     def _start_for(self, t: int) -> tuple[int, _Memory]:
-        """Return the first round to draw on the way to t, and what comes before it."""
+        """Return the round from which to replay up to t, and the state before it."""
         if self._last is not None and self._last[0] == t - 1:
             return t, self._last[1]
         mark = max((r for r in self._marks if r < t), default=-1)
@@ -131,7 +126,7 @@ class FaultDraws:
             return mark + 1, self._marks[mark]
         markov = len(self._numbered.get(MarkovChurn, ()))
         push_sum = self.plan.weight_policy == "push_sum"
-        push_sum &= not isinstance(self.schedule, OwnNetworks)  # a slot has the mass
+        push_sum &= not isinstance(self.schedule, OwnNetworks)  # the mass is in a slot
         return 0, _Memory(
             markov=np.ones((markov, self.n), dtype=np.bool_),
             status=np.full(self.n, _UP, dtype=np.int8),
@@ -195,7 +190,7 @@ class FaultDraws:
         return status, waits
 
     def _reached(self, r: int, senders: Bools, receivers: Bools) -> Bools:
-        """Return whom a message of a neighbour reaches in the round, shape ``(N,)``."""
+        """Return which peers receive a neighbour's message in round r, ``(N,)``."""
         arcs = self.arcs(r)
         some = senders[arcs.source] & receivers[arcs.target]
         some &= self.whole(r, arcs.source, arcs.target)
@@ -205,7 +200,7 @@ class FaultDraws:
         return reached
 
     def _finishes(self, r: int) -> Bools:
-        """Return who is not in the middle of slow local work, shape ``(N,)``."""
+        """Return which peers are not in the middle of slow work, shape ``(N,)``."""
         done = np.ones(self.n, dtype=np.bool_)
         for model, slow in self._slow:
             if model.policy == "last" and (r + 1) % model.slowdown:
@@ -230,17 +225,17 @@ class FaultDraws:
 
     @property
     def slowness(self) -> NDArray[np.float64]:
-        """Factor on the time of every peer's work, others waiting for it, ``(N,)``."""
+        """Slowdown of each peer under the straggler policy ``wait``, ``(N,)``."""
         slow = np.ones(self.n)
         for model, peers in self._slow:
             if model.policy == "wait":
                 slow[peers] = np.maximum(slow[peers], model.slowdown)
         return slow
 
-    # --- coins of messages -----------------------------------------------------------
+    # --- per-message faults ---
 
     def arcs(self, r: int) -> Arcs:
-        """Return who sends to whom in a round when nothing fails."""
+        """Return the directed edges of round r in the absence of faults."""
         topology = self.schedule.at(r)
         if self._arcs is None or self._arcs.topology is not topology:
             self._arcs = Arcs.of(topology)
@@ -249,24 +244,22 @@ class FaultDraws:
         return self._arcs
 
     def lost(self, r: int, source: Index, target: Index, copy: int = 0) -> Bools:
-        """Tell which messages are lost, whoever is up.
+        """Return a mask of the lost messages, regardless of which peers are up.
 
-        - source: Senders, any shape.
-        - target: Receivers, same shape.
-        - returns: True where a coin says so, same shape.
+        ``source``, ``target`` and the result have the same, arbitrary shape.
         """
         return self._any(MessageLoss, "loss", r, source, target, copy)
 
     def doubled(self, r: int, source: Index, target: Index, copy: int = 0) -> Bools:
-        """Tell which messages arrive twice if they arrive; see ``lost``."""
+        """Return a mask of the messages duplicated on arrival; see ``lost``."""
         return self._any(Duplicate, "loss", r, source, target, copy)
 
     def overtaken(self, r: int, source: Index, target: Index, copy: int = 0) -> Bools:
-        """Tell which messages arrive after later ones; see ``lost``."""
+        """Return a mask of the messages that arrive out of order; see ``lost``."""
         return self._any(Reorder, "delay", r, source, target, copy)
 
     def delays(self, r: int, source: Index, target: Index, copy: int = 0) -> Index:
-        """Return how many rounds messages take, 0 without a ``Delay``; see ``lost``."""
+        """Return message delays in rounds, 0 without a ``Delay``; see ``lost``."""
         delay = self.plan.delay
         if delay is None:
             return np.zeros(np.shape(source), dtype=np.int64)
@@ -297,7 +290,7 @@ class FaultDraws:
         return self._rng.uniform_at(pair, purpose, who=who, round=r, draw=copy)
 
     def whole(self, r: int, source: Index, target: Index) -> Bools:
-        """Tell which edges no split cuts in a round; see ``lost``."""
+        """Return a mask of the edges not cut by a network split; see ``lost``."""
         together = np.ones(np.shape(source), dtype=np.bool_)
         for _, model in self._numbered.get(NetworkSplit, ()):
             assert isinstance(model, NetworkSplit)
@@ -308,10 +301,7 @@ class FaultDraws:
         return together
 
     def ages(self, now: RoundFaults, arcs: Arcs) -> Index:
-        """Return how old the row is that each arc brings in a round; -1 for none.
-
-        - returns: Rounds since the row was sent, shape ``(E,)``.
-        """
+        """Return the staleness in rounds of each arc's model, ``(E,)``; -1 for none."""
         age = np.full(len(arcs.source), -1, dtype=np.int64)
         listens = now.up[arcs.target] & ~now.crashed[arcs.source]
         ups = [now.up]
@@ -324,14 +314,14 @@ class FaultDraws:
             came &= ups[a][arcs.source] & ups[a][arcs.target]
             came &= self.whole(r, arcs.source, arcs.target)
             came &= ~self.lost(r, arcs.source, arcs.target)
-            for d in range(a + 1):  # up when it arrived
+            for d in range(a + 1):  # the target must be up on arrival
                 came &= (late != d) | ups[a - d][arcs.target]
             age[came] = a
         return age
 
 
 def _numbered(plan: FaultPlan) -> dict[type, list[tuple[int, object]]]:
-    """Return the models of each kind with their number within it, which names keys."""
+    """Group fault models by type, with the index that names their RNG keys."""
     found: dict[type, list[tuple[int, object]]] = {}
     for model in plan.models:
         same = found.setdefault(type(model), [])

@@ -1,7 +1,7 @@
-"""Rounds of a network in which some peers are left out of mixing as if they were down.
+"""Rounds in which some peers are excluded from mixing as if they were down.
 
-Who lacks the correction of a request may send no model and is sent none until it has
-it; the other faults of those rounds stay what they were drawn to be.
+A peer that has not yet received the correction for a forget request neither sends nor
+receives models. All other faults of those rounds are unchanged.
 """
 
 from dataclasses import replace
@@ -14,24 +14,21 @@ from dfl_unlearn.engine.failures.realized import RoundFaults
 
 
 class WithoutPeers(FaultDraws):
-    """A realization in which some peers are down, from a round on.
+    """A fault realization in which some peers are down from a given round on.
 
-    Crashes are left out too: who loses its state is handed the corrected model again by
-    the protocol. Nothing that was sent before the first round arrives in it.
+    Crashed peers are excluded too, because the protocol sends them the corrected model
+    again. Nothing sent before the first round is delivered.
     """
 
     def __init__(
         self, draws: FaultDraws, excluded: NDArray[np.bool_], since: int
     ) -> None:
-        """Exclude peers.
-
-        - excluded: Who is left out, shape ``(N,)``.
-        """
+        """Exclude the peers in the mask ``excluded``, shape ``(N,)``."""
         super().__init__(draws.plan, draws.schedule, draws._rng, since)
         self._whole, self._excluded = draws, excluded
 
     def at(self, t: int) -> RoundFaults:
-        """Return what goes wrong in a round, the peers left out."""
+        """Return the faults of round t with the excluded peers down."""
         found = self._whole.at(t)
         away = self._excluded | found.crashed
         up = found.up & ~away

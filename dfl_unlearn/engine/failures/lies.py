@@ -1,8 +1,8 @@
-"""Peers that lie: they forge their messages, or train on wrong labels.
+"""Byzantine peers, which forge their messages or train on flipped labels.
 
-A peer that forges trains and averages its own model as everybody does; only what its
-neighbours hear of it is false. A liar stops lying once all its rows are forgotten, so
-retraining without it is training in an honest network.
+A peer that forges messages trains and averages its own model honestly; only what its
+neighbours receive is false. A Byzantine peer stops attacking once all its samples are
+forgotten, so retraining without it is training in an honest network.
 """
 
 from collections.abc import Mapping
@@ -20,15 +20,15 @@ from dfl_unlearn.engine.trainers.contract import Heard
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.rng import RngTree
 
-_LARGEST = 1e9  # of a lie's size; squared distances stay finite in float32
+_LARGEST = 1e9  # bound on attack magnitudes; squared distances stay finite in float32
 
 
 @dataclass(frozen=True, kw_only=True)
 class Lie:
-    """What all ways to lie have in common.
+    """Base class of Byzantine attacks.
 
     Attributes:
-        peers: Who lies, by number.
+        peers: Indices of the Byzantine peers.
     """
 
     peers: tuple[int, ...]
@@ -36,10 +36,10 @@ class Lie:
     lies: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        """Check the peers.
+        """Validate the peers.
 
         Raises:
-            InvalidArgumentError: If there is none, or one is named twice.
+            InvalidArgumentError: If ``peers`` is empty or has duplicates.
         """
         given: object = self.peers
         if isinstance(given, list | range):
@@ -51,25 +51,26 @@ class Lie:
         object.__setattr__(self, "peers", tuple(map(int, self.peers)))
         if not self.peers or len(set(self.peers)) != len(self.peers):
             raise InvalidArgumentError(
-                f"peers: must name one peer or more, each once, got "
-                f"{validate.show(self.peers)}; leave the model out where nobody lies"
+                "peers: must name one peer or more, each once, got "
+                f"{validate.show(self.peers)}; omit this fault model if no peer is "
+                "Byzantine"
             )
 
     def peers_named(self) -> tuple[int, ...]:
-        """Return the liars."""
+        """Return the Byzantine peers."""
         return self.peers
 
 
 class Forgery(Lie):
-    """A lie in the messages; of several vectors in a message each is forged."""
+    """An attack on messages; every vector in a message is forged."""
 
     def forged(self, true: Tensor, honest: Tensor, rng: np.random.Generator) -> Tensor:
-        """Return what one neighbour hears, shape ``(P,)``.
+        """Return the vector that one neighbour receives, shape ``(P,)``.
 
         Args:
-            true: What an honest peer would have sent, shape ``(P,)``.
-            honest: The neighbour's own row and its unforged messages, ``(h, P)``.
-            rng: The liar's draws of the round, the same for all its neighbours.
+            true: The vector that an honest peer would have sent, shape ``(P,)``.
+            honest: The neighbour's own vector and its honest messages, ``(h, P)``.
+            rng: The attacker's generator for the round, the same for all neighbours.
         """
         raise NotImplementedError
 
@@ -77,44 +78,54 @@ class Forgery(Lie):
 @fault_models.register("sign-flip")
 @dataclass(frozen=True, kw_only=True)
 class SignFlip(Forgery):
-    """Peers send their model with the opposite sign.
+    """Byzantine peers send their model with the sign flipped.
 
     Attributes:
-        peers: Who lies, by number.
+        peers: Indices of the Byzantine peers.
         scale: They send ``-scale`` times the model; > 0.
+
+    Example:
+        >>> from dfl_unlearn import FaultPlan, SignFlip, SimulationConfig
+        >>> attack = SignFlip(peers=(0, 5), scale=2.0)
+        >>> config = SimulationConfig(faults=FaultPlan(models=(attack,)))
     """
 
     scale: float = 1.0
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the settings."""
         super().__post_init__()
         validate.number(scale=self.scale, above=0, at_most=_LARGEST)
 
     def forged(self, true: Tensor, honest: Tensor, rng: np.random.Generator) -> Tensor:
-        """Return the flipped row."""
+        """Return the vector times ``-scale``."""
         return true * -self.scale
 
 
 @fault_models.register("noisy-messages")
 @dataclass(frozen=True, kw_only=True)
 class NoisyMessages(Forgery):
-    """Peers add fresh Gaussian noise to the model that they send.
+    """Byzantine peers add fresh Gaussian noise to the model they send.
 
     Attributes:
-        peers: Who lies, by number.
+        peers: Indices of the Byzantine peers.
         noise_std: Standard deviation per parameter; > 0.
+
+    Example:
+        >>> from dfl_unlearn import FaultPlan, NoisyMessages, SimulationConfig
+        >>> attack = NoisyMessages(peers=(0, 5), noise_std=0.5)
+        >>> config = SimulationConfig(faults=FaultPlan(models=(attack,)))
     """
 
     noise_std: float = 1.0
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the settings."""
         super().__post_init__()
         validate.number(noise_std=self.noise_std, above=0, at_most=_LARGEST)
 
     def forged(self, true: Tensor, honest: Tensor, rng: np.random.Generator) -> Tensor:
-        """Return the row with noise."""
+        """Return the vector with noise added."""
         noise = rng.normal(scale=self.noise_std, size=len(true))
         return true + torch.from_numpy(noise).to(true)
 
@@ -122,26 +133,31 @@ class NoisyMessages(Forgery):
 @fault_models.register("little-is-enough")
 @dataclass(frozen=True, kw_only=True)
 class LittleIsEnough(Forgery):
-    """Peers send what lies just within the spread of the honest models.
+    """Byzantine peers send a model just within the spread of the honest ones (ALIE).
 
-    Each neighbour hears ``mean - z * std``, parameter by parameter, of its own model
-    and its honest messages of the round, which the liars are taken to know. The
-    deviation is the sample's (divisor h - 1), and 0 of a single model.
+    Each neighbour receives the coordinate-wise ``mean - z * std`` of its own model and
+    its honest messages of the round, which the attackers are assumed to know. ``std``
+    is the sample standard deviation (divisor h - 1), and 0 for a single model.
 
     Attributes:
-        peers: Who lies, by number.
+        peers: Indices of the Byzantine peers.
         z: Standard deviations below the mean.
 
     References:
         Baruch, Baruch and Goldberg (2019), A little is enough: circumventing defenses
-        for distributed learning. By neighbourhood as in He, Karimireddy and Jaggi
+        for distributed learning. Per neighbourhood as in He, Karimireddy and Jaggi
         (2022), Byzantine-robust decentralized learning via ClippedGossip.
+
+    Example:
+        >>> from dfl_unlearn import FaultPlan, LittleIsEnough, SimulationConfig
+        >>> attack = LittleIsEnough(peers=(0, 5), z=1.5)
+        >>> config = SimulationConfig(faults=FaultPlan(models=(attack,)))
     """
 
     z: float = 1.0
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the settings."""
         super().__post_init__()
         validate.number(z=self.z, at_least=-_LARGEST, at_most=_LARGEST)
 
@@ -155,13 +171,18 @@ class LittleIsEnough(Forgery):
 @fault_models.register("label-flip")
 @dataclass(frozen=True, kw_only=True)
 class LabelFlip(Lie):
-    """Peers train on wrong labels, and send their models truthfully.
+    """Byzantine peers train on flipped labels but send their models unaltered.
 
-    Class y of C becomes C - 1 - y; a target y of a regression becomes -y. The run's
-    data keep the true labels.
+    With C classes, label y becomes C - 1 - y; a regression target y becomes -y. The
+    run's data keep the true labels.
 
     Attributes:
-        peers: Who lies, by number.
+        peers: Indices of the Byzantine peers.
+
+    Example:
+        >>> from dfl_unlearn import FaultPlan, LabelFlip, SimulationConfig
+        >>> attack = LabelFlip(peers=(0, 5))
+        >>> config = SimulationConfig(faults=FaultPlan(models=(attack,)))
     """
 
 
@@ -170,9 +191,9 @@ class Forger:
     """One peer that forges its messages.
 
     Attributes:
-        peer: Its number.
-        lie: How.
-        rng: The run's draws.
+        peer: Index of the peer.
+        lie: Its attack.
+        rng: Random streams of the run.
     """
 
     peer: int
@@ -187,14 +208,16 @@ def forge_(
     senders: NDArray[np.int64],
     rounds: NDArray[np.int64],
 ) -> None:
-    """Put lies in place of true messages.
+    """Replace the messages of Byzantine peers by forged ones, in place.
 
-    Lies are made where they arrive, since only there is all at hand that they may
-    depend on, however the peers are spread over workers.
+    Messages are forged at the receiver, the only place where everything they may depend
+    on is available for any assignment of peers to workers.
 
-    - forgers: By the numbers that ``senders`` has.
-    - senders: Of every message, shape ``(k, d)``.
-    - rounds: In which each was sent, shape ``(k, d)``.
+    Args:
+        heard: The received messages.
+        forgers: The attackers, keyed by the indices used in ``senders``.
+        senders: Sender of every message, shape ``(k, d)``.
+        rounds: Round in which each message was sent, shape ``(k, d)``.
     """
     false = np.isin(senders, list(forgers))
     for i in np.flatnonzero(false.any(axis=1)).tolist():

@@ -1,4 +1,4 @@
-"""Where the mass of push-sum goes, faults included; no data have a part in that."""
+"""Evolution of the push-sum mass, including faults; it is independent of the data."""
 
 import logging
 from collections.abc import Callable
@@ -18,14 +18,14 @@ from dfl_unlearn.topology.graph import TopologySchedule
 
 _log = logging.getLogger(__name__)
 
-_LIGHT = 0.01  # a mass that is warned of
+_LIGHT = 0.01  # a smaller mass triggers a warning
 _LOOK_AHEAD = 50  # rounds
 
 
 def pushed_weights(
     config: SimulationConfig, schedule: TopologySchedule, rng: RngTree
 ) -> Callable[[int], csr_array]:
-    """Return the round of training -> its A, with what does not arrive kept back."""
+    """Return a map from training round to A; senders keep undelivered weight."""
     networks = mixing_networks(config.trainer, schedule)
     if not config.faults:
         return lambda t: networks.at(t).weights
@@ -34,7 +34,7 @@ def pushed_weights(
 
 
 def warn_of_light_peers(config: SimulationConfig, schedule: TopologySchedule) -> None:
-    """Say before training where its first rounds make a peer's steps very long."""
+    """Warn before training if a small mass inflates a peer's steps in early rounds."""
     if not isinstance(config.trainer, PushSum) or config.trainer.least_mass:
         return
     weights = pushed_weights(config, schedule, RngTree(config.seed))
@@ -43,9 +43,9 @@ def warn_of_light_peers(config: SimulationConfig, schedule: TopologySchedule) ->
         mass = weights(t) @ mass
         if mass.min() < _LIGHT:
             _log.warning(
-                "push-sum: peer %d sends more than it hears, and after round %d its "
-                "steps are %.0f times the learning rate; if training diverges or peers "
-                "disagree, use PushSum(least_mass=0.1)",
+                "push-sum: peer %d sends more than it receives, and after round %d "
+                "its steps are %.0f times the learning rate; if training diverges or "
+                "peers disagree, use PushSum(least_mass=0.1)",
                 mass.argmin(),
                 t + 1,
                 1 / max(mass.min(), FLOOR),

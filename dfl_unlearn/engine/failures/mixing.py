@@ -1,13 +1,14 @@
-r"""The effective mixing matrix of a round in which messages are missing or old.
+r"""The effective mixing matrix of a round with missing or stale messages.
 
-With base weights W, let :math:`a_{ij}` be the age of the row that peer i takes from
-peer j, if it takes one. A round mixes
+Given the mixing matrix W, let :math:`a_{ij}` be the staleness of the model that peer i
+uses from peer j, if any. A round computes
 
 .. math:: x_i \leftarrow \sum_{j} A_{ij} \, x_j^{(t - a_{ij})}, \qquad \sum_j A_{ij}=1,
 
-and the weight of what is missing goes where the policy says (see ``FaultPlan``). A peer
-that is down takes nothing and gives nothing, so its row is that of the identity and its
-parameters stay the same bits. All matrices have W's pattern of entries.
+and the weight of missing messages is reassigned by the weight policy (see
+``FaultPlan``). A peer that is down neither sends nor receives, so its row is that of
+the identity and its parameters stay bitwise identical. All matrices have the sparsity
+pattern of W.
 
 Push-sum (Kempe, Dobra and Gehrke 2003), in terms of estimates: with column-stochastic A
 and masses w, values :math:`s_i = w_i x_i` mix as :math:`s^+ = A s`, :math:`w^+ = A w`,
@@ -32,18 +33,18 @@ Bools = NDArray[np.bool_]
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Arcs:
-    """Who sends to whom on a network, and where in W the weights stand.
+    """The directed edges (arcs) of a topology and the positions of their weights.
 
     Attributes:
-        topology: The network.
-        pattern: W with an entry on every diagonal place, CSR; only places count.
+        topology: The communication graph.
+        pattern: Sparsity pattern of W with a full diagonal, in CSR format.
         target: Receiver of every arc, in the order of the rows of W, shape ``(E,)``.
         source: Sender, shape ``(E,)``.
         weight: ``W[target, source]``, shape ``(E,)``.
-        place: Of every arc among the entries of ``pattern``, shape ``(E,)``.
-        own: Of every peer's weight on itself, shape ``(N,)``.
-        diagonal: That weight, shape ``(N,)``.
-        back: Number of the reverse arc, -1 without one, shape ``(E,)``.
+        place: Index of every arc among the entries of ``pattern``, shape ``(E,)``.
+        own: Index of every peer's diagonal entry, shape ``(N,)``.
+        diagonal: The diagonal of W, shape ``(N,)``.
+        back: Index of the reverse arc, or -1 if there is none, shape ``(E,)``.
     """
 
     topology: Topology
@@ -58,9 +59,9 @@ class Arcs:
 
     @classmethod
     def of(cls, topology: Topology) -> "Arcs":
-        """Take a network apart."""
+        """Extract the arcs of a topology."""
         w, n = topology.weights, topology.n
-        # Adding ones on the diagonal makes a place there without moving the others.
+        # Adding the identity creates diagonal entries and leaves the others intact.
         eye = csr_array((np.ones(n), np.arange(n), np.arange(n + 1)), shape=(n, n))
         pattern = csr_array(w + eye)
         pattern.sort_indices()
@@ -99,16 +100,16 @@ class Mixing:
     """The effective weights of a round.
 
     Attributes:
-        entries: Age -> entries on the places of ``Arcs.pattern``, ascending by age; age
-            0 is always there.
-        mass: Mass of push-sum after the round, shape ``(N,)``, or None.
+        entries: Staleness -> values on the entries of ``Arcs.pattern``, in ascending
+            order; 0 is always present.
+        mass: Push-sum mass after the round, shape ``(N,)``, or None.
     """
 
     entries: dict[int, Floats]
     mass: Floats | None
 
     def total(self, arcs: Arcs) -> csr_array:
-        """Return the weights of all ages together, without zeros, shape ``(N, N)``."""
+        """Return the weights summed over staleness, without zeros, ``(N, N)``."""
         data = np.sum(list(self.entries.values()), axis=0)
         base = arcs.pattern
         found = csr_array((data, base.indices, base.indptr), shape=base.shape)
@@ -117,20 +118,20 @@ class Mixing:
         return found
 
     def column_sums(self, arcs: Arcs) -> Floats:
-        """Return the sums of the columns over all ages, shape ``(N,)``."""
+        """Return the column sums over all staleness values, shape ``(N,)``."""
         data: Floats = np.sum(list(self.entries.values()), axis=0)
         n = arcs.topology.n
         return np.bincount(arcs.pattern.indices, data, n).astype(np.float64)
 
     def keeps_mean(self, arcs: Arcs) -> bool:
-        """Tell whether the round keeps the peers' plain mean, to 1e-9 of its size."""
+        """Return whether the round preserves the unweighted mean, to 1e-9 relative."""
         if any(entries.any() for age, entries in self.entries.items() if age):
             return False
         return bool(np.abs(self.column_sums(arcs) - 1).max() <= 1e-9)
 
 
 def check_weights(arcs: Arcs, policy: WeightPolicy) -> None:
-    """Refuse a policy that does not go with the weights of a network."""
+    """Reject a weight policy that is incompatible with the mixing matrix."""
     if policy == "symmetric_drop" and not arcs.symmetric:
         raise InvalidArgumentError(
             "faults.weight_policy: must not be 'symmetric_drop' on weights that are "
@@ -150,9 +151,9 @@ def check_weights(arcs: Arcs, policy: WeightPolicy) -> None:
 
 
 def missing_pairs(arcs: Arcs, age: Index, policy: WeightPolicy) -> Bools:
-    """Tell which arcs bring nothing, shape ``(E,)``.
+    """Return a mask of the arcs that deliver nothing, shape ``(E,)``.
 
-    - age: Of the row that each arc brings, -1 for none, shape ``(E,)``.
+    ``age`` is the staleness of each arc's model, or -1 for none, shape ``(E,)``.
     """
     missing: Bools = age < 0
     if policy == "symmetric_drop":
@@ -169,13 +170,17 @@ def effective(
     own: bool,
     mass: Floats | None,
 ) -> Mixing:
-    """Return the effective weights of a round.
+    """Return the effective mixing weights of a round.
 
-    - age: Of the row that each arc brings, -1 for none, shape ``(E,)``.
-    - crashed: Who restarts in this round, shape ``(N,)``; nobody takes its row.
-    - own: Whether it restarts from its own checkpoint instead of the neighbours; its
-      row is then the identity's, on what was put there.
-    - mass: Mass of push-sum before the round, or None.
+    Args:
+        arcs: Arcs of the topology.
+        age: Staleness of each arc's model, or -1 for none, shape ``(E,)``.
+        policy: Rule that reassigns the weight of missing messages.
+        crashed: Peers that restart in this round, shape ``(N,)``; no peer uses their
+            models.
+        own: Whether they restart from a local checkpoint instead of their neighbours;
+            their rows are then those of the identity, applied to the restored model.
+        mass: Push-sum mass before the round, or None.
     """
     missing = missing_pairs(arcs, age, policy)
     weight = np.where(missing, 0.0, arcs.weight)
@@ -184,7 +189,7 @@ def effective(
     diagonal = arcs.diagonal + np.bincount(
         kept_by[missing], weights=arcs.weight[missing], minlength=n
     )
-    # Who takes nothing keeps its own bits; a sum of weights may be off by an ulp.
+    # Isolated peers get weight exactly 1; a sum of weights may be off by an ulp.
     alone = np.bincount(arcs.target, weights=~missing, minlength=n) == 0
     if policy != "push_sum":
         diagonal[alone] = 1.0
@@ -214,7 +219,7 @@ def _restarts(
     crashed: Bools,
     own: bool,
 ) -> tuple[Floats, Floats]:
-    """Give restarting peers a row that leaves out what they lost."""
+    """Give restarting peers rows that exclude their lost state."""
     takes = crashed[arcs.target]
     found = np.where(age >= 0, arcs.weight, 0.0)
     if own:

@@ -1,7 +1,7 @@
-"""One way each in which the network fails; ``engine.failures.plan`` combines them.
+"""Individual fault models; ``engine.failures.plan`` combines them.
 
-Every model is a frozen dataclass with a registered name; a file gives them as
-``[[training.faults.models]]`` with ``use = "markov-churn"``.
+Every model is a frozen dataclass with a registered name. Experiment files list them as
+``[[training.faults.models]]`` with, e.g., ``use = "markov-churn"``.
 """
 
 import math
@@ -15,16 +15,16 @@ from dfl_unlearn.registry import Registry
 Event = Literal["up", "down", "leave", "crash"]
 
 LAST_ROUND = 10_000_000
-"""The largest round that a model may name."""
-_OLDEST = 64  # rounds that a message may be old; each is one more copy of the state
+"""The largest round that a fault model may refer to."""
+_OLDEST = 64  # maximum staleness in rounds; each costs one more copy of the state
 
 
 @runtime_checkable
 class FaultModel(Protocol):
-    """One way in which the network fails; its fields say how often."""
+    """Interface of a fault model: one kind of failure and its parameters."""
 
     def peers_named(self) -> tuple[int, ...]:
-        """Return the peers that the model names, for a check against the network."""
+        """Return the peers that the model refers to, for a bounds check."""
         ...
 
 
@@ -37,12 +37,12 @@ fault_models: Registry[FaultModel] = Registry(
 @fault_models.register("markov-churn")
 @dataclass(frozen=True, kw_only=True)
 class MarkovChurn:
-    """Peers go down and come back by a two-state chain of their own.
+    """Peers go down and come back according to independent two-state Markov chains.
 
-    All are up in round 0. A peer that is down neither computes nor sends nor receives;
-    its state is frozen, and it does not catch up: batches go by the round. In the long
-    run it is up for a share ``p_return / (p_leave + p_return)`` of the rounds, 1 /
-    p_leave rounds at a time.
+    All peers are up in round 0. A peer that is down does not compute, send or receive.
+    Its state is frozen and it does not catch up, because batches are indexed by the
+    round. In the long run a peer is up in a fraction ``p_return / (p_leave +
+    p_return)`` of the rounds, for 1 / p_leave consecutive rounds on average.
 
     Attributes:
         p_leave: Probability that a peer that is up is down in the next round.
@@ -53,7 +53,7 @@ class MarkovChurn:
     p_return: float
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the settings."""
         validate.number(
             p_leave=self.p_leave, p_return=self.p_return, at_least=0, at_most=1
         )
@@ -66,20 +66,22 @@ class MarkovChurn:
 @fault_models.register("scheduled-churn")
 @dataclass(frozen=True, kw_only=True)
 class ScheduledChurn:
-    """Named peers go and come in named rounds.
+    """Specified peers go down, return, leave or crash in specified rounds.
 
-    ``down`` and ``up`` freeze a peer and bring it back. ``leave`` is for good; its data
-    are gone. ``crash`` loses the peer's state: it restarts as soon as it can; in that
-    round it sends nothing and does no local work, and its momentum starts at 0. To
-    restart from the neighbours it waits (down) until a message of one arrives.
+    ``down`` freezes a peer and ``up`` brings it back. ``leave`` is permanent, and the
+    peer's data are gone. ``crash`` loses the peer's state. The peer restarts as soon as
+    it can; in that round it sends nothing and does no local work, and its momentum is
+    reset to 0. To restart from its neighbours it stays down until one of their messages
+    arrives.
 
     Attributes:
-        events: (round, peer, what) with rounds from 0; an event holds from its round
-            on. Later entries win within a round.
-        restart: ``neighbours``: the average, by their weights, of what arrives in the
-            round; ``checkpoint``: the peer's own last copy of its parameters.
-        checkpoint_every: Rounds between a peer's copies of its own parameters; before
-            the first it is what it started from. Only for ``checkpoint``.
+        events: Triples (round, peer, event) with rounds from 0. An event holds from its
+            round on; within a round, later entries take precedence.
+        restart: ``neighbours`` restarts from the weighted average of the models
+            received in that round, ``checkpoint`` from the peer's last local
+            checkpoint.
+        checkpoint_every: Rounds between local checkpoints; before the first, the
+            initial parameters are used. Only for ``checkpoint``.
     """
 
     events: tuple[tuple[int, int, Event], ...]
@@ -87,11 +89,11 @@ class ScheduledChurn:
     checkpoint_every: int = 10
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the settings."""
         for k, event in enumerate(self.events):
             if len(event) != 3:
                 raise InvalidArgumentError(
-                    f"events.{k}: must be (round, peer, what), got "
+                    f"events.{k}: must be (round, peer, event), got "
                     f"{validate.show(event)}"
                 )
             when: dict[str, Any] = {f"events.{k}.0": event[0]}
@@ -106,7 +108,7 @@ class ScheduledChurn:
 
     @property
     def crashes(self) -> bool:
-        """Whether a state is ever lost."""
+        """Whether any event is a crash."""
         return any(what == "crash" for _, _, what in self.events)
 
     def peers_named(self) -> tuple[int, ...]:
@@ -117,7 +119,7 @@ class ScheduledChurn:
 @fault_models.register("message-loss")
 @dataclass(frozen=True, kw_only=True)
 class MessageLoss:
-    """Every message is lost by a coin of its own, without anybody being told.
+    """Every message is lost independently with probability p, without notification.
 
     Attributes:
         p: Probability, in [0, 1).
@@ -126,7 +128,7 @@ class MessageLoss:
     p: float
 
     def __post_init__(self) -> None:
-        """Check the field.
+        """Validate the settings.
 
         Raises:
             InvalidArgumentError: If nothing would ever arrive.
@@ -145,22 +147,22 @@ class MessageLoss:
 @fault_models.register("delay")
 @dataclass(frozen=True, kw_only=True)
 class Delay:
-    """Messages arrive some rounds late and lie in an inbox with the round they are of.
+    """Messages arrive a random number of rounds late, so peers mix stale models.
 
-    In each round a peer takes the newest row of every neighbour that has arrived; one
-    that is too old counts as missing. A message that arrives at a peer that is down is
+    In each round a peer uses the newest model received from every neighbour; one that
+    is too stale counts as missing. A message that arrives while its receiver is down is
     lost.
 
     Attributes:
-        probabilities: Of a delay of 0, 1, .. d_max rounds; they sum to 1.
-        max_staleness: Rounds that a row may be old, at most 64; None is d_max.
+        probabilities: Probabilities of a delay of 0, 1, ..., d_max rounds; sum to 1.
+        max_staleness: Maximum age of a model in rounds, at most 64; None is d_max.
     """
 
     probabilities: tuple[float, ...]
     max_staleness: int | None = None
 
     def __post_init__(self) -> None:
-        """Check the fields.
+        """Validate the settings.
 
         Raises:
             InvalidArgumentError: If the probabilities do not sum to 1.
@@ -183,7 +185,7 @@ class Delay:
 
     @property
     def oldest(self) -> int:
-        """The largest age of a row that is still used."""
+        """The maximum staleness at which a model is still used."""
         if self.max_staleness is None:
             return len(self.probabilities) - 1
         return self.max_staleness
@@ -196,16 +198,17 @@ class Delay:
 @fault_models.register("straggler")
 @dataclass(frozen=True, kw_only=True)
 class Straggler:
-    """Some peers need several rounds for their local work.
+    """Stragglers: some peers need several rounds for their local work.
 
-    A straggler finishes its work in rounds k-1, 2k-1, .. for ``slowdown`` k, so T / k
-    times (rounded down) in T rounds. It sends and mixes in every round.
+    With ``slowdown`` k, a straggler finishes its work in rounds k-1, 2k-1, ..., that is
+    floor(T / k) times in T rounds. It sends and mixes in every round.
 
     Attributes:
-        share: Share of the peers, rounded down to whole peers; which is drawn by key.
-        slowdown: k, rounds per local work.
-        policy: ``last``: neighbours use its last model meanwhile; ``wait``: everybody
-            waits, which costs simulated time and changes no result.
+        share: Fraction of peers that are stragglers, rounded down to a number of peers;
+            the seed determines which.
+        slowdown: k, the number of rounds that its local work takes.
+        policy: With ``last``, neighbours use the straggler's last model meanwhile. With
+            ``wait``, all peers wait, which costs simulated time and changes no result.
     """
 
     share: float
@@ -213,7 +216,7 @@ class Straggler:
     policy: Literal["last", "wait"] = "last"
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the settings."""
         validate.number(share=self.share, at_least=0, at_most=1)
         validate.integer(slowdown=self.slowdown, at_least=1, at_most=LAST_ROUND)
         validate.one_of(("last", "wait"), policy=self.policy)
@@ -226,12 +229,12 @@ class Straggler:
 @fault_models.register("network-split")
 @dataclass(frozen=True, kw_only=True)
 class NetworkSplit:
-    """No message crosses between some peers and the others for some rounds.
+    """A temporary network partition: no message crosses between the two sides.
 
     Attributes:
         start: First round of the split.
-        end: The first round after it.
-        peers: One side.
+        end: First round after the split.
+        peers: The peers on one side.
     """
 
     start: int
@@ -239,10 +242,10 @@ class NetworkSplit:
     peers: tuple[int, ...]
 
     def __post_init__(self) -> None:
-        """Check the fields.
+        """Validate the settings.
 
         Raises:
-            InvalidArgumentError: If one side would be empty or named twice.
+            InvalidArgumentError: If ``peers`` is empty or has duplicates.
         """
         validate.integer(start=self.start, at_least=0, at_most=LAST_ROUND)
         validate.integer(end=self.end, at_least=self.start + 1, at_most=LAST_ROUND)
@@ -263,18 +266,18 @@ class NetworkSplit:
 @fault_models.register("duplicate")
 @dataclass(frozen=True, kw_only=True)
 class Duplicate:
-    """Messages arrive twice; the second is known by sender and number and dropped.
+    """Messages arrive twice; the copy is detected by sender and number, and dropped.
 
-    Changes no result; how often it happened is counted.
+    This changes no result; occurrences are counted.
 
     Attributes:
-        p: Probability that a message that arrives does so twice.
+        p: Probability that a delivered message is duplicated.
     """
 
     p: float
 
     def __post_init__(self) -> None:
-        """Check the field."""
+        """Validate the settings."""
         validate.number(p=self.p, at_least=0, at_most=1)
 
     def peers_named(self) -> tuple[int, ...]:
@@ -285,18 +288,18 @@ class Duplicate:
 @fault_models.register("reorder")
 @dataclass(frozen=True, kw_only=True)
 class Reorder:
-    """Messages of a round arrive after later ones; numbers put them in order again.
+    """Messages of a round arrive out of order; sequence numbers restore the order.
 
-    Changes no result; how often it happened is counted.
+    This changes no result; occurrences are counted.
 
     Attributes:
-        p: Probability that a message that arrives is overtaken.
+        p: Probability that a delivered message is overtaken by a later one.
     """
 
     p: float
 
     def __post_init__(self) -> None:
-        """Check the field."""
+        """Validate the settings."""
         validate.number(p=self.p, at_least=0, at_most=1)
 
     def peers_named(self) -> tuple[int, ...]:

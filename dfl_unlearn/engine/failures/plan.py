@@ -1,9 +1,10 @@
-"""What goes wrong in the simulated network: a plan of fault models.
+"""The fault plan: a combination of fault models for the simulated network.
 
-Peers leave and return, messages are lost, late, doubled or out of order, some peers are
-slow or lie, and the network may be split for a while. A plan says what can happen; what
-does happen in which round is drawn by key (``engine.failures.draws``), so it is the
-same for any engine, number of workers and protocol under the same seed.
+Peers leave and return; messages are lost, delayed, duplicated or reordered; peers are
+slow or Byzantine; and the network may be partitioned temporarily. A plan specifies what
+can happen. The actual faults of each round are drawn from RNG keys
+(``engine.failures.draws``), so for a given seed they are the same for every engine,
+number of workers and protocol.
 """
 
 from collections import Counter
@@ -65,26 +66,34 @@ WeightPolicy = Literal["self", "symmetric_drop", "push_sum"]
 
 @dataclass(frozen=True, kw_only=True)
 class FaultPlan:
-    """The faults of a run's network; none unless models are given.
+    """The network faults and Byzantine peers of a run; none by default.
 
-    Where a row of W lacks a message, ``weight_policy`` says where its weight goes:
+    If a message is missing, ``weight_policy`` reassigns its weight in the mixing
+    matrix:
 
-    * ``symmetric_drop``: nothing crosses the edge in either direction and both ends
-      keep the weight. Symmetric weights stay doubly stochastic, so the mean is kept.
-    * ``self``: the receiver keeps the weight. Rows sum to one; after a loss in one
-      direction columns do not, and the mean moves. Such rounds are marked, not
-      repaired.
-    * ``push_sum``: the sender keeps the weight (it is taken to notice), and models
-      travel with a mass w; a peer's parameters are the estimate x/w. The mean of the
-      estimates by mass is kept; a single round does not keep the plain mean.
+    * ``symmetric_drop``: the edge is dropped in both directions and both ends keep the
+      weight. Symmetric weights stay doubly stochastic, which preserves the mean.
+    * ``self``: the receiver keeps the weight. Rows sum to one, but after a loss in one
+      direction columns do not, and the mean drifts. Such rounds are flagged, not
+      corrected.
+    * ``push_sum``: the sender, assumed to notice the loss, keeps the weight. Models are
+      sent with a mass w, and a peer's parameters are the estimate x/w. This preserves
+      the mass-weighted mean, but a single round does not preserve the unweighted mean.
 
     Attributes:
-        models: What can go wrong; several of one kind are independent. At most one
-            ``Delay``, and for each peer one way to forge its messages.
+        models: The fault models; several of one kind act independently. At most one
+            ``Delay``, and at most one message-forging attack per peer.
         weight_policy: As above.
-        token_timeout: Rounds without a sign of life after which the last acknowledged
-            holder of a token goes on.
-        patience: Rounds that a request waits for peers that are down.
+        token_timeout: Rounds without a response after which the last acknowledged
+            holder of a token resumes.
+        patience: Rounds that a forget request waits for peers that are down.
+
+    Example:
+        >>> from dfl_unlearn import FaultPlan, SignFlip, SimulationConfig
+        >>> faults = FaultPlan(models=(SignFlip(peers=(0,)),))
+        >>> config = SimulationConfig(faults=faults)
+        >>> faults.breaks(config.trainer)
+        ('the mean is not preserved: peers forge their messages',)
     """
 
     models: tuple[FaultModel, ...] = ()
@@ -93,7 +102,7 @@ class FaultPlan:
     patience: int = 1000
 
     def __post_init__(self) -> None:
-        """Check the fields and that they go together.
+        """Validate the settings and their compatibility.
 
         Raises:
             InvalidArgumentError: If two models contradict each other.
@@ -118,13 +127,14 @@ class FaultPlan:
             )
         if delays and self.weight_policy == "push_sum":
             raise InvalidArgumentError(
-                "weight_policy: must not be 'push_sum' with delay (mass would be on "
-                "its way between rounds); use 'symmetric_drop' or 'self'"
+                "weight_policy: must not be 'push_sum' with delay (mass would be in "
+                "flight between rounds); use 'symmetric_drop' or 'self'"
             )
         if self.crashes and (delays or self.weight_policy == "push_sum"):
             raise InvalidArgumentError(
-                "models: a crash must not go with delay or push_sum (mass and messages "
-                "on their way would be lost with the state); use 'down' and 'up'"
+                "models: a crash must not be combined with delay or push_sum "
+                "(in-flight mass and messages would be lost with the state); use "
+                "'down' and 'up'"
             )
         restarts = {m.restart for m in self._scheduled if m.crashes}
         if len(restarts) > 1:
@@ -138,22 +148,22 @@ class FaultPlan:
         for peer, count in forgers.items():
             if count > 1:
                 raise InvalidArgumentError(
-                    f"models: must let a peer forge its messages in one way, got "
-                    f"{count} for peer {peer}; name it in one of them"
+                    "models: must give a peer at most one message-forging attack, "
+                    f"got {count} for peer {peer}; list it in only one of them"
                 )
 
     def __bool__(self) -> bool:
-        """Whether anything can go wrong."""
+        """Return whether the plan has any fault model."""
         return bool(self.models)
 
     def check(self, n: int) -> None:
-        """Refuse models that name peers which are not there.
+        """Reject fault models that refer to nonexistent peers.
 
         Args:
             n: Number of peers.
 
         Raises:
-            UnknownPeerError: Naming the model and the peer.
+            UnknownPeerError: If a model refers to a peer outside 0..n-1.
         """
         for k, model in enumerate(self.models):
             for peer in model.peers_named():
@@ -163,12 +173,12 @@ class FaultPlan:
                     )
 
     def besides(self, names: Collection[str]) -> tuple[str, ...]:
-        """Return the names of the plan's models that are not among the given ones."""
+        """Return the names of the plan's fault models that are not in ``names``."""
         found = (fault_models.find(m) or type(m).__name__ for m in self.models)
         return tuple(name for name in dict.fromkeys(found) if name not in names)
 
     def liars(self, data: "PeerData") -> tuple[tuple[int, Lie], ...]:
-        """Return (peer, lie) of all who still lie: not all their rows are forgotten."""
+        """Return (peer, attack) for Byzantine peers that have retained samples."""
         told = [(p, m) for m in self.models if isinstance(m, Lie) for p in m.peers]
         if not told:
             return ()
@@ -177,7 +187,7 @@ class FaultPlan:
         return tuple((peer, lie) for peer, lie in told if retained[peer])
 
     def labels(self, data: "PeerData") -> "Tensor":
-        """Return the labels that the peers train on; a copy only if any are flipped."""
+        """Return the labels used in training; a copy only if any are flipped."""
         flipping = {p for p, lie in self.liars(data) if isinstance(lie, LabelFlip)}
         labels = data.store.labels.clone() if flipping else data.store.labels
         for peer in flipping:
@@ -187,27 +197,27 @@ class FaultPlan:
 
     @property
     def unreliable(self) -> bool:
-        """Whether peers or lines can fail; lies alone leave the network reliable."""
+        """Whether peers or edges can fail; Byzantine attacks do not count."""
         return any(not isinstance(m, Lie) for m in self.models)
 
     @property
     def delay(self) -> Delay | None:
-        """The model of late messages, or None."""
+        """The plan's ``Delay`` model, or None."""
         return next((m for m in self.models if isinstance(m, Delay)), None)
 
     @property
     def oldest(self) -> int:
-        """Rounds that a row may be old when it is mixed in; 0 without delay."""
+        """Maximum staleness in rounds of a mixed model; 0 without delay."""
         return 0 if self.delay is None else self.delay.oldest
 
     @property
     def crashes(self) -> bool:
-        """Whether a peer's state is ever lost."""
+        """Whether any peer crashes and loses its state."""
         return any(m.crashes for m in self._scheduled)
 
     @property
     def own_checkpoints(self) -> int | None:
-        """Rounds between peers' copies of their own parameters; None without any."""
+        """Rounds between the peers' local checkpoints; None if there are none."""
         every = [
             m.checkpoint_every
             for m in self._scheduled
@@ -217,7 +227,7 @@ class FaultPlan:
 
     @property
     def stops_work(self) -> bool:
-        """Whether a peer ever skips its local work."""
+        """Whether a peer can skip its local work."""
         return any(
             isinstance(m, MarkovChurn | ScheduledChurn)
             or (isinstance(m, Straggler) and m.policy == "last")
@@ -226,31 +236,31 @@ class FaultPlan:
 
     @property
     def loses_messages(self) -> bool:
-        """Whether a message ever does not arrive in its own round."""
+        """Whether a message can fail to arrive in the round it was sent."""
         lossless = (Straggler, Duplicate, Reorder, Lie)
         return any(not isinstance(m, lossless) for m in self.models)
 
     @property
     def keeps_mean(self) -> bool:
-        """Whether every round's weights are sure to keep the peers' plain mean.
+        """Whether every round is guaranteed to preserve the unweighted mean.
 
-        The mean is kept exactly if the columns of the effective matrix sum to
-        one. That is said of symmetric weights, which stay symmetric where both
-        directions fail together; what a round really does, ``Mixing.keeps_mean`` says.
-        Push-sum is counted as not keeping it, though it does where no mass moves.
+        The mean is preserved if and only if the columns of the effective mixing matrix
+        sum to one. This property assumes symmetric weights, which stay symmetric if
+        both directions fail together; ``Mixing.keeps_mean`` checks an actual round.
+        Push-sum counts as not preserving the mean, although it does when no mass moves.
         """
         moves = self.weight_policy == "push_sum" and self.loses_messages
         return not (self._one_way or moves or self.crashes or self._is_late)
 
     def breaks(self, trainer: "Trainer") -> tuple[str, ...]:
-        """Say what no longer holds of a run trained under this plan.
+        """List the properties of fault-free training that this plan violates.
 
         Args:
-            trainer: The training iteration.
+            trainer: The training algorithm.
 
         Returns:
-            One sentence per property that proofs about fault-free runs use; empty where
-            the plan changes nothing.
+            One sentence per violated property that proofs about fault-free runs use;
+            empty if the plan violates none.
         """
         policy, found = self.weight_policy, []
         if self.loses_messages:
@@ -262,38 +272,38 @@ class FaultPlan:
             )
         if policy == "push_sum" and self.loses_messages:
             found.append(
-                "weights are row-stochastic only: weight_policy='push_sum' keeps the "
-                "mean by mass, not the plain mean"
+                "weights are row-stochastic only: weight_policy='push_sum' preserves "
+                "the mass-weighted mean, not the unweighted mean"
             )
         if self._is_late:
-            found.append("the mean is not kept: rows are mixed when they are old")
+            found.append("the mean is not preserved: stale models are mixed")
         if self.crashes:
-            found.append("the mean is not kept: a peer's state is lost in a crash")
+            found.append("the mean is not preserved: a peer's state is lost in a crash")
         if self.stops_work:
             found.append("peers skip local work in some rounds")
         if found and trainer.form == "gradient_tracking" and not self.keeps_mean:
             found.append("the trackers' mean is not the mean gradient")
         if any(isinstance(m, Forgery) for m in self.models):
-            found.append("the mean is not kept: peers forge their messages")
+            found.append("the mean is not preserved: peers forge their messages")
         if any(isinstance(m, LabelFlip) for m in self.models):
-            found.append("peers train on other labels than those of the data")
+            found.append("peers train on labels that differ from those of the data")
         return tuple(found)
 
     @property
     def _delays(self) -> bool:
-        """Whether a message is ever late."""
+        """Whether a message can be delayed."""
         return self.delay is not None and any(self.delay.probabilities[1:])
 
     @property
     def _is_late(self) -> bool:
-        """Whether a row is ever mixed in when it is old."""
+        """Whether a stale model can be mixed."""
         others = tuple(m for m in self.models if not isinstance(m, Delay))
         missing = replace(self, models=others).loses_messages if others else False
         return self.oldest > 0 and (self._delays or missing)
 
     @property
     def _one_way(self) -> bool:
-        """Whether a receiver ever keeps the weight of one direction alone."""
+        """Whether an edge can be dropped in one direction only."""
         lossy = any(isinstance(m, MessageLoss) and m.p > 0 for m in self.models)
         return self.weight_policy == "self" and (lossy or self._delays)
 

@@ -1,4 +1,4 @@
-"""What goes wrong in one round of a simulated network, for whoever asks."""
+"""The realized faults of a single round."""
 
 from dataclasses import dataclass
 from functools import cached_property
@@ -23,17 +23,17 @@ Index = NDArray[np.int64]
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class RoundFaults:
-    """What goes wrong in one round.
+    """The faults that occur in one round.
 
     Attributes:
-        round: Of the network's clock.
-        up: Who takes part, shape ``(N,)``.
-        left: Who is gone for good, shape ``(N,)``.
-        crashed: Who lost its state and restarts in this round, shape ``(N,)``; it is
-            up, but does no work and its row is in no mixing.
-        works: Who does its local work, shape ``(N,)``.
-        mass: Mass of push-sum before the round, shape ``(N,)``, or None.
-        draws: The realization that this is a round of.
+        round: Round of the network clock.
+        up: Mask of the participating peers, shape ``(N,)``.
+        left: Mask of the peers that have left permanently, shape ``(N,)``.
+        crashed: Mask of the peers that restart in this round after a crash, shape
+            ``(N,)``. They are up but do no work, and their models are not mixed.
+        works: Mask of the peers that do their local work, shape ``(N,)``.
+        mass: Push-sum mass before the round, shape ``(N,)``, or None.
+        draws: The realization that this round belongs to.
     """
 
     round: int
@@ -45,13 +45,13 @@ class RoundFaults:
     draws: "FaultDraws"
 
     def delivers(self, source: int, target: int, copy: int = 0) -> bool:
-        """Tell whether a message that is sent in this round arrives, now or later.
+        """Return whether a message sent in this round arrives, possibly late.
 
-        Both ends must be up, no split must lie between them, and it must not be lost.
-        Whether there is an edge is not asked.
+        Both ends must be up and on the same side of any split, and the message must not
+        be lost. The existence of the edge is not checked.
 
-        - copy: Number of the message on its edge in this round, from 0; each has a coin
-          of its own.
+        ``copy`` numbers the messages on an edge within the round, from 0; each is lost
+          independently.
         """
         pair = self._pair(source, target)
         if not (self.up[source] and self.up[target]):
@@ -60,28 +60,28 @@ class RoundFaults:
         return bool(draws.whole(r, *pair)[0] and not draws.lost(r, *pair, copy)[0])
 
     def delay(self, source: int, target: int, copy: int = 0) -> int:
-        """Return how many rounds a message that is sent in this round takes."""
+        """Return the delay in rounds of a message sent in this round."""
         pair = self._pair(source, target)
         return int(self.draws.delays(self.round, *pair, copy)[0])
 
     def duplicated(self, source: int, target: int, copy: int = 0) -> bool:
-        """Tell whether a message that arrives does so twice."""
+        """Return whether a delivered message is duplicated."""
         pair = self._pair(source, target)
         return bool(self.draws.doubled(self.round, *pair, copy)[0])
 
     def overtaken(self, source: int, target: int, copy: int = 0) -> bool:
-        """Tell whether a message arrives after later ones of its round."""
+        """Return whether a message arrives after later ones of its round."""
         pair = self._pair(source, target)
         return bool(self.draws.overtaken(self.round, *pair, copy)[0])
 
     @cached_property
     def ages(self) -> Index:
-        """How old the row is that each arc brings; see ``FaultDraws.ages``."""
+        """Staleness of the model on each arc; see ``FaultDraws.ages``."""
         return self.draws.ages(self, self.draws.arcs(self.round))
 
     @cached_property
     def mixing(self) -> Mixing:
-        """The effective weights of the round; see ``fault_mixing``."""
+        """The effective mixing weights of the round; see ``effective``."""
         draws = self.draws
         arcs = draws.arcs(self.round)
         return effective(
@@ -95,10 +95,10 @@ class RoundFaults:
 
     @cached_property
     def topology(self) -> Topology:
-        """The round's network with its effective weights, ``connected=False``.
+        """The round's topology with its effective weights; ``connected=False``.
 
-        Rows that are mixed in when they are old count as if they were new. The weights
-        are called doubly stochastic only where both sums are one to 1e-10.
+        Stale models count as fresh. The weights are labelled doubly stochastic only if
+        row and column sums are one to 1e-10.
         """
         arcs, mixing = self.draws.arcs(self.round), self.mixing
         weights = mixing.total(arcs)
@@ -121,11 +121,11 @@ class RoundFaults:
         )
 
     def counts(self) -> dict[str, int]:
-        """Return how often what went wrong, without what did not.
+        """Return the number of faults of each kind, omitting zeros.
 
         ``down``, ``left``, ``crashed`` and ``idle`` (up, but without local work) count
-        peers; ``lost``, ``cut``, ``late``, ``dropped`` (edges left out although their
-        own message came, or nothing fresh enough came), ``duplicates`` and
+        peers. ``lost``, ``cut``, ``late``, ``dropped`` (the edge was omitted although
+        its own message arrived, or nothing fresh enough arrived), ``duplicates`` and
         ``reordered`` count messages of the training round.
         """
         draws, arcs = self.draws, self.draws.arcs(self.round)
@@ -161,6 +161,6 @@ class RoundFaults:
 
 
 def _paired(weights: csr_array) -> bool:
-    """Tell whether every arc has its reverse."""
+    """Return whether every arc has a reverse arc."""
     pattern = weights.astype(bool)
     return int((pattern != pattern.T).nnz) == 0

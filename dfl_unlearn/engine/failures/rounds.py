@@ -1,10 +1,10 @@
-"""A plan's realization as the engine follows it: what each shard is told in a round.
+"""Realized faults as the engine applies them, per training round and shard.
 
-The driver draws; a shard is told which weights its rows are mixed by and which of its
-peers work, so every backend does the same whatever the number of shards.
+The driver draws the faults and passes each shard its mixing weights and the mask of its
+working peers, so results do not depend on the backend or the number of shards.
 
-A peer's batch of round t is that of round t of its training whether or not it worked in
-the rounds before: batches are keyed by the round, not by how much was done.
+Batches are keyed by the round, so a peer's batch in round t does not depend on whether
+it worked in earlier rounds.
 """
 
 from collections.abc import Mapping, Sequence
@@ -36,20 +36,20 @@ OWN_CHECKPOINT = "own_checkpoint"
 """Slot of the parameters that a peer restarts from after a crash."""
 
 MEAN_MOVED = "mean_moved"
-"""Name under which a round's counts say that its weights do not keep the mean."""
+"""Key in a round's fault counts that flags weights which do not preserve the mean."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class ShardFaults:
-    """What goes wrong at a shard's peers in one round.
+    """The faults at a shard's peers in one round.
 
     Attributes:
-        entries: (age, entries of the shard's rows of the pattern) for every age of
-            rows that are mixed in, ascending from 0.
-        up: Who takes part, shape ``(n,)``.
-        works: Who does its local work, shape ``(n,)``.
-        crashed: Who restarts, shape ``(n,)``.
-        forgers: Who forges its messages, by row of the whole network.
+        entries: (staleness, values on the shard's rows of the sparsity pattern) for
+            every staleness that is mixed, ascending from 0.
+        up: Mask of the participating peers, shape ``(n,)``.
+        works: Mask of the peers that do their local work, shape ``(n,)``.
+        crashed: Mask of the restarting peers, shape ``(n,)``.
+        forgers: Peers that forge messages, keyed by global row index.
     """
 
     entries: tuple[tuple[int, NDArray[np.float64]], ...]
@@ -60,12 +60,12 @@ class ShardFaults:
 
 
 class RoundsOfFaults:
-    """Tells shards what goes wrong, by rounds of training."""
+    """A fault realization indexed by training round and split by shard."""
 
     def __init__(
         self, draws: FaultDraws, ahead: int, forgers: Sequence[Forger] = ()
     ) -> None:
-        """Follow a realization."""
+        """Wrap a realization whose clock leads training by ``ahead`` rounds."""
         self._forgers = {one.peer: one for one in forgers}
         self.draws, self._ahead = draws, ahead
         self._cuts: tuple[object, list[Index]] | None = None
@@ -74,10 +74,10 @@ class RoundsOfFaults:
     def of(
         cls, setup: "EngineSetup", slots: Mapping[str, object], begin: int
     ) -> "RoundsOfFaults | None":
-        """Return what the engine follows, None where nothing can go wrong.
+        """Return the faults for an engine setup; None if there are none.
 
-        - slots: Of the state that training starts from: without rows of earlier rounds
-          among them, rows sent before ``begin`` are in no inbox.
+        ``slots`` are those of the initial state. Unless they hold the models sent in
+          earlier rounds, nothing sent before round ``begin`` is delivered.
         """
         config = setup.config
         forgers = [
@@ -102,16 +102,16 @@ class RoundsOfFaults:
         )
 
     def pattern(self, t: int) -> sp.csr_array:
-        """Return a matrix whose places hold every weight that round t can have.
+        """Return a sparsity pattern that covers every possible weight of round t.
 
-        The same object as long as the network is the same.
+        The same object is returned as long as the topology is unchanged.
         """
         return self.draws.arcs(t + self._ahead).pattern
 
     def cut(self, t: int, shards: Sequence[Index]) -> list[ShardFaults]:
-        """Return what each shard is told in round t."""
+        """Return the faults of round t for each shard."""
         now, pattern = self.draws.at(t + self._ahead), self.pattern(t)
-        # Where memory runs out, the same network is cut into fewer shards.
+        # After running out of memory, the same topology is split into fewer shards.
         known = self._cuts
         if known is None or known[0] is not pattern or len(known[1]) != len(shards):
             places = np.arange(len(pattern.data))
@@ -131,15 +131,15 @@ class RoundsOfFaults:
         ]
 
     def works(self, t: int) -> Bools:
-        """Return who does its local work in round t, shape ``(N,)``."""
+        """Return the mask of peers that work in round t, shape ``(N,)``."""
         return self.draws.at(t + self._ahead).works
 
     def crashed(self, t: int) -> Bools:
-        """Return who restarts in round t, shape ``(N,)``."""
+        """Return the mask of peers that restart in round t, shape ``(N,)``."""
         return self.draws.at(t + self._ahead).crashed
 
     def weights(self, t: int) -> RoundWeights:
-        """Return what mixes in round t."""
+        """Return the mixing weights of round t."""
         now, pattern = self.draws.at(t + self._ahead), self.pattern(t)
         return RoundWeights(
             by_age=tuple(
@@ -152,7 +152,7 @@ class RoundsOfFaults:
         )
 
     def counts(self, t: int) -> dict[str, int]:
-        """Return how often what went wrong in round t; see ``RoundFaults.counts``."""
+        """Return the fault counts of round t; see ``RoundFaults.counts``."""
         now = self.draws.at(t + self._ahead)
         found = now.counts()
         arcs = self.draws.arcs(now.round)
@@ -166,19 +166,15 @@ class RoundsOfFaults:
 
 
 def cut_replicas(each: Sequence[RoundsOfFaults], t: int) -> ShardFaults:
-    """Return what a shard of replicas is told: row ``i R + r`` is peer i of replica r.
+    """Return the faults of round t (from 0) for a shard of R replicas.
 
-    Args:
-        each: What goes wrong in every replica, by its own draws.
-        t: Round of training, from 0.
-
-    Returns:
-        For the pattern ``kron(pattern, identity of R)``.
+    ``each`` holds one realization per replica. Row ``i R + r`` is peer i of replica r,
+    and the entries follow the pattern ``kron(pattern, identity of R)``.
     """
     pointers = each[0].pattern(t).indptr.astype(np.int64)
     lengths, r = np.diff(pointers), len(each)
     row = np.repeat(np.arange(len(lengths)), lengths)
-    # Row i R + k of the product has the entries of row i, whatever k.
+    # Row i R + k of the product has the entries of row i, for every k.
     first = (pointers[:-1] * r)[row] + np.arange(len(row)) - pointers[:-1][row]
     everyone = [np.arange(len(lengths))]
     cuts = [one.cut(t, everyone)[0] for one in each]
@@ -205,33 +201,33 @@ def cut_replicas(each: Sequence[RoundsOfFaults], t: int) -> ShardFaults:
 
 
 class FaultsSeen:
-    """Adds up what went wrong over the rounds of a run."""
+    """Accumulates fault counts over the rounds of a run."""
 
     def __init__(self) -> None:
-        """Start with nothing."""
+        """Start with empty counts."""
         self._totals: dict[str, int] = {}
         self._moved: list[int] = []
 
     @classmethod
     def of(cls, info: Mapping[str, Any]) -> "FaultsSeen":
-        """Go on with what ``info`` gave."""
+        """Restore the counts from the output of ``info``."""
         seen, known = cls(), info.get("faults", {})
         seen._totals.update(known.get("totals", {}))
         seen._moved.extend(known.get(MEAN_MOVED, ()))
         return seen
 
     def add(self, completed: int, counts: Mapping[str, int]) -> None:
-        """Note a round."""
+        """Add the counts of a round."""
         for name, count in counts.items():
             self._totals[name] = self._totals.get(name, 0) + count
         if MEAN_MOVED in counts:
             self._moved.append(completed)
 
     def info(self) -> dict[str, Any]:
-        """Return what ``TrainedRun.info`` says under ``faults``; empty for nothing.
+        """Return the ``faults`` entry of ``TrainedRun.info``; empty without faults.
 
-        ``totals`` adds up the counts; ``mean_moved`` lists the rounds (counted from 1)
-        whose weights did not keep the peers' mean.
+        ``totals`` holds the summed counts; ``mean_moved`` lists the rounds (from 1)
+        whose weights did not preserve the peers' mean.
         """
         if not self._totals:
             return {}
@@ -242,15 +238,15 @@ class FaultsSeen:
 def network_weights(
     schedule: TopologySchedule, faults: RoundsOfFaults | None, t: int
 ) -> sp.csr_array:
-    """Return whose places round t mixes by; one object while nothing changes.
+    """Return the matrix whose sparsity pattern round t mixes with.
 
-    - faults: What goes wrong, or None.
+    The same object is returned as long as the topology is unchanged.
     """
     return schedule.at(t).weights if faults is None else faults.pattern(t)
 
 
 def past_names(config: "SimulationConfig") -> tuple[str, ...]:
-    """Return the slots of rows that were sent in earlier rounds, newest first."""
+    """Return the slot names of the models sent in earlier rounds, newest first."""
     return tuple(
         past_name(name, age)
         for age in range(1, config.faults.oldest + 1)
@@ -259,12 +255,12 @@ def past_names(config: "SimulationConfig") -> tuple[str, ...]:
 
 
 def past_name(name: str, age: int) -> str:
-    """Return the slot of what was sent some rounds ago."""
+    """Return the slot name of the value that was sent ``age`` rounds ago."""
     return f"past{age}.{name}"
 
 
 def check_network(config: "SimulationConfig", topology: Topology) -> None:
-    """Refuse a trainer or plan that does not go with the network, before any work."""
+    """Reject a trainer or fault plan that is incompatible with the topology."""
     if own := method_of(config.trainer, "check_network"):
         own(topology)
     if not config.faults:
@@ -283,22 +279,22 @@ def check_network(config: "SimulationConfig", topology: Topology) -> None:
 
 
 def check_faults(plan: FaultPlan, config: "SimulationConfig") -> None:
-    """Refuse a plan under which a trainer would not do what it says."""
+    """Reject a fault plan under which the trainer would be incorrect."""
     if config.trainer.form == "gradient_tracking" and not plan.keeps_mean:
         reasons = "; ".join(plan.breaks(config.trainer))
         raise InvalidArgumentError(
-            "faults: must keep the mean for gradient-tracking, whose trackers follow "
-            f"the mean gradient only then; got {reasons}; use "
+            "faults: must preserve the mean for gradient-tracking, whose trackers "
+            f"otherwise do not follow the mean gradient; got {reasons}; use "
             "weight_policy='symmetric_drop' without delay and crashes, or d-sgd"
         )
     forging = [m for m in plan.models if isinstance(m, Forgery)]
     if forging and config.trainer.form == "events":
         raise InvalidArgumentError(
-            "faults.models: must forge no messages with a trainer without common "
-            f"rounds, got {type(forging[0]).__name__}; use label-flip, or d-sgd"
+            "faults.models: must forge no messages with an asynchronous trainer, got "
+            f"{type(forging[0]).__name__}; use label-flip, or d-sgd"
         )
     if plan.delay is not None and config.schedule is not None:
         raise InvalidArgumentError(
-            "faults.models: must hold no delay with a schedule of networks (who hears "
-            "whom changes while messages are on their way); leave schedule out"
+            "faults.models: must hold no delay with a time-varying topology (edges "
+            "would change while messages are in flight); leave schedule out"
         )

@@ -1,1 +1,1 @@
-"""Local steps of a chunk of peers, one module per kernel shape."""
+"""Kernels: implementations of the local steps of a chunk of peers."""

@@ -1,4 +1,4 @@
-"""Gradients of any model, through automatic differentiation."""
+"""Gradients of arbitrary models by automatic differentiation."""
 
 from contextlib import nullcontext
 
@@ -23,20 +23,20 @@ from dfl_unlearn.models.modules.precision import Typed
 Named = dict[str, Tensor]  # parameters by name
 
 SAMPLE_BYTES = 2**30
-"""Gradients of single samples that are held at once on a GPU."""
+"""Maximum bytes of per-sample gradients held at once on a GPU."""
 
 
 def clipping_factors(norms: Tensor, clip_norm: float) -> Tensor:
-    """Return what gradients of these norms are multiplied by, at most 1."""
+    """Return the clipping factor, at most 1, for gradients with the given norms."""
     return (clip_norm / norms.clamp_min(1e-30)).clamp_max(1.0)
 
 
 class ModuleGradient:
-    """The gradient of one peer's batch, by the module itself.
+    """The gradient of one peer's batch, computed by calling the module directly.
 
-    Its parameters stay views of a peer's row until the next peer's turn. To exchange
-    them at every call, as ``functional_call`` does, takes a fifth of a small model's
-    step.
+    The module's parameters remain views of a peer's row until the next peer is
+    processed. Swapping them on every call, as ``functional_call`` does, costs a fifth
+    of a small model's step.
     """
 
     def __init__(self, model: FlatModel, like: Tensor) -> None:
@@ -55,7 +55,7 @@ class ModuleGradient:
             for parameter, part in zip(self._parameters, parts, strict=True):
                 parameter.data = part
             self._row = row
-        # With the weights as its argument, grad would load SymPy for half a second.
+        # Passing the weights to grad would import SymPy, which takes half a second.
         loss = self._model.module_losses(self._outputs(x), y) @ weights
         found = torch.autograd.grad(loss, self._parameters, materialize_grads=True)
         torch.cat([part.reshape(-1) for part in found], out=out)
@@ -70,7 +70,7 @@ class ClippedGradient:
     """The sum of one peer's per-sample gradients, each clipped to a norm."""
 
     def __init__(self, model: FlatModel, clip_norm: float) -> None:
-        """Take the model and the norm."""
+        """Build the per-sample gradient function."""
         self._clip_norm = clip_norm
 
         def loss(row: Tensor, x: Tensor, label: Tensor) -> Tensor:
@@ -93,7 +93,7 @@ class ClippedGradient:
 
 
 class BatchedKernel(Kernel):
-    """Local steps of all peers of a chunk at once, by ``vmap``."""
+    """Local steps of all peers of a chunk at once, using ``vmap``."""
 
     def __init__(
         self,
@@ -104,21 +104,17 @@ class BatchedKernel(Kernel):
         labels: Tensor,
         dtype: torch.dtype,
     ) -> None:
-        """Prepare the kernel.
-
-        - inputs: The store's inputs, shape ``(R, ...)``.
-        - labels: The store's labels, shape ``(R,)``.
-        """
+        """Set up the kernel on the store's inputs (R, ...) and labels (R,)."""
         self._model = model
         self._rule = rule
         self._inputs = inputs
         self._labels = labels
         self._dtype = dtype
 
-        # Constants of the module lie where the rows do, once and for all.
+        # Move the module's constants to the data's device once.
         module = model.standalone(torch.empty(0, dtype=dtype, device=inputs.device))
         self._inner, inside = module, ""
-        if isinstance(module, Typed):  # its draws are made outside of vmap
+        if isinstance(module, Typed):  # its random draws happen outside vmap
             self._inner, inside, module.random = module.module, "module.", False
 
         def losses(named: Named, x: Tensor, y: Tensor) -> Tensor:
@@ -163,13 +159,10 @@ class BatchedKernel(Kernel):
     def gradients(
         self, params: Tensor, x: Tensor, y: Tensor, weights: Tensor
     ) -> tuple[Tensor, Tensor]:
-        """Return the gradients and the losses of the batches.
+        """Return the batch gradients, shape ``(k, P)``, and losses, shape ``(k,)``.
 
-        - params: Shape ``(k, P)``.
-        - x: Shape ``(k, B, ...)``.
-        - y: Shape ``(k, B)``.
-        - weights: What each row counts, shape ``(k, B)``.
-        - returns: Shapes ``(k, P)`` and ``(k,)``.
+        ``params`` has shape ``(k, P)`` and ``x`` shape ``(k, B, ...)``; ``y`` and the
+        sample ``weights`` have shape ``(k, B)``.
         """
         try:
             if self._rule.clip_norm is not None:
@@ -183,15 +176,15 @@ class BatchedKernel(Kernel):
             if not str(error).startswith("vmap"):
                 raise
             raise UnsupportedModelError(
-                "model: must be one whose steps torch can take for many peers at once, "
-                f"got {str(error).splitlines()[0][:200]!r}; use kernel='loop'"
+                "model: must support batching its steps over peers with vmap, got "
+                f"{str(error).splitlines()[0][:200]!r}; use kernel='loop'"
             ) from error
         return torch.cat([part.flatten(1) for part in found.values()], dim=1), losses
 
     def _clipped(
         self, params: Tensor, x: Tensor, y: Tensor, weights: Tensor
     ) -> tuple[Tensor, Tensor]:
-        """Return what ``ClippedGradient`` does, for as many peers as memory allows."""
+        """Compute ``ClippedGradient`` for as many peers at once as memory allows."""
         assert self._rule.clip_norm is not None
         peers = max(1, SAMPLE_BYTES // (y.shape[1] * params[0].nbytes))
         gradients, losses = [], []

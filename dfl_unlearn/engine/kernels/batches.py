@@ -1,11 +1,11 @@
-"""Which rows each peer takes in each local step, drawn by key.
+"""Mini-batch sampling for local steps, determined by RNG keys.
 
-One key per (block, epoch) gives one uniform per stored row, in peer order; a peer's
-order in that epoch is the argsort of its own rows' uniforms, and steps consume it batch
-by batch. Forgotten rows keep their slot with weight 0. Poisson batches take one key per
-(block, round) and every row whose uniform is below the rate. So another peer's
-forgetting, the number of workers or the order of completion never change a peer's
-batches.
+One key per (block, epoch) gives one uniform per stored sample, in peer order. A peer's
+order in that epoch is the argsort of its samples' uniforms, and steps consume it batch
+by batch. Forgotten samples keep their position with weight 0. Poisson batches use one
+key per (block, round) and include every sample whose uniform is below the sampling
+rate. A peer's batches therefore do not depend on another peer's forget requests, the
+number of workers or the order of completion.
 """
 
 from collections.abc import Iterator
@@ -19,19 +19,19 @@ from numpy.typing import NDArray
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.rng import RngTree
 
-_AT_ONCE = 2**20  # slots that are looked up together
-_AHEAD = 2**15  # and for peers that are not asked for yet: these stay in cache
-_EPOCHS = 4  # in which the peers of a unit are at a time
+_AT_ONCE = 2**20  # maximum batch positions looked up together
+_AHEAD = 2**15  # the same when prefetching for later peers; fits in cache
+_EPOCHS = 4  # epochs cached at a time for the peers of a unit
 
 
 @dataclass(frozen=True)
 class Batch:
-    """One step's rows for k peers.
+    """The samples of one step for k peers.
 
     Attributes:
-        index: Row numbers in the store, shape ``(k, B)``; padded slots repeat a row.
-        weights: What each slot counts, shape ``(k, B)`` float64: one over the number
-            of counted slots, 0 for padded and forgotten ones.
+        index: Sample indices in the store, shape ``(k, B)``; padding repeats a sample.
+        weights: Sample weights, shape ``(k, B)`` float64: one over the number of
+            counted samples, or 0 for padding and forgotten samples.
     """
 
     index: NDArray[np.int64]
@@ -40,12 +40,12 @@ class Batch:
 
 @dataclass(frozen=True)
 class _Steps:
-    """The rows of some peers' steps in one epoch, batch beside batch.
+    """Consecutive batches of several peers within one epoch, side by side.
 
     Attributes:
         index: As in ``Batch``, shape ``(k, steps * size)``.
-        weights: Likewise.
-        length: Slots that are filled, shape ``(k, steps)``.
+        weights: As in ``Batch``, same shape.
+        length: Batch sizes without padding, shape ``(k, steps)``.
     """
 
     index: NDArray[np.int64]
@@ -56,7 +56,7 @@ class _Steps:
         return _Steps(self.index[peers], self.weights[peers], self.length[peers])
 
     def some(self, first: int, count: int) -> "_Steps":
-        """Return so many of the steps, from one on."""
+        """Return ``count`` steps starting at ``first``."""
         size = self.index.shape[1] // self.length.shape[1]
         slots = slice(first * size, (first + count) * size)
         length = self.length[:, first : first + count]
@@ -64,7 +64,7 @@ class _Steps:
 
 
 class Batches(Protocol):
-    """Gives the batches of any peers at any of their steps."""
+    """Random access to the batches of any peers at any step."""
 
     def batch(self, peers: NDArray[np.int64], steps: NDArray[np.int64]) -> Batch:
         """Return one batch for each of the given peers; see ``BatchPlan.batch``."""
@@ -80,7 +80,7 @@ class Batches(Protocol):
         ...
 
     def poisson(self, peers: NDArray[np.int64], t: int, rate: float) -> Batch:
-        """Return batches that rows join by coins; see ``BatchPlan.poisson``."""
+        """Return Poisson-subsampled batches; see ``BatchPlan.poisson``."""
         ...
 
 
@@ -90,17 +90,17 @@ def one_by_one(
     first: NDArray[np.int64],
     counts: NDArray[np.int64],
 ) -> Iterator[Batch]:
-    """Yield what ``several`` does, each batch by a call of its own."""
+    """Yield the batches of ``several`` with one ``batch`` call per step."""
     for s in range(int(counts.max())):
         k = int((counts > s).sum())
         yield plan.batch(peers[:k], first[:k] + s)
 
 
 class BatchPlan:
-    """Gives the batches of any peers at any of their steps.
+    """Random access to the batches of any peers at any step.
 
-    Holds one order per peer, that of the epoch it is in; which epoch that is follows
-    from the step asked for, so a plan can start anywhere.
+    One permutation per peer is cached, that of its current epoch. The epoch follows
+    from the requested step, so a plan can start at any step.
     """
 
     def __init__(
@@ -115,16 +115,20 @@ class BatchPlan:
         blocks: NDArray[np.int64] | None = None,
         unit: int = 1,
     ) -> None:
-        """Prepare the plan of some whole blocks of peers.
+        """Set up the plan for a set of complete blocks of peers.
 
-        - offsets: Peer i owns the stored rows ``offsets[i] .. offsets[i+1]-1``; shape
-          ``(N+1,)``.
-        - keep: Whether a row is retained, shape ``(R,)``.
-        - counted: Whether a row counts in the divisor, shape ``(R,)``; differs from
-          ``keep`` under ``normalization="fixed"``.
-        - block_peers: Peers per block; names the keys.
-        - blocks: Number of each of these blocks among all, for the keys; None means
-          that these are all.
+        Args:
+            offsets: Peer i owns the stored samples ``offsets[i] .. offsets[i+1]-1``;
+                shape ``(N+1,)``.
+            keep: Mask of the retained samples, shape ``(R,)``.
+            counted: Mask of the samples that count in the divisor, shape ``(R,)``;
+                differs from ``keep`` under ``normalization="fixed"``.
+            local: Settings of the local steps.
+            rng: Random streams of the run.
+            block_peers: Peers per block; determines the RNG keys.
+            blocks: Global index of each block, for the RNG keys; None if the plan
+                covers all blocks.
+            unit: Blocks per unit of work.
         """
         self._offsets = offsets
         self._sizes = np.diff(offsets)
@@ -135,7 +139,7 @@ class BatchPlan:
         self._block_peers = block_peers
         self._blocks = blocks
         self._unit_peers = unit * block_peers
-        # Unit, epoch -> uniforms of its rows, and the blocks whose rows are set.
+        # (unit, epoch -> (uniforms of its samples, blocks drawn so far)).
         self._drawn: tuple[int, dict[int, tuple[NDArray[np.float64], set[int]]]]
         self._drawn = (-1, {})
         self._full = local.batch_size is None
@@ -143,21 +147,21 @@ class BatchPlan:
         self._batches = local.batches(self._sizes)
         self._order = np.arange(offsets[-1], dtype=np.int64)
         self._epoch = np.full(len(self._sizes), -1, dtype=np.int64)
-        # The last bit of BLAS's inner product depends on whether weights begin at an
-        # even place. So slots are left out in pairs, and each chunk gets its own array.
+        # The last bit of a BLAS inner product depends on whether the weights start at
+        # an even offset. Padding is therefore trimmed in pairs, and each chunk gets its
+        # own array.
         spare = max(0, self._batch_size - int(self._sizes.max()))
         self._slots = self._batch_size - spare // 2 * 2
         self._in_step = unit == 1 and bool((self._batches == self._batches[0]).all())
-        # The peer, first step and count that are expected next; rows from that peer on.
+        # The next expected (peer, first step, count), and batches from that peer on.
         self._ahead: tuple[tuple[int, int, int], _Steps] | None = None
-        self._whole: tuple[int, _Steps] | None = None  # an epoch of a small network
+        self._whole: tuple[int, _Steps] | None = None  # one epoch, for few peers
 
     def batch(self, peers: NDArray[np.int64], steps: NDArray[np.int64]) -> Batch:
-        """Return one batch for each of the given peers.
+        """Return one batch per peer, padded to the largest batch among them.
 
-        - peers: Peers of one unit, shape ``(k,)``.
-        - steps: Each peer's own step, counted over the whole run, shape ``(k,)``.
-        - returns: The batch; B is the largest number of slots among these peers.
+        ``peers`` belong to one unit, and ``steps`` is each peer's step counted over the
+        entire run; both have shape ``(k,)``.
         """
         sizes = self._sizes[peers]
         if self._full:
@@ -185,13 +189,14 @@ class BatchPlan:
         first: NDArray[np.int64],
         counts: NDArray[np.int64],
     ) -> Iterator[Batch]:
-        """Yield the batches of several steps, those that ``batch`` gives one by one.
+        """Yield the batches of several steps, identical to those of ``batch``.
 
-        Within an epoch all are looked up together, which takes as long as two.
+        Steps within one epoch are looked up together, at the cost of about two steps.
 
-        - peers: Peers of one unit, shape ``(k,)``.
-        - first: Each peer's first step, counted over the whole run, shape ``(k,)``.
-        - counts: Steps of each, descending, shape ``(k,)``.
+        Args:
+            peers: Peers of one unit, shape ``(k,)``.
+            first: Each peer's first step, counted over the entire run, shape ``(k,)``.
+            counts: Each peer's number of steps, descending, shape ``(k,)``.
         """
         size, most = self._slots, int(counts[0])
         found = self._in_turn(peers, first, counts)
@@ -216,9 +221,10 @@ class BatchPlan:
         first: NDArray[np.int64],
         counts: NDArray[np.int64],
     ) -> _Steps | None:
-        """Return the steps of a chunk where all peers take the same ones, in order.
+        """Return the batches of a chunk of consecutive peers that step in lockstep.
 
-        Those of the following chunks are looked up with them. None for other calls.
+        The following chunks are prefetched. The result is None for any other access
+        pattern.
         """
         k, step, most = len(peers), int(first[0]), int(counts[0])
         begin, batches = int(peers[0]), int(self._batches[0])
@@ -251,7 +257,7 @@ class BatchPlan:
     def _look_up(
         self, peers: NDArray[np.int64], first: NDArray[np.int64], most: int
     ) -> _Steps:
-        """Return so many steps from each peer's first on, empty past its epoch."""
+        """Return ``most`` steps per peer from ``first``; empty after its epoch ends."""
         size = self._slots
         epoch, position = np.divmod(first, self._batches[peers])
         stale = epoch != self._epoch[peers]
@@ -269,15 +275,14 @@ class BatchPlan:
         return _Steps(index, weights, length)
 
     def poisson(self, peers: NDArray[np.int64], t: int, rate: float) -> Batch:
-        """Return batches that every row joins by a coin of its own.
+        """Return the Poisson-subsampled batches of round t; any of them may be empty.
 
-        - peers: Consecutive peers of one unit, shape ``(k,)``.
-        - t: Round; one draw per round.
-        - returns: The batch; it may be empty at any peer. A row weighs one over the
-          *expected* size, ``rate`` times the peer's stored rows, whatever was taken or
-          forgotten. Forgotten rows are never taken; their coins are drawn all the same.
+        ``peers`` are consecutive peers of one unit, shape ``(k,)``. Each sample's
+        weight is one over the *expected* batch size, ``rate`` times the peer's stored
+        samples, regardless of what was sampled or forgotten. Forgotten samples are
+        never included, but their random numbers are still drawn.
         """
-        assert peers[-1] - peers[0] + 1 == len(peers)  # rows lie together
+        assert peers[-1] - peers[0] + 1 == len(peers)  # samples are contiguous
         begin, end = self._offsets[peers[0]], self._offsets[peers[-1] + 1]
         if self._unit_peers == self._block_peers:
             uniforms = self._uniforms(int(peers[0]), t, int(end - begin))
@@ -296,7 +301,7 @@ class BatchPlan:
         return Batch(index, weights)
 
     def _uniforms(self, first: int, key: int, count: int) -> NDArray[np.float64]:
-        """Return what an epoch's or round's key draws for rows from a peer's on."""
+        """Return ``count`` uniforms of an epoch or round, from peer ``first`` on."""
         block = int(first) // self._block_peers
         origin = self._offsets[block * self._block_peers]
         name = block if self._blocks is None else int(self._blocks[block])
@@ -310,7 +315,7 @@ class BatchPlan:
     def _block_uniforms(
         self, entering: NDArray[np.int64], epoch: int
     ) -> NDArray[np.float64]:
-        """Return what an epoch's keys draw from the first peer's rows to the last's."""
+        """Return an epoch's uniforms from the first to the last peer's samples."""
         first, end, size = int(entering[0]), int(entering[-1]) + 1, self._block_peers
         cuts = [first, *range((first // size + 1) * size, end, size), end]
         return np.concatenate(
@@ -323,10 +328,10 @@ class BatchPlan:
     def _unit_uniforms(
         self, entering: NDArray[np.int64], epoch: int, begin: int, end: int
     ) -> NDArray[np.float64]:
-        """Return what an epoch's keys draw for peers of a unit, from row to row.
+        """Return an epoch's uniforms for samples ``begin`` to ``end`` of a unit.
 
-        Whole blocks are drawn and kept while the unit's peers are asked for, some at a
-        time; rows of blocks that nobody asked for are not set.
+        Entire blocks are drawn and cached while the unit's peers are requested chunk by
+        chunk. Entries of blocks that were not requested are uninitialized.
         """
         unit = int(entering[0]) // self._unit_peers
         if self._drawn[0] != unit:
@@ -349,7 +354,7 @@ class BatchPlan:
         return uniforms[begin - origin : end - origin]
 
     def _shuffle(self, peers: NDArray[np.int64], epochs: NDArray[np.int64]) -> None:
-        """Draw the orders that the given peers enter now."""
+        """Draw the permutations of the epochs that the given peers enter."""
         for epoch in np.unique(epochs):
             entering = np.sort(peers[epochs == epoch])
             begin = int(self._offsets[entering[0]])
@@ -365,7 +370,7 @@ class BatchPlan:
                 rows = _ranges(starts[:, 0], sizes[:, 0])
                 owner = np.repeat(np.arange(len(entering)), sizes[:, 0])
                 self._order[rows] = rows[np.lexsort((uniforms[rows - begin], owner))]
-            else:  # a row each: three times as fast where they are about as long
+            else:  # one row per peer: 3 times as fast if sizes are similar
                 filled = places < sizes
                 rows = starts + np.minimum(places, sizes - 1)
                 inside = _ranked(np.where(filled, uniforms[rows - begin], 1.0))
@@ -375,10 +380,10 @@ class BatchPlan:
 
 def _ranked(uniforms: NDArray[np.float64]) -> NDArray[np.int64]:
     """Return the stable argsort of every row of multiples of 2^-53 in [0, 1]."""
-    bits = 10  # that a whole number of 63 bits has left beside such a multiple
+    bits = 10  # bits left in a 63-bit integer besides such a multiple
     if uniforms.shape[1] > 1 << bits:
         return uniforms.argsort(axis=1, kind="stable")
-    # Sorted with their places inside them: a third of the time.
+    # Sorting keys with the index embedded takes a third of the time.
     keys = np.minimum(uniforms * 2.0**63, 2.0**63 - 1024).astype(np.int64)
     keys |= np.arange(uniforms.shape[1])
     keys.sort(axis=1)
@@ -387,7 +392,7 @@ def _ranked(uniforms: NDArray[np.float64]) -> NDArray[np.int64]:
 
 
 def _roomy(count: int) -> int:
-    """Return a number of slots >= count; few of them, since kernels keep buffers."""
+    """Round a batch size up to a coarse grid, because kernels cache buffers by size."""
     grain = 1 << max(0, count.bit_length() - 4)  # at most 1/8 more than needed
     return max(1, -(-count // grain) * grain)
 

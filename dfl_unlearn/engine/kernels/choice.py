@@ -1,8 +1,9 @@
-"""Which kernel takes a run's local steps: by the model and the size of a round.
+"""Kernel selection, based on the model and the size of a round.
 
-No clock is asked, nor whether the library is cached. Neither do the number of rounds
-and forgotten rows count: a run that is made longer, or trained again, gets the kernel
-and so the bits that it would have had from the start.
+The choice does not depend on timings, on whether the C library is cached, on the number
+of rounds or on forgotten samples. A run that is extended or retrained therefore uses
+the same kernel, with the same bitwise results, as if it had been trained that way from
+the start.
 """
 
 import logging
@@ -33,13 +34,13 @@ from dfl_unlearn.models.watching import is_steady, program_of
 
 _log = logging.getLogger(__name__)
 
-# A round is large from about a millisecond on. Measured with AVX2:
-_PRODUCTS = 3_000_000  # forward, of all peers
-_STEPS = 64  # of all peers, where each is a call of torch; in NumPy four times as many
-_LARGEST = 2**19  # parameters; beyond the cache BLAS is the faster
-_VECTOR = 8  # numbers; what is left of a row takes 16 times as long each
-_OF_A_CALL = 150_000  # such single products take as long as a small step in torch
-_TOGETHER, _TOGETHER_BYTES = 8, 2**21  # least peers for vmap; most that one keeps
+# A round counts as large from about one millisecond. Measured with AVX2:
+_PRODUCTS = 3_000_000  # forward multiplications, over all peers
+_STEPS = 64  # over all peers, if each is a torch call; four times as many in NumPy
+_LARGEST = 2**19  # parameters; BLAS is faster once they exceed the cache
+_VECTOR = 8  # SIMD width; each leftover element takes 16 times as long
+_OF_A_CALL = 150_000  # scalar products that cost as much as a small torch step
+_TOGETHER, _TOGETHER_BYTES = 8, 2**21  # vmap: minimum peers; maximum bytes per peer
 
 
 def with_kernel(
@@ -48,11 +49,13 @@ def with_kernel(
     config: SimulationConfig,
     recorded: str | None = None,
 ) -> SimulationConfig:
-    """Return the configuration with a kernel's name in place of ``auto``.
+    """Return the configuration with ``auto`` resolved to a kernel name.
 
-    - recorded: That of an earlier part of the run. It stays, unless ``auto`` chose
-      it and it cannot run here.
-    - raises DependencyError: If a kernel in C is named and cannot be built.
+    ``recorded`` is the kernel of an earlier part of the run. It is reused unless
+    ``auto`` chose it and it cannot run here.
+
+    Raises:
+        DependencyError: If a C kernel is requested and cannot be built.
     """
     name = resolve_kernel(model, config)
     if name == "compiled":
@@ -70,19 +73,19 @@ def with_kernel(
 
 
 def _runs_here(name: str, model: FlatModel, config: SimulationConfig) -> bool:
-    if config.device != "cpu":  # other names give way to the usual one there
+    if config.device != "cpu":  # other kernels fall back to the GPU default
         return name == "loop" or (name == "vmap" and not model.random)
     return name not in IN_C or is_at_hand(config.dtype)
 
 
 def resolve_kernel(model: FlatModel, config: SimulationConfig) -> str:
-    """Return the kernel that is named, or for ``auto`` that of a small run.
+    """Return the requested kernel, or for ``auto`` the default for a small run.
 
-    - returns: ``stacked`` for linear models and multilayer perceptrons,
-      ``convolutional`` for convolutions with max-pooling before them, ``ghost`` for
-      larger models with any convolutions under clipping, else ``loop``; on a GPU
-      ``stacked`` or ``vmap``; unless another one is named. ``probe`` is ``auto``
-      until ``engine.training.probe`` has measured.
+    The default is ``stacked`` for linear models and MLPs, ``convolutional`` for
+      convolutions with max-pooling followed by such layers, ``ghost`` for larger models
+      with any convolutions under clipping, and otherwise ``loop``. On a GPU it is
+      ``stacked`` or ``vmap``. ``probe`` acts as ``auto`` until
+      ``engine.training.probe`` has measured.
     """
     name = "auto" if config.kernel == "probe" else config.kernel
     unfit = _against_ghost(model, config)
@@ -93,9 +96,9 @@ def resolve_kernel(model: FlatModel, config: SimulationConfig) -> str:
     if name == "ghost" or (name == "auto" and not unfit and gains_by_ghost(model)):
         return "ghost"
     if name == "compiled" and config.device == "cpu":
-        return name  # which models it takes depends on the rows: ``program_for``
+        return name  # support depends on the input shape: see ``program_for``
     if name == "attention" and config.device == "cpu":
-        return name  # only a call tells whether a module attends: ``with_kernel``
+        return name  # only a call reveals attention: see ``with_kernel``
     if name in LOOPS and config.device == "cpu":
         recurrent = name == "recurrent"
         if not (lstm_layers(model) if recurrent else _convolves(model)):
@@ -145,7 +148,7 @@ def resolve_kernel(model: FlatModel, config: SimulationConfig) -> str:
 
 
 def _against_ghost(model: FlatModel, config: SimulationConfig) -> str:
-    """Say why the kernel ``ghost`` is not for a run; "" where it is."""
+    """Return why the ``ghost`` kernel does not apply; "" if it does."""
     if config.clip_norm is None:
         return "where no gradient is clipped"
     if config.device != "cpu":
@@ -154,7 +157,7 @@ def _against_ghost(model: FlatModel, config: SimulationConfig) -> str:
 
 
 def program_for(model: FlatModel, inputs: Tensor) -> Program:
-    """Return what the compiled kernel runs, or say what it does not know."""
+    """Return the compiled kernel's program, or raise naming the unsupported part."""
     program = program_of(model, tuple(inputs.shape[1:]))
     if isinstance(program, str):
         raise UnsupportedModelError(
@@ -167,7 +170,7 @@ def program_for(model: FlatModel, inputs: Tensor) -> Program:
 def _faster(
     data: PeerData, model: FlatModel, config: SimulationConfig, usual: str
 ) -> str | None:
-    """Return a kernel that is faster than the usual one, if rounds are large."""
+    """Return a kernel faster than the default if rounds are large, else None."""
     if config.device != "cpu" or not config.local.known or model.size > _LARGEST:
         return None
     steps = config.local.per_round(data.sizes)
@@ -204,7 +207,7 @@ def _has_fast_library(config: SimulationConfig) -> bool:
 
 
 def _faster_loop(data: PeerData, model: FlatModel, config: SimulationConfig) -> str:
-    """Return one of ``LOOPS`` that suits the model, by trying a step; or ""."""
+    """Return an applicable kernel of ``LOOPS``, found by a trial step, or ""."""
     plain = type(model) is FlatModel and config.clip_norm is None
     if not plain or config.dtype != "float32":
         return ""
@@ -234,9 +237,9 @@ def _convolves(model: FlatModel) -> bool:
 
 
 def _fills_vectors(program: Program, config: SimulationConfig, spare: float) -> bool:
-    """Tell whether most of a row's time goes into whole vectors.
+    """Return whether most of the time per sample is spent in full SIMD vectors.
 
-    - spare: Single products for which the other kernel's overhead leaves time.
+    ``spare`` is the other kernel's overhead, in scalar products.
     """
     single = 0
     for op in program.operations:
@@ -244,7 +247,7 @@ def _fills_vectors(program: Program, config: SimulationConfig, spare: float) -> 
             inputs = program.operations[op.source].size
             single += op.size * (inputs if inputs < 2 * _VECTOR else inputs % _VECTOR)
         wide = op.kind >= Kind.ELU and config.dtype == "float64"
-        if wide or op.kind == Kind.SOFTPLUS:  # the C library's exponential function
+        if wide or op.kind == Kind.SOFTPLUS:  # uses the C library's scalar exp
             single += 10 * op.size
     return 16 * (single - spare) <= program.products
 
@@ -252,15 +255,15 @@ def _fills_vectors(program: Program, config: SimulationConfig, spare: float) -> 
 def _gains_by_vmap(
     data: PeerData, model: FlatModel, config: SimulationConfig, rows: float
 ) -> bool:
-    """Tell whether a step is small operations, all of which torch has for many peers.
+    """Return whether a step consists of small operations that vmap can batch.
 
-    - rows: Of the largest batch.
+    ``rows`` is the size of the largest batch.
     """
     if (
         type(model) is not FlatModel
         or config.clip_norm is not None
         or min(data.n, config.block_peers) < _TOGETHER
-        or hasattr(config.trainer, "react")  # to events: a few peers step at a time
+        or hasattr(config.trainer, "react")  # event-driven: few peers step at once
         or any(_is_looped(part) for _, part in model.modules())
     ):
         return False
@@ -271,7 +274,7 @@ def _gains_by_vmap(
     batch = Batch(np.zeros((2, 2), dtype=np.int64), np.ones((2, 2)))
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # others come once a process: no rule
+            warnings.simplefilter("ignore")  # others fire only once per process
             warnings.filterwarnings("error", "There is a performance drop")
             if (
                 not is_steady(model, tuple(x.shape[1:]))
@@ -280,14 +283,14 @@ def _gains_by_vmap(
                 return False
             kernel = BatchedKernel(model, rule, inputs=x, labels=y, dtype=dtype)
             kernel.step(params, batch, ones, ones, None)
-    except Exception as error:  # of the user's module, which the loop will call
+    except Exception as error:  # from the user's module; the loop will call it again
         _log.debug("kernel vmap: not for this model (%s)", error)
         return False
     return not model.random or _passes("vmap", data, model)
 
 
 def _is_looped(part: nn.Module) -> bool:
-    """Tell whether vmap makes a layer slower, or shows a hook all peers at once."""
+    """Return whether vmap slows a layer down or exposes all peers to a user hook."""
     hooks = [*part._forward_hooks.values(), *part._forward_pre_hooks.values()]
     homes = [str(getattr(hook, "__module__", "")) for hook in hooks]
     images = isinstance(part, nn.Conv2d | nn.Conv3d | nn.ConvTranspose2d)

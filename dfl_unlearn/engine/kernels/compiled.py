@@ -1,7 +1,7 @@
-"""Whole local steps in machine code: the sources in ``c/``, called with a ``Program``.
+"""Local steps in compiled C: the sources in ``c/`` execute a ``Program``.
 
-Rows are read where they lie, and a peer's step stays in cache from its first product to
-its last. The bits of a result belong to the compiler and the processor.
+Samples are read in place, and a peer's step stays in cache from its first matrix
+product to its last. The last bits of results depend on the compiler and the processor.
 """
 
 import ctypes
@@ -25,11 +25,11 @@ from dfl_unlearn.models.stacks.linear import LossName
 from dfl_unlearn.models.stacks.program import Kind, Program
 
 _LOSSES: tuple[LossName, ...] = ("cross-entropy", "binary-logistic", "squared-error")
-_MASK_BYTES = 2**22  # of dropout that are drawn at once, unless one step has more
+_MASK_BYTES = 2**22  # dropout masks drawn at once, unless one step needs more
 
 _Number, _Real, _Place = ctypes.c_int64, ctypes.c_double, ctypes.c_void_p
 
-# The structures of the same names in the sources.
+# These mirror the C structs of the same names.
 
 
 class _Operation(ctypes.Structure):
@@ -85,7 +85,7 @@ class Adam(NamedTuple):
 
     @classmethod
     def of(cls, local: LocalSteps) -> "Adam | None":
-        """Return those of local steps; None for other optimizers and other options."""
+        """Extract the arguments; None for other optimizers or unsupported options."""
         options = local.optimizer_options
         if local.optimizer not in ("adam", "adamw") or set(options) - {"betas", "eps"}:
             return None
@@ -93,7 +93,7 @@ class Adam(NamedTuple):
 
 
 class CompiledKernel(Kernel):
-    """Local steps of a model that is a ``Program``."""
+    """Local steps of a model that is expressed as a ``Program``."""
 
     def __init__(
         self,
@@ -105,20 +105,19 @@ class CompiledKernel(Kernel):
         dtype: torch.dtype,
         threads: int = 1,
     ) -> None:
-        """Load the library and lay out each thread's memory.
+        """Load the library and allocate each thread's workspace.
 
-        - inputs: The store's inputs, shape ``(R, ...)``.
-        - labels: The store's labels, shape ``(R,)``.
+        ``inputs``, shape ``(R, ...)``, and ``labels``, shape ``(R,)``, are the store's.
         """
         self._library = _declared(dtype)
         self._dtype = dtype
-        self._pool = ThreadPoolExecutor(max(threads - 1, 1))  # starts none before work
+        self._pool = ThreadPoolExecutor(max(threads - 1, 1))  # threads start lazily
         rows = inputs.reshape(len(inputs), program.operations[0].size)
         self._inputs = rows.contiguous().numpy()
         self._labels = labels.numpy().astype(np.float64)
         outputs = program.operations[-1].size
         known = (self._labels >= 0) & (self._labels < outputs)
-        if program.loss == "cross-entropy" and not known.all():  # C would not notice
+        if program.loss == "cross-entropy" and not known.all():  # C does not check
             raise InvalidArgumentError(
                 f"labels: must be from 0 to {outputs - 1} for this model, got "
                 f"{self._labels[~known][0]:g}; give it one output per class"
@@ -158,7 +157,7 @@ class CompiledKernel(Kernel):
         scale: NDArray[np.float64],
         velocity: Tensor | None,
     ) -> tuple[Figures, Figures]:
-        """Take all steps of a peer before the next one's; see ``Kernel.steps``."""
+        """Run all steps of each peer before the next peer; see ``Kernel.steps``."""
         slots = [params] if velocity is None else [params, velocity]
         return self._steps(self._rule, slots, batches, rates, scale)
 
@@ -170,10 +169,10 @@ class CompiledKernel(Kernel):
         rates: NDArray[np.float64],
         scale: NDArray[np.float64],
     ) -> tuple[Figures, Figures]:
-        """Take the steps by Adam, as ``steps`` does; a peer with scale 0 takes none.
+        """Like ``steps``, but with Adam; a peer with scale 0 takes no step.
 
-        - slots: Parameters, means of gradients and of their squares, ``(k, P)`` each,
-          and the counts of steps, ``(k, 1)``; written to.
+        ``slots`` holds the parameters and the first and second moments, ``(k, P)``
+          each, and the step counts, ``(k, 1)``; all are updated in place.
         """
         rule = _Rule(l2=self._rule.l2, clip=self._rule.clip, eps=adam.eps)
         rule.beta1, rule.beta2 = adam.betas
@@ -190,7 +189,7 @@ class CompiledKernel(Kernel):
     ) -> tuple[Figures, Figures]:
         assert all(slot.dtype == self._dtype for slot in slots)
         whole = [slot if slot.stride(1) == 1 else slot.contiguous() for slot in slots]
-        figures = np.zeros((5, len(slots[0])))  # the last takes losses of later parts
+        figures = np.zeros((5, len(slots[0])))  # last row: losses of later batches
         figures[0], figures[1] = rates, scale
         *places, later = (row.ctypes.data for row in figures)
         peers = _Peers(tuple((s.data_ptr(), s.stride(0)) for s in whole), *places)
@@ -224,12 +223,12 @@ class CompiledKernel(Kernel):
         others = [self._pool.submit(train, i) for i in range(1, threads)]
         try:
             train(0)
-        finally:  # also after Ctrl-C: they write to memory that is the caller's
+        finally:  # even after Ctrl-C: the threads write to the caller's memory
             for other in others:
                 other.result()
 
     def _masks(self, peers: int, slots: int) -> Tensor:
-        """Return the factors of dropout that torch's layers would draw in a step."""
+        """Return the dropout masks that torch's layers would draw in one step."""
         masks = torch.ones((peers, slots, self._masked), dtype=self._dtype)
         parts = masks.split([op.size for op in self._dropouts], dim=2)
         for op, part in zip(self._dropouts, parts, strict=True):
@@ -252,7 +251,7 @@ def _model(program: Program, item_size: int) -> _Model:
 
 
 def _declared(dtype: torch.dtype) -> ctypes.CDLL:
-    """Return the library, told what its functions take."""
+    """Load the library and declare its function signatures."""
     found = library(str(dtype).removeprefix("torch."))
     model, *others = map(ctypes.POINTER, (_Model, _Rule, _Peers, _Batch))
     found.room.argtypes, found.room.restype = (model,), _Number

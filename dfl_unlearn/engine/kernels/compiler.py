@@ -1,4 +1,4 @@
-"""Builds the sources in ``c/`` for this processor, once: the user's cache keeps it."""
+"""Compilation of the sources in ``c/`` for this processor, cached per user."""
 
 import ctypes
 import errno
@@ -23,20 +23,20 @@ from dfl_unlearn.errors import DependencyError
 _log = logging.getLogger(__name__)
 
 IN_C = ("compiled", "recurrent", "attention")
-"""The kernels that need the library."""
+"""The kernels that need the C library."""
 
 _SOURCE = Path(__file__).with_name("c") / "steps.c"
 _CHECK_BYTES = 32
 
 
 class Built(NamedTuple):
-    """A library, and what a machine must have to run it; "" where that is not known."""
+    """A compiled library and the machine signature it requires; "" if unknown."""
 
     content: bytes
     machine: str
 
 
-_BUILT: dict[str, Built] = {}  # by type of numbers
+_BUILT: dict[str, Built] = {}  # by dtype
 
 
 def _command() -> list[str]:
@@ -44,7 +44,7 @@ def _command() -> list[str]:
     named = os.environ.get("CC", "")
     try:
         command = shlex.split(named) or ["cc"]
-    except ValueError:  # a quote that is not closed
+    except ValueError:  # unclosed quote
         command = [named]
     if shutil.which(command[0]) is None:
         raise DependencyError(
@@ -55,7 +55,7 @@ def _command() -> list[str]:
 
 
 def _told(command: list[str], **surroundings: str) -> subprocess.CompletedProcess[str]:
-    """Run the compiler and return what it says, in English."""
+    """Run the compiler in the C locale and capture its output."""
     try:
         return subprocess.run(
             command,
@@ -74,7 +74,7 @@ def _told(command: list[str], **surroundings: str) -> subprocess.CompletedProces
 
 @functools.cache
 def compiler() -> str:
-    """Return what the C compiler calls itself; the last bits of results are its own."""
+    """Return the C compiler's version line; the last bits of results depend on it."""
     told = _told([*_command(), "--version"])
     return next(iter(told.stdout.splitlines()), "unknown")
 
@@ -105,15 +105,15 @@ def library(dtype: str) -> ctypes.CDLL:
             cause = error.strerror or str(error).rpartition(": ")[2]
             tried.append(f"{place}: {cause.lower()}")
     raise DependencyError(
-        "kernel: 'compiled' needs a folder with free space from which programs may "
-        f"run, got {'; '.join(tried) or 'none'}; name one in the environment variable "
+        "kernel: 'compiled' needs a folder that has free space and allows execution, "
+        f"got {'; '.join(tried) or 'none'}; name one in the environment variable "
         "TMPDIR, or use auto"
     )
 
 
 @functools.cache
 def is_at_hand(dtype: str) -> bool:
-    """Tell whether the library can be had here, by getting it."""
+    """Return whether the library is available, by trying to load it."""
     try:
         library(dtype)
     except DependencyError as error:
@@ -123,19 +123,19 @@ def is_at_hand(dtype: str) -> bool:
 
 
 def built() -> dict[str, Built]:
-    """Return the libraries of this process, for workers that may have no compiler."""
+    """Return this process's libraries, for workers that may lack a compiler."""
     return dict(_BUILT)
 
 
 def adopt(libraries: Mapping[str, Built]) -> None:
-    """Use what another process has ``built``, if that was on a machine like this."""
+    """Reuse libraries ``built`` by another process on a compatible machine."""
     for dtype, one in libraries.items():
         if one.machine and one.machine == _machine():
             _BUILT.setdefault(dtype, one)
 
 
 def _machine() -> str:
-    """Return the processor's instructions and the C library, where Linux tells them."""
+    """Return the CPU flags and libc version, if Linux reports them."""
     with suppress(OSError), Path("/proc/cpuinfo").open(encoding="utf-8") as lines:
         for line in lines:
             if line.startswith(("flags", "Features")):
@@ -144,7 +144,7 @@ def _machine() -> str:
 
 
 def _flags(dtype: str) -> list[str]:
-    # The last two change no number: nobody reads errno or asks for a processor's traps.
+    # The last two flags change no result: errno and floating-point traps are unused.
     flags = ["-O3", "-shared", "-fPIC", "-fno-math-errno", "-fno-trapping-math"]
     if platform.machine() in ("x86_64", "AMD64"):
         flags.append("-march=native")
@@ -152,7 +152,7 @@ def _flags(dtype: str) -> list[str]:
 
 
 def _key(command: list[str]) -> str:
-    """Return a hash of sources, compiler and processor; machines may share a home."""
+    """Hash the sources, compiler and processor; machines may share a home directory."""
     macros = _told([*command, "-dM", "-E", "-x", "c", os.devnull]).stdout
     facts = command, compiler(), sorted(macros.splitlines()), platform.libc_ver()
     sources = [path.read_bytes() for path in sorted(_SOURCE.parent.glob("*.[ch]"))]
@@ -160,7 +160,7 @@ def _key(command: list[str]) -> str:
 
 
 def _recalled(path: Path) -> bytes:
-    """Return a cached library if it is whole and nobody else can have written it."""
+    """Return a cached library if it is intact and writable only by this user."""
     try:
         with path.open("rb") as file:
             status, stored = os.fstat(file.fileno()), file.read()
@@ -172,8 +172,8 @@ def _recalled(path: Path) -> bytes:
 
 
 def _keep(path: Path, content: bytes) -> None:
-    """Cache a library behind its hash; without a cache every process builds its own."""
-    if not path.is_absolute():  # a user without a home
+    """Cache a library, prefixed by its hash; on failure each process builds its own."""
+    if not path.is_absolute():  # the user has no home directory
         return
     with suppress(OSError):
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -185,10 +185,7 @@ def _keep(path: Path, content: bytes) -> None:
 
 
 def _build(command: list[str], out: Path) -> None:
-    """Compile the library.
-
-    - out: Where it goes; other files lie beside it meanwhile.
-    """
+    """Compile the library to ``out``; temporary files go in the same folder."""
     done = _told(
         [*command, str(_SOURCE), "-o", str(out), "-lm"],
         TMPDIR=str(out.parent),

@@ -1,4 +1,4 @@
-"""What a kernel does: one local step of a chunk of peers, in place."""
+"""The kernel interface: in-place local steps of a chunk of peers."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -14,17 +14,17 @@ from dfl_unlearn.engine.kernels.batches import Batch
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 
-# One float64 number per peer: an array, or on a GPU a tensor, so that no step waits.
+# One float64 per peer: an array, or a tensor on a GPU so that steps do not block.
 Figures = Any
 
 
 @dataclass(frozen=True, kw_only=True)
 class StepRule:
-    """How a gradient moves a row.
+    """Hyperparameters of the update rule.
 
     Attributes:
-        l2: Regularization of the model's objective.
-        weight_decay: Decay of the optimizer.
+        l2: L2 regularization of the model's objective.
+        weight_decay: Weight decay of the optimizer.
         momentum: Heavy-ball momentum.
         clip_norm: Per-sample clipping norm of the data term, or None.
     """
@@ -36,9 +36,9 @@ class StepRule:
 
 
 class Kernel(Protocol):
-    """Takes local steps of peers whose rows lie together in one array.
+    """Runs local steps of peers whose parameters are rows of one array.
 
-    Kernels inherit from it; ``steps`` is there for those that take one at a time.
+    Kernels inherit from this class; the default ``steps`` calls ``step`` repeatedly.
     """
 
     def step(
@@ -52,17 +52,17 @@ class Kernel(Protocol):
         """Take one step of k peers in place.
 
         Args:
-            params: Rows of the peers, shape ``(k, P)``; written to.
-            batch: Their rows of data.
+            params: The peers' parameters, shape ``(k, P)``; updated in place.
+            batch: Their samples.
             rates: Learning rate of each peer, shape ``(k,)``; 0 for a peer that takes
                 no step.
             scale: Factor on each peer's objective, shape ``(k,)``.
-            velocity: Momentum rows, shape ``(k, P)``, or None; written to.
+            velocity: Momentum buffers, shape ``(k, P)``, or None; updated in place.
 
         Returns:
-            Batch loss before the step (data term, mean over the batch) and norm of the
-            batch gradient's data term times ``scale``, shape ``(k,)`` each, both the
-            caller's own.
+            The batch loss before the step (data term, mean over the batch) and the norm
+            of its gradient times ``scale``, shape ``(k,)`` each. The caller owns both
+            arrays.
         """
         ...
 
@@ -74,19 +74,13 @@ class Kernel(Protocol):
         scale: NDArray[np.float64],
         velocity: Tensor | None,
     ) -> tuple[Figures, Figures]:
-        """Take several steps of k peers in place.
+        """Take several steps of k peers in place; arguments are as in ``step``.
 
-        Args:
-            params: As in ``step``.
-            batches: The first has rows of all peers, later ones may be those of the
-                first peers only.
-            rates: As in ``step``.
-            scale: As in ``step``.
-            velocity: As in ``step``.
+        The first batch covers all peers; later ones may cover only the first peers.
 
         Returns:
-            Loss of the first batch and sum over the steps of the gradients' norms,
-            shape ``(k,)`` each.
+            The loss of the first batch and the sum of the gradient norms over the
+            steps, shape ``(k,)`` each.
         """
         told = []
         for batch in batches:
@@ -107,19 +101,19 @@ class Kernel(Protocol):
 
 
 class Taker(Protocol):
-    """Other code that takes a peer's steps of a round, in place of a kernel."""
+    """External code that runs a peer's local steps in place of a kernel."""
 
     def __call__(
         self, row: Tensor, *, t: int, peer: int, keep: NDArray[np.bool_], rng: RngTree
     ) -> float:
-        """Move the parameters in place; return the loss, or NaN where none is told.
+        """Update the parameters in place; return the loss, or NaN if unreported.
 
         Args:
-            row: Shape ``(P,)``.
+            row: The peer's parameters, shape ``(P,)``.
             t: Round, counted from 0.
-            peer: Its number in the whole network.
-            keep: Which of its stored rows are retained; at least one is.
-            rng: The run's draws.
+            peer: Global index of the peer.
+            keep: Mask of its retained samples; at least one is retained.
+            rng: Random streams of the run.
         """
         ...
 
@@ -128,17 +122,15 @@ class ForeignSteps(Protocol):
     """``LocalSteps`` that are not ``known``."""
 
     def taker(self, model: FlatModel, peers: int) -> Taker:
-        """Return what takes the steps in a network of so many peers."""
+        """Return the callable that runs the steps, given the number of peers."""
         ...
 
 
 def of_batch(losses: Figures, batch: Batch) -> Figures:
-    """Tell the losses of batches without rows from those of diverging peers.
+    """Distinguish the losses of empty batches from those of diverged peers.
 
-    - losses: What a kernel found, shape ``(k,)``; may be written to.
-    - batch: The rows it was given; a row that is not retained weighs nothing.
-    - returns: NaN for a peer none of whose rows counted, whose loss is no number, and
-      infinity where another one's was NaN.
+    ``losses``, shape ``(k,)``, may be modified. The result is NaN for a peer whose
+    batch has no retained sample, and infinity for any other peer whose loss was NaN.
     """
     empty: NDArray[np.bool_] = np.logical_not(batch.weights.any(axis=1))
     if isinstance(losses, np.ndarray):
@@ -150,14 +142,14 @@ def of_batch(losses: Figures, batch: Batch) -> Figures:
 
 
 class Descent(NamedTuple):
-    """What rows and gradients are multiplied by in a step, a column with k rows each.
+    """Per-peer coefficients of an SGD update, each a column of k rows.
 
     Attributes:
         scale: Factors on the objectives; None where all are 1.
         rate: Learning rates.
-        decay: Regularization and weight decay; None where there is none.
-        kept: Share of a row that they leave in a step without momentum.
-        momentum: 1 for a peer that takes no step, whose velocity stays.
+        decay: L2 regularization plus weight decay; None if zero.
+        kept: ``1 - rate * decay``, the shrinkage in a step without momentum.
+        momentum: Momentum; 1 for a peer that takes no step, preserving its velocity.
     """
 
     scale: Tensor | None
@@ -174,10 +166,10 @@ class Descent(NamedTuple):
         scale: NDArray[np.float64],
         like: Tensor,
     ) -> "Descent":
-        """Return the factors of a chunk's steps.
+        """Return the coefficients for a chunk's steps.
 
-        - rates: Learning rates, shape ``(k,)``; 0 for a peer that takes no step.
-        - scale: Factors on the objectives, shape ``(k,)``; they scale l2 as well.
+        ``rates`` are the learning rates, 0 for a peer that takes no step. ``scale``
+        multiplies the objectives, including l2. Both have shape ``(k,)``.
         """
         moving = rates > 0
         decays = np.where(moving, scale * rule.l2 + rule.weight_decay, 0.0)
@@ -194,16 +186,15 @@ class Descent(NamedTuple):
         )
 
     def one(self, i: int) -> "Descent":
-        """Return the factors of a peer's own row, shape ``(1,)`` each."""
+        """Return the coefficients of peer i, shape ``(1,)`` each."""
         return Descent._make(None if column is None else column[i] for column in self)
 
     def move(self, params: Tensor, gradient: Tensor, velocity: Tensor | None) -> Tensor:
-        """Move rows against their gradients, in place.
+        """Apply one descent step in place; return the gradient norms times ``scale``.
 
-        - params: Shape ``(k, P)``, or ``(P,)`` for a peer's own row.
-        - gradient: Of the data term, same shape; overwritten.
-        - velocity: Momentum, same shape, or None; written to.
-        - returns: Norms of the gradients times ``scale``, shape ``(k,)`` or ``()``.
+        ``params``, the data term's ``gradient`` (overwritten) and ``velocity`` (updated
+        in place, or None) have shape ``(k, P)``, or ``(P,)`` for one peer. The result
+        has shape ``(k,)`` or ``()``.
         """
         if self.scale is not None:
             gradient.mul_(self.scale)

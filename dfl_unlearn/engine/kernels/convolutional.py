@@ -1,10 +1,10 @@
 """Gradients of small convolutional networks, layer by layer and without autograd.
 
-The time goes into pooling and the first convolution, not into the others: the first one
-is a matrix product whose rows are ordered by their place in the pooling window, so that
-pooling is a maximum of four contiguous arrays; its inputs need no gradient. The other
-convolutions are torch's, channels last. Buffers are reused. Twice as fast as autograd
-on 28 x 28 pixels (``benchmarks/engine.py``).
+Most of the time is spent in pooling and the first convolution. The first convolution is
+therefore a matrix product whose rows are ordered by position in the pooling window, so
+that pooling is a maximum of four contiguous arrays; its inputs need no gradient. The
+other convolutions use torch in channels-last format. Buffers are reused. This is twice
+as fast as autograd on 28 x 28 pixels (``benchmarks/engine.py``).
 """
 
 from typing import NamedTuple
@@ -28,7 +28,7 @@ class ConvolutionGradient:
     """The gradient of one peer's batch in a convolutional network."""
 
     def __init__(self, stack: ConvStack, dtype: torch.dtype) -> None:
-        """Prepare buffers as they are needed."""
+        """Store the layers; buffers are allocated on demand."""
         self._stack = stack
         self._dtype = np.dtype(np.float64 if dtype == torch.float64 else np.float32)
         self._buffers: dict[tuple[str, tuple[int, ...]], Floats] = {}
@@ -55,16 +55,16 @@ class ConvolutionGradient:
         return loss
 
     def _patches(self, image: Floats, layer: ConvLayer) -> Floats:
-        """Return what the first convolution reads, ``(in k k, 4 B h w)``.
+        """Return the input patches of the first convolution, ``(in k k, 4 B h w)``.
 
-        Columns are ordered by place in the window, sample and pooled pixel.
+        Columns are ordered by position in the window, sample and pooled pixel.
         """
         count, channels, height, width = image.shape
         p, k = layer.padding, layer.weight.shape[2]
         padded = self._buffer(
             "padded", (count, channels, height + 2 * p, width + 2 * p)
         )
-        padded[:, :, p : p + height, p : p + width] = image  # the rim stays 0
+        padded[:, :, p : p + height, p : p + width] = image  # the padding stays 0
         b, c, i, j = padded.strides
         view = as_strided(
             padded,
@@ -77,7 +77,7 @@ class ConvolutionGradient:
         return out.reshape(channels * k * k, -1)
 
     def _first(self, row: Tensor, layer: ConvLayer, patches: Floats) -> "_Passed":
-        """Go through the first layer, whose windows lie one after the other."""
+        """Run the first layer, whose four window positions are each contiguous."""
         filters = layer.weight.view(row).numpy().reshape(layer.weight.shape[0], -1)
         sums = self._buffer("sums", (patches.shape[1], len(filters)))
         np.matmul(patches.T, filters.T, out=sums)
@@ -87,7 +87,7 @@ class ConvolutionGradient:
     def _convolved(
         self, row: Tensor, layer: ConvLayer, inputs: Floats, depth: int
     ) -> "_Passed":
-        """Go through a later layer."""
+        """Run a later convolutional layer."""
         found = functional.conv2d(
             torch.from_numpy(inputs).permute(0, 3, 1, 2),
             _channels_last(layer, row),
@@ -105,7 +105,7 @@ class ConvolutionGradient:
         windows: list[Floats],
         depth: int,
     ) -> "_Passed":
-        """Take maxima, add the bias and rectify."""
+        """Apply max-pooling, the bias and ReLU."""
         top = self._buffer(f"top {depth}", windows[0].shape)
         np.maximum(windows[0], windows[1], out=top)
         np.maximum(top, windows[2], out=top)
@@ -118,7 +118,7 @@ class ConvolutionGradient:
     def _head(
         self, row: Tensor, out: Tensor, read: Floats, y: NDArray[np.int64], w: Floats
     ) -> tuple[float, Floats]:
-        """Go through the linear layers and back; return loss and input's gradient."""
+        """Backpropagate the linear head; return the loss and its input gradient."""
         # torch flattens channels first.
         acts = [read.transpose(0, 3, 1, 2).reshape(len(read), -1)]
         layers = self._stack.head.layers
@@ -146,9 +146,9 @@ class ConvolutionGradient:
     def _back(
         self, out: Tensor, layer: ConvLayer, delta: Floats, passed: "_Passed"
     ) -> Floats:
-        """Return the gradient in a layer's sums; write its bias's.
+        """Return the gradient of the convolution's output; write the bias gradient.
 
-        Every window's goes to its first largest place, as torch has it.
+        As in torch, each window's gradient goes to its first maximum.
         """
         delta *= passed.outputs > 0
         if layer.bias is not None:
@@ -167,20 +167,20 @@ class ConvolutionGradient:
         return spread
 
     def _buffer(self, name: str, shape: tuple[int, ...]) -> Floats:
-        """Return a reused array; it begins as zeros."""
+        """Return a reusable array, initially zero."""
         if (name, shape) not in self._buffers:
             self._buffers[name, shape] = np.zeros(shape, dtype=self._dtype)
         return self._buffers[name, shape]
 
 
 class _Passed(NamedTuple):
-    """What a layer did on the way forward; images are channels last.
+    """A layer's activations from the forward pass, in channels-last format.
 
     Attributes:
-        sums: Before pooling: ``(B, H, W, out)``, or ``(4 B h w, out)`` of the first.
-        windows: The four places of the pooling windows, views ``(B, h, w, out)``.
+        sums: Convolution output, ``(B, H, W, out)``; ``(4 B h w, out)`` in layer one.
+        windows: The four positions of the pooling windows, views ``(B, h, w, out)``.
         top: Their maxima.
-        outputs: With the bias, rectified.
+        outputs: The maxima after the bias and ReLU.
     """
 
     sums: Floats
@@ -190,14 +190,14 @@ class _Passed(NamedTuple):
 
 
 def _windows(sums: Floats, height: int, width: int) -> list[Floats]:
-    """Return the places of pooling windows, of which there are as many, as views."""
+    """Return views of the four positions of ``height`` x ``width`` pooling windows."""
     return [sums[:, i : 2 * height : 2, j : 2 * width : 2] for i, j in _WINDOW]
 
 
 def _through(
     row: Tensor, out: Tensor, layer: ConvLayer, spread: Floats, inputs: Floats
 ) -> Floats:
-    """Return the gradient in a later layer's inputs; write its weight's."""
+    """Return a later layer's input gradient and write its weight gradient."""
     back, weight, _ = torch.ops.aten.convolution_backward(
         torch.from_numpy(spread).permute(0, 3, 1, 2),
         torch.from_numpy(inputs).permute(0, 3, 1, 2),

@@ -1,13 +1,14 @@
-"""Clipped sums of gradients from what layers read and what flows back into them.
+"""Ghost clipping: clipped gradient sums from layer inputs and output gradients.
 
-A row's gradient in a linear layer is the outer product of these two, so its norm and
-the weighted sum over rows need no gradient per row ("ghost clipping"). In a convolution
-it is one product of matrices. Opacus has both formulas.
+A sample's gradient in a linear layer is the outer product of these two, so its norm and
+the weighted sum over samples need no per-sample gradient. In a convolution it is one
+matrix product. Both formulas come from Opacus.
 
-Opacus's wrapper calls the module with whole batches and trusts it to keep rows apart
-and to use every weight once. Here ``vmap`` calls it for each row alone, and a parameter
-that the formulas do not cover gets its gradient per row from autograd. So one row moves
-the sum by at most the clipping norm, whatever the module does.
+Opacus's wrapper calls the module on entire batches and assumes that it treats samples
+independently and uses every weight once. Here ``vmap`` calls it on each sample
+separately, and parameters that the formulas do not cover get per-sample gradients from
+autograd. One sample therefore changes the sum by at most the clipping norm, for any
+module.
 
 References:
     Li, Tramer, Liang and Hashimoto (2022), Large language models can be strong
@@ -34,25 +35,25 @@ _LEAST_SIZE = 2**15  # measured: no gain at 20,000 parameters, a clear one at 75
 
 
 def gains_by_ghost(model: FlatModel) -> bool:
-    """Tell whether a model has convolutions, and a size at which the formulas pay."""
+    """Return whether a model has convolutions and is large enough to benefit."""
     if model.size < _LEAST_SIZE:
         return False
     return any(type(layer) in _CONVOLUTIONS for layer in _plain_layers(model).values())
 
 
 class GhostGradient:
-    """What ``ClippedGradient`` gives, up to rounding.
+    """Equivalent to ``ClippedGradient`` up to rounding, using ghost clipping.
 
     Attributes:
-        layers: Those that the formulas cover, by the prefix of their parameters' names.
+        layers: The layers covered by the formulas, keyed by parameter-name prefix.
     """
 
     def __init__(
         self, model: FlatModel, clip_norm: float, *, x: Tensor, y: Tensor
     ) -> None:
-        """Find out how the module uses its layers.
+        """Trace how the module uses its layers.
 
-        - x: A batch of one row as floats, with its label ``y``; only shapes count.
+        ``x`` is a float batch of one sample and ``y`` its label; only shapes matter.
         """
         formulas = load_opacus().grad_sample
         self._of_convolution = formulas.conv.compute_conv_grad_sample
@@ -81,7 +82,7 @@ class GhostGradient:
         )(self._zeros, others, x, y)
         norms, linears = [], []
         for prefix, layer in self.layers.items():
-            # Opacus cuts patches by the strides of a contiguous image.
+            # Opacus extracts patches assuming the strides of a contiguous image.
             given = layer, [read[prefix].contiguous()], back[prefix]
             own = _parameters(prefix, layer)
             if type(layer) is nn.Linear:
@@ -109,9 +110,10 @@ class GhostGradient:
     def _alone(
         self, named: Named, added: Named, others: Named, x: Tensor, y: Tensor
     ) -> tuple[Tensor, Named]:
-        """Return one row's loss and what the layers read.
+        """Return one sample's loss and the layers' inputs.
 
-        - added: Zeros for the layers' outputs; their gradients are what flows back.
+        ``added`` holds zeros that are added to the layers' outputs; their gradients are
+          the output gradients.
         """
         read = []
 
@@ -123,20 +125,20 @@ class GhostGradient:
             loss = self._model.named_losses(named | others, x[None], y[None])[0]
         if sorted(prefix for prefix, _ in read) != sorted(self.layers):
             raise UnsupportedModelError(
-                "model: must call the same layers in every step for the kernel ghost, "
-                "got others than in the first; use kernel='loop'"
+                "model: must call the same layers in every step for the kernel "
+                "ghost, got layers that differ from the first step; use kernel='loop'"
             )
         return loss, dict(read)
 
 
 def _plain_layers(model: FlatModel) -> dict[str, nn.Module]:
-    """Return the trained linear layers and ordinary convolutions, by prefix."""
+    """Return the trainable linear and standard convolution layers, by prefix."""
     found = {}
     for name, layer in model.modules():
         prefix = f"{name}." if name else ""
         plain = type(layer) is nn.Linear or (
             type(layer) in _CONVOLUTIONS
-            and isinstance(layer, _CONVOLUTIONS)  # for the checker of types
+            and isinstance(layer, _CONVOLUTIONS)  # for the type checker
             and (layer.groups, layer.padding_mode) == (1, "zeros")
         )
         own = set(_parameters(prefix, layer))
@@ -155,16 +157,17 @@ def _parameters(prefix: str, layer: nn.Module) -> Named:
 def _covered(
     model: FlatModel, layers: Mapping[str, nn.Module], x: Tensor, y: Tensor
 ) -> Named:
-    """Return zeros like a row's output for each layer that the formulas cover.
+    """Return zeros shaped like one sample's output for each covered layer.
 
-    Such a layer is called once, with one vector or image, and nothing else reads its
-    parameters: with the graph cut behind all layers, no path is left that reaches them.
+    A layer is covered if it is called once, on one vector or image, and nothing else
+    reads its parameters: after detaching all layers' outputs, no path in the graph
+    reaches them.
     """
     calls: dict[str, list[Tensor]] = {prefix: [] for prefix in layers}
     ends = [x.new_zeros((), requires_grad=True)]
 
     def see(prefix: str, given: tuple[Tensor, ...], output: Tensor) -> Tensor:
-        if not given:  # called by keyword; it stays in the graph
+        if not given:  # called by keyword; the layer stays in the graph
             return output
         calls[prefix].append(output)
         ends.append(given[0].sum())
@@ -194,7 +197,7 @@ def _watching(
     layers: Mapping[str, nn.Module],
     see: Callable[[str, tuple[Tensor, ...], Tensor], Tensor],
 ) -> Iterator[None]:
-    """Let ``see`` replace each output, given the prefix, the inputs and the output."""
+    """Replace each layer's output by ``see(prefix, inputs, output)`` in a block."""
 
     def hook(
         prefix: str, _: nn.Module, given: tuple[Tensor, ...], out: Tensor

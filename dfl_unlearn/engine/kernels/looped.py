@@ -1,7 +1,7 @@
-"""One peer after the other, each with all its steps while its row is in cache.
+"""The ``loop`` kernel: all steps of one peer at a time, while it is in cache.
 
-On a CPU this is the fastest way for convolutions, which do not batch over peers there,
-and the one that suits every model.
+It supports every model. On a CPU it is the fastest approach for convolutions, which do
+not batch over peers there.
 """
 
 from collections.abc import Iterable
@@ -20,7 +20,7 @@ from dfl_unlearn.models.modules.dropout import peer_turn
 
 
 class PeerGradient(Protocol):
-    """Finds the gradient of one peer's batch."""
+    """Computes the gradient of one peer's batch."""
 
     def __call__(
         self, row: Tensor, x: Tensor, y: Tensor, weights: Tensor, out: Tensor
@@ -31,8 +31,8 @@ class PeerGradient(Protocol):
             row: The peer's parameters, shape ``(P,)``.
             x: The batch as floats, shape ``(B, ...)``.
             y: Labels, shape ``(B,)``.
-            weights: What each sample counts, shape ``(B,)``.
-            out: Where the gradient goes, shape ``(P,)``.
+            weights: Sample weights, shape ``(B,)``.
+            out: Output buffer for the gradient, shape ``(P,)``.
         """
         ...
 
@@ -49,11 +49,7 @@ class LoopedKernel(Kernel):
         labels: Tensor,
         dtype: torch.dtype,
     ) -> None:
-        """Prepare the kernel.
-
-        - inputs: The store's inputs, shape ``(R, ...)``.
-        - labels: The store's labels, shape ``(R,)``.
-        """
+        """Set up the kernel on the store's inputs (R, ...) and labels (R,)."""
         self._gradient = gradient
         self._rule = rule
         self._inputs = inputs
@@ -79,9 +75,9 @@ class LoopedKernel(Kernel):
         scale: NDArray[np.float64],
         velocity: Tensor | None,
     ) -> tuple[Figures, Figures]:
-        """Take all steps of a peer before the next one's; see ``Kernel.steps``."""
+        """Run all steps of each peer before the next peer; see ``Kernel.steps``."""
         device = params.device
-        held = []  # of every batch, what each peer has in it
+        held = []  # per batch: each peer's indices, labels and weights
         for batch in batches:
             index = to_device(batch.index, device)
             weights = to_device(batch.weights, device).to(self._dtype)

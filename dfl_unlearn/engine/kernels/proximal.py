@@ -1,4 +1,4 @@
-"""Steps of any kernel on an objective with the term ``mu/2 ||x - x0||^2``.
+"""A kernel wrapper that adds the proximal term ``mu/2 ||x - x0||^2``.
 
 References:
     Li et al. (2020), Federated optimization in heterogeneous networks (FedProx).
@@ -15,15 +15,15 @@ from dfl_unlearn.engine.kernels.contract import Figures, Kernel
 
 
 class ProximalKernel(Kernel):
-    """Adds ``mu (x - x0)`` to every gradient, ahead of momentum."""
+    """Adds ``mu (x - x0)`` to every gradient, before momentum."""
 
     def __init__(self, kernel: Kernel) -> None:
-        """Take the kernel that finds the rest of the gradient."""
+        """Wrap the kernel that computes the rest of the gradient."""
         self._kernel = kernel
         self._start: Tensor | None = None
 
     def anchor(self, params: Tensor, mu: Sequence[float]) -> None:
-        """Take x0 ``(k, P)`` and the k weights of the chunk whose steps come next."""
+        """Set x0, shape ``(k, P)``, and the k values of mu for the next chunk."""
         self._start = params.clone() if any(mu) else None
         self._mu = params.new_tensor(mu)[:, None]
 
@@ -54,6 +54,6 @@ class ProximalKernel(Kernel):
         scale: NDArray[np.float64],
         velocity: Tensor | None,
     ) -> tuple[Figures, Figures]:
-        """Take several steps; without the term in the other kernel's own way."""
+        """Take several steps; delegate to the wrapped kernel if every mu is 0."""
         steps = self._kernel.steps if self._start is None else super().steps
         return steps(params, batches, rates, scale, velocity)

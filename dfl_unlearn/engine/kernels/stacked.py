@@ -1,4 +1,4 @@
-"""Linear models and multilayer perceptrons: hand-batched products over peers.
+"""Linear models and MLPs, with matrix products explicitly batched over peers.
 
 Forward and backward passes of k peers are 3-D matrix products into reused buffers, in
 NumPy (whose BLAS is the faster one on many CPUs), on views of the stacked parameters.
@@ -36,11 +36,7 @@ class StackedKernel(Kernel):
         labels: Tensor,
         dtype: torch.dtype,
     ) -> None:
-        """Prepare the kernel.
-
-        - inputs: The store's inputs, shape ``(R, ...)``.
-        - labels: The store's labels, shape ``(R,)``.
-        """
+        """Set up the kernel on the store's inputs (R, ...) and labels (R,)."""
         self._layers = stack.layers
         self._loss = stack.loss
         self._rule = rule
@@ -102,7 +98,7 @@ class StackedKernel(Kernel):
         if velocity is not None:
             theta -= rates.astype(self._dtype)[:, None] * velocity.numpy()
             return loss, np.sqrt(squares)
-        # The learning rate is inside the deltas; a peer at rest has rate 0.
+        # The deltas include the learning rate, which is 0 for an idle peer.
         return loss, np.sqrt(squares) / np.where(rates > 0, rates, 1.0)
 
     def _forward(
@@ -124,7 +120,7 @@ class StackedKernel(Kernel):
     def _backward(
         self, theta: Floats, acts: list[Floats], delta: Floats
     ) -> list[Floats]:
-        """Return the gradient in every layer's output, first layer first."""
+        """Return the gradient with respect to each layer's output, in layer order."""
         deltas = [delta]
         for depth in range(len(self._layers) - 1, 0, -1):
             layer = self._layers[depth]
@@ -141,7 +137,7 @@ class StackedKernel(Kernel):
         deltas: list[Floats],
         weights: NDArray[np.float64],
     ) -> None:
-        """Scale every sample's share down to the clipping norm, in place."""
+        """Clip every sample's contribution to the clipping norm, in place."""
         assert self._rule.clip_norm is not None
         squares = np.zeros(weights.shape)
         for layer, x, d in zip(self._layers, acts, deltas, strict=True):
@@ -149,9 +145,9 @@ class StackedKernel(Kernel):
             if layer.bias is not None:
                 size += 1
             squares += size * np.einsum("kbf,kbf->kb", d, d, dtype=np.float64)
-        # The deltas carry the weight of their sample; the bound is on the sample's own.
+        # The deltas include the sample weights; the bound is on unweighted gradients.
         bound = self._rule.clip_norm * weights
-        norms = np.fmin(np.sqrt(squares), np.inf)  # NaN, after overflow, is too long
+        norms = np.fmin(np.sqrt(squares), np.inf)  # NaN from overflow counts as inf
         factor = np.divide(
             bound, norms, out=np.ones_like(norms), where=norms > bound
         ).astype(self._dtype)
@@ -159,7 +155,7 @@ class StackedKernel(Kernel):
             d *= factor[..., None]
 
     def _buffer(self, name: str, depth: int, shape: tuple[int, ...]) -> Floats:
-        """Return memory of this shape; all shapes of a name share it, so it is warm."""
+        """Return a buffer; all shapes of one name share memory, so it stays cached."""
         key = (name, depth, shape)
         if key not in self._buffers:
             size = math.prod(shape)
@@ -177,12 +173,10 @@ def losses_and_delta(
     labels: NDArray[Any],
     weights: NDArray[np.floating],
 ) -> tuple[NDArray[np.float64], Floats]:
-    """Return the batch losses and the weighted gradient in the outputs.
+    """Return the weighted loss sums, ``(k,)``, and their gradient in the outputs.
 
-    - z: Outputs of the last layer, shape ``(k, B, out)``; overwritten.
-    - labels: Shape ``(k, B)``.
-    - weights: What each sample counts, shape ``(k, B)``.
-    - returns: Weighted sums of the losses, shape ``(k,)``, and the gradient, in ``z``.
+    ``z``, the last layer's outputs of shape ``(k, B, out)``, is overwritten with the
+    gradient. ``labels`` and the sample ``weights`` have shape ``(k, B)``.
     """
     w = weights.astype(z.dtype, copy=False)
     if loss == "cross-entropy":
@@ -208,7 +202,7 @@ def losses_and_delta(
 
 
 def _slope(layer: LinearLayer, out: Floats) -> NDArray[Any]:
-    """Return the derivative of a layer's activation, given what that returned."""
+    """Return the derivative of a layer's activation, given its output."""
     if layer.activation == "relu":
         return out > 0
     return out * (1 - out) if layer.activation == "sigmoid" else 1 - out * out

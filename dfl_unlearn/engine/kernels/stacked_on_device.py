@@ -1,7 +1,7 @@
-"""The kernel ``stacked`` on a GPU: the products of ``stacked.py``, in torch.
+"""The ``stacked`` kernel on a GPU: the products of ``stacked.py`` in torch.
 
-Gradients are written where they belong, and clipping needs none of single samples,
-which ``vmap`` would hold for every row of every peer.
+Gradients are written directly to their destination. Clipping needs no per-sample
+gradients, which ``vmap`` would hold for every sample of every peer.
 """
 
 import torch
@@ -26,7 +26,7 @@ class StackedOnDevice(BatchedKernel):
                 out += layer.bias.view(params)[:, None]
             inputs.append(out.relu_() if layer.activation == "relu" else out)
         losses, last = self._losses(inputs.pop(), y)
-        deltas = [last]  # of every sample's own loss in each layer's outputs
+        deltas = [last]  # per-sample loss gradients in each layer's outputs
         for layer, below in zip(layers[:0:-1], inputs[:0:-1], strict=True):
             back = torch.bmm(deltas[0], layer.weight.view(params))
             deltas.insert(0, back.mul_(below > 0))
@@ -59,6 +59,6 @@ class StackedOnDevice(BatchedKernel):
 
 
 def _squares(rows: Tensor) -> Tensor:
-    """Return squared norms, ``(k, B)``; in float32 those of small deltas would be 0."""
+    """Return squared norms, ``(k, B)``, in float64: small ones underflow in float32."""
     norms: Tensor = torch.linalg.vector_norm(rows, dim=2, dtype=torch.float64)
     return norms.square()

@@ -1,1 +1,1 @@
-"""Messages between peers, their log and the time they take."""
+"""Messages between peers, the message log and simulated communication time."""

@@ -1,25 +1,27 @@
-r"""A simulated clock: how long the network itself would take, beside wall time.
+r"""Simulated time: how long a real network would take, as opposed to wall time.
 
-Wall time says how fast this program is. The simulated clock says what the peers would
-see: each computes at its own speed and sends over its own line. There is no barrier
-for all of them: a peer goes on as soon as its own work and the messages that it waits
-for are there. With :math:`c_i` the time at which peer i is done with the rounds so
-far, :math:`w_i` its work of the round and :math:`d_{ji}` the way of a message from j to
-i, one round is
+Wall time measures this program. Simulated time is what the peers would experience: each
+computes at its own speed and sends over its own connection. There is no global barrier;
+a peer continues as soon as its own work is done and the messages it waits for have
+arrived. Let :math:`c_i` be the time at which peer i finishes the rounds so far,
+:math:`w_i` its compute time in the round and :math:`d_{ji}` the transit time of a
+message from j to i. One round is
 
 * ``atc``: :math:`c_i \leftarrow \max(c_i + w_i, \max_j (c_j + w_j + d_{ji}))`;
-* ``cta``: :math:`c_i \leftarrow \max(c_i + w_i, \max_j (c_j + d_{ji}))`, since what is
-  sent does not wait for the local work;
+* ``cta``: :math:`c_i \leftarrow \max(c_i + w_i, \max_j (c_j + d_{ji}))`, since messages
+  do not wait for the local work;
 * ``gradient_tracking``: :math:`c_i \leftarrow \max(c_i, \max_j (c_j + d_{ji})) + w_i`.
 
-The way of a message is the access time of both ends plus its bytes over the sender's
-line, which all messages of one step share in equal parts; receiving costs nothing, and
-nobody loses time on a message that never comes. So the figure is a model with stated
-constants, not a measurement; it changes no parameter and is not part of a digest.
-Event-driven trainers differ: there the same speeds decide the order of events.
+The transit time is the access latency of both ends plus the message size divided by the
+sender's bandwidth, which the messages of one step share equally. Receiving is free, and
+no peer waits for a message that never arrives. Simulated time is thus a model with
+stated constants, not a measurement; it changes no parameter and is not part of a
+digest. Event-driven trainers are the exception: there the same speeds determine the
+order of events.
 
-A server is never the bottleneck here: a message to or from it takes what the peer's own
-line and twice its access time take. It answers when the last message has come.
+A server is never the bottleneck: a message to or from it takes the peer's transmission
+time plus twice its access latency. The server replies once the last message has
+arrived.
 """
 
 from dataclasses import dataclass
@@ -49,21 +51,26 @@ Index = NDArray[np.int64]
 
 @dataclass(frozen=True, kw_only=True)
 class NetworkClock:
-    """Speeds of the peers and of their lines.
+    """Compute speed, latency and bandwidth of the peers, for simulated time.
 
-    The defaults are a home network's [set, not measured]: lines that send 10 Mbit/s,
-    30 ms from peer to peer, and 10,000 sample gradients a second, which depends on the
-    model: put in your own. A peer's own figure is the median times
-    ``exp(spread * z)`` with a standard normal z of its key, the same in every round and
-    for every protocol under one seed.
+    The defaults describe a home network and are assumed, not measured: 10 Mbit/s
+    upload, 30 ms from peer to peer, and 10,000 per-sample gradients per second. The
+    last depends on the model, so set it for yours. Each peer's value is the median
+    times ``exp(spread * z)``, where z is a standard normal drawn per peer; for a given
+    seed it is the same in every round and for every protocol.
 
     Attributes:
-        latency_s: Seconds that an empty message takes between two median peers, >= 0;
-            half of it belongs to each end.
-        bandwidth_bytes_per_s: Bytes a second that a median peer sends, > 0.
-        samples_per_s: Per-sample gradients a second of a median peer, > 0.
-        speed_spread: How unlike the peers compute, in [0, 5]; 0 is all alike.
-        link_spread: How unlike their access times and their lines are, in [0, 5].
+        latency_s: Latency in seconds between two median peers, >= 0; each end
+            contributes half.
+        bandwidth_bytes_per_s: Upload bandwidth of a median peer, > 0.
+        samples_per_s: Per-sample gradients per second of a median peer, > 0.
+        speed_spread: Heterogeneity of compute speeds, in [0, 5]; 0 makes them equal.
+        link_spread: Heterogeneity of latencies and bandwidths, in [0, 5].
+
+    Example:
+        >>> from dfl_unlearn import NetworkClock, SimulationConfig
+        >>> clock = NetworkClock(latency_s=0.1, speed_spread=0.5)
+        >>> config = SimulationConfig(clock=clock)
     """
 
     latency_s: float = 0.03
@@ -73,7 +80,7 @@ class NetworkClock:
     link_spread: float = 0.0
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the settings."""
         validate.number(latency_s=self.latency_s, at_least=0, at_most=1e6)
         for name in ("bandwidth_bytes_per_s", "samples_per_s"):
             validate.number(**{name: getattr(self, name)}, at_least=1e-6, at_most=1e18)
@@ -81,14 +88,14 @@ class NetworkClock:
             validate.number(**{name: getattr(self, name)}, at_least=0, at_most=5)
 
     def pace(self, n: int, rng: RngTree) -> "Pace":
-        """Return the figures of every peer.
+        """Sample the speeds of all peers.
 
         Args:
             n: Number of peers.
-            rng: The run's draws; a child of it is used, so no other draw moves.
+            rng: Random streams of the run; a child is used, so no other stream changes.
 
         Returns:
-            They depend on the seed and the peer alone.
+            The speeds, which depend only on the seed and the peer.
         """
         drawn = np.zeros((n, 3))
         if self.speed_spread > 0 or self.link_spread > 0:
@@ -107,12 +114,12 @@ class NetworkClock:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Pace:
-    """What every peer's machine and line can do.
+    """Compute speed, latency and bandwidth of every peer.
 
     Attributes:
-        samples_per_s: Per-sample gradients a second, shape ``(N,)``.
-        access_s: Its part of the way of every message, shape ``(N,)``.
-        bytes_per_s: What it sends, shape ``(N,)``.
+        samples_per_s: Per-sample gradients per second, shape ``(N,)``.
+        access_s: The peer's contribution to each message's latency, shape ``(N,)``.
+        bytes_per_s: Upload bandwidth, shape ``(N,)``.
     """
 
     samples_per_s: Floats
@@ -120,31 +127,31 @@ class Pace:
     bytes_per_s: Floats
 
     def ways(self, links: "Step", nbytes: float) -> Floats:
-        """Return how long each message of one step is on its way, shape ``(M,)``.
+        """Return the transit time of each message of one step, shape ``(M,)``.
 
-        - nbytes: Size of each message in bytes, header included.
+        ``nbytes`` is the size of each message, including its header.
         """
-        # a sender's line is shared by all that it sends in the step
+        # A sender's bandwidth is shared by all its messages of the step.
         sent = links.fan_out * nbytes / self.bytes_per_s
         ends = self.access_s[links.sources] + self.access_s[links.targets]
         ways: Floats = sent[links.sources] + ends
         return ways
 
     def server_ways(self, peers: Index, nbytes: float) -> Floats:
-        """Return how long a message takes between each of some peers and a server."""
+        """Return the transit time between each given peer and a server."""
         return 2 * self.access_s[peers] + nbytes / self.bytes_per_s[peers]
 
 
 @dataclass(frozen=True, eq=False)
 class Step:
-    """Who sends to whom in one step; messages leave together.
+    """The messages of one communication step, all sent simultaneously.
 
     Attributes:
         sources: Sending peers, shape ``(M,)``.
         targets: Receiving peers, shape ``(M,)``.
-        n: Number of peers of the network.
-        sent: Messages that every peer sends, shape ``(N,)``, where some do not
-            arrive; None counts those above.
+        n: Total number of peers.
+        sent: Messages sent per peer, shape ``(N,)``, if some do not arrive; None counts
+            ``sources``.
     """
 
     sources: Index
@@ -154,14 +161,14 @@ class Step:
 
     @cached_property
     def fan_out(self) -> Index:
-        """Messages that every peer sends, shape ``(N,)``."""
+        """Number of messages sent by each peer, shape ``(N,)``."""
         if self.sent is not None:
             return self.sent
         return np.bincount(self.sources, minlength=self.n)
 
 
 class PeerClocks:
-    """What time it is at every peer.
+    """The simulated time at every peer.
 
     Attributes:
         now: Seconds since the start, shape ``(N,)``.
@@ -175,28 +182,25 @@ class PeerClocks:
 
     @property
     def end(self) -> float:
-        """When the last peer is done, in seconds."""
+        """Time in seconds at which the last peer finishes."""
         return float(self.now.max())
 
     def work(self, samples: Floats, peers: Index | slice = slice(None)) -> None:
-        """Let peers compute.
-
-        - peers: Who, each once; default all.
-        """
+        """Advance the clocks of distinct peers (default all) by their compute time."""
         self.now[peers] += samples / self.pace.samples_per_s[peers]
 
     def send(self, links: Step, ways: Floats, leave: Floats | None = None) -> None:
-        """Let messages pass: whoever is sent one waits for it.
+        """Deliver messages, advancing each receiver's clock to their arrival.
 
-        - ways: How long each message takes, shape ``(M,)``.
-        - leave: When each peer's messages leave, shape ``(N,)``; default now.
+        ``ways`` holds the transit times, shape ``(M,)``, and ``leave`` each peer's
+        sending time, shape ``(N,)``, by default its current time.
         """
         leave = self.now if leave is None else leave
-        arrivals = leave[links.sources] + ways  # of the clocks before the step
+        arrivals = leave[links.sources] + ways  # uses the clocks before the step
         np.maximum.at(self.now, links.targets, arrivals)
 
     def with_server(self, sources: Index, targets: Index, nbytes: float) -> None:
-        """Let the messages of one step pass, all to the server or all from it."""
+        """Deliver the messages of one step, all to the server or all from it."""
         if targets[0] == SERVER:
             came = self.now[sources] + self.pace.server_ways(sources, nbytes)
             self._server = float(came.max())
@@ -205,10 +209,10 @@ class PeerClocks:
             np.maximum.at(self.now, targets, came)
 
     def round(self, form: str, seconds: Floats, links: Step, ways: Floats) -> None:
-        """Let one round of gossip training pass; see the module's equations.
+        """Advance the clocks by one gossip round; see the module's equations.
 
-        - seconds: Work of every peer, shape ``(N,)``.
-        - ways: How long each message takes, shape ``(M,)``.
+        ``seconds`` holds the compute times, ``(N,)``, and ``ways`` the transit times,
+        ``(M,)``.
         """
         if form == "gradient_tracking":
             self.send(links, ways)
@@ -220,7 +224,7 @@ class PeerClocks:
 
 
 class TrainingClock:
-    """The clocks of a network in training, round by round; the same for any engine."""
+    """The peers' simulated clocks during training; identical for every engine."""
 
     def __init__(self, setup: "EngineSetup") -> None:
         """Start before round 0."""
@@ -243,14 +247,13 @@ class TrainingClock:
 
     @property
     def now(self) -> Floats:
-        """When each peer was done with the rounds so far, in seconds, ``(N,)``."""
+        """Time in seconds at which each peer finished its last round, ``(N,)``."""
         return self._clocks.now
 
     def after(self, t: int) -> float:
-        """Return when the last peer is done with round t.
+        """Return the time at which the last peer finishes round t (from 0).
 
-        - t: The round, from 0; rounds between are made up for, and an earlier one than
-          the last starts over.
+        Skipped rounds are simulated too; asking for an earlier round restarts from 0.
         """
         if t < self._round - 1:
             self._start()
@@ -264,17 +267,17 @@ class TrainingClock:
         return self._clocks.end
 
     def _faulty(self, now: RoundFaults) -> None:
-        """Let a round pass in which something fails."""
+        """Advance the clocks by one round with faults."""
         arcs = now.draws.arcs(now.round)
         sent = now.up[arcs.source] & now.up[arcs.target]
         back = now.up & ~self._up
         if back.any():
-            # whoever returns takes up the round in which its neighbours are
+            # A returning peer catches up with its neighbours' time.
             near = sent & back[arcs.target] & ~back[arcs.source]
             there = self._clocks.now[arcs.source[near]]
             np.maximum.at(self._clocks.now, arcs.target[near], there)
         self._up = now.up
-        # late messages are mixed when they come; nobody waits for them or for lost ones
+        # Late messages are mixed on arrival; no peer waits for late or lost ones.
         fresh = now.mixing.entries[0][arcs.place] != 0
         links = Step(
             arcs.source[fresh],
@@ -291,7 +294,7 @@ class TrainingClock:
         if self._linked is None or self._linked[0] is not topology:
             links = gossip_links(topology)
             ways = self._pace.ways(links, self._nbytes)
-            if topology.server:  # everybody waits for every row, up and down
+            if topology.server:  # every peer waits for all uploads and the reply
                 peers, n = topology.members, topology.n
                 links = Step(peers.repeat(len(peers)), np.tile(peers, len(peers)), n)
                 way = self._pace.server_ways(np.arange(n), self._nbytes)
@@ -301,7 +304,7 @@ class TrainingClock:
 
 
 def gossip_links(topology: Topology) -> Step:
-    """Return the messages of one round of gossip: a row to whoever takes from it."""
+    """Return the messages of one gossip round: one per nonzero off-diagonal weight."""
     weights = topology.weights.tocoo()
     sent = (weights.row != weights.col) & (weights.data != 0)
     return Step(
@@ -312,11 +315,10 @@ def gossip_links(topology: Topology) -> Step:
 
 
 def samples_each(data: PeerData, config: "SimulationConfig") -> Floats:
-    """Return the per-sample gradients of every peer in one round, shape ``(N,)``.
+    """Return each peer's number of per-sample gradients per round, shape ``(N,)``.
 
-    Places of forgotten rows in a batch count like in ``Cost.sample_gradients``.
-
-    - returns: Averages over an epoch; 0 at a peer that keeps no row.
+    The values are averages over an epoch, and 0 for a peer without retained samples.
+    Batch positions of forgotten samples count as in ``Cost.sample_gradients``.
     """
     if config.private is not None:
         return config.private.rate * data.retained.astype(np.float64)
@@ -327,14 +329,14 @@ def samples_each(data: PeerData, config: "SimulationConfig") -> Floats:
 
 
 def split_over_peers(samples: float, data: PeerData) -> Floats:
-    """Split work that all peers share, each on the rows that it keeps, ``(N,)``."""
+    """Split work over the peers in proportion to their retained samples, ``(N,)``."""
     kept = data.retained.astype(np.float64)
     parts: Floats = samples * kept / max(float(kept.sum()), 1.0)
     return parts
 
 
 def unplaced_work(log: MessageLog, n: int, samples: float, rounding: float) -> float:
-    """Return the per-sample gradients that the log gives to none of ``n`` peers."""
+    """Return the per-sample gradients that the log attributes to no peer."""
     rest = samples - float(log.computed(n).sum())
     return rest if rest > rounding + 1e-9 * samples else 0.0
 
@@ -347,30 +349,32 @@ def protocol_seconds(
     requester: int,
     rounding: float = 0.0,
 ) -> float:
-    """Return how long an attempt to forget takes on the simulated clock.
+    """Return the simulated duration of an unlearning attempt, in seconds.
 
-    Messages are taken in the log's order: each leaves when its sender is done with all
-    it was sent and computed before, so steps that do not touch each other overlap.
-    In a network with faults this is a lower bound: rounds in which an attempt waits for
-    peers that are down, or for a token's sign of life, take no time here.
+    Messages are processed in log order. Each leaves once its sender has received and
+    computed everything before it, so independent steps overlap. With faults this is a
+    lower bound: rounds spent waiting for peers that are down, or for a token timeout,
+    take no time here.
 
-    - samples: Per-sample gradients of the attempt, Hessian-vector products counted
-      twice. What the log does not place is put before the first message, at the
-      requester.
-    - rounding: By how much ``samples`` may be above what was placed because counts are
-      whole numbers.
+    ``samples`` is the attempt's number of per-sample gradients, with Hessian-vector
+      products counted twice. Work that the log attributes to no peer is placed at the
+      requester, before the first message.
+    ``rounding`` is the amount by which ``samples`` may exceed the attributed work
+      because counts are integers.
     """
     clocks = PeerClocks(pace)
     n = len(clocks.now)
     paced = {row for part in log.paced for row in part.transfers}
     if rest := unplaced_work(log, n, samples, rounding):
         clocks.work(np.array([rest]), np.array([requester]))
-    # A token passes the same few links many times, and equal sums follow each other.
+    # Cache transit times: a token reuses a few edges, and all-reduces repeat.
     timed: dict[object, tuple[object, list[tuple[Step, Floats]]]] = {}
 
     def timing(sources: Index, targets: Index, nbytes: int) -> tuple[Step, Floats]:
         ways = pace.ways(Step(sources, targets, n), nbytes)
-        return Step(sources, targets, n), ways  # without its N numbers of fan_out
+        return Step(
+            sources, targets, n
+        ), ways  # a new Step omits the N cached fan_out values
 
     for event in log.timeline():
         if not isinstance(event, Transfer):

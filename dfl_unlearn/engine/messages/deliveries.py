@@ -1,6 +1,6 @@
-"""Single messages in a network with faults: when they arrive, and who hands on to whom.
+"""Delivery of individual messages under faults: arrival rounds and forwarding.
 
-What ``engine.messages.faulty_transport`` and a token's walk are made of.
+Building blocks of ``engine.messages.faulty_transport`` and of token walks.
 """
 
 from collections.abc import Sequence
@@ -18,14 +18,14 @@ Arrived = tuple[NDArray[np.int64], NDArray[np.bool_]]
 
 @dataclass(frozen=True, kw_only=True)
 class Send:
-    """One send of a message that was planned ahead.
+    """One transmission of a message that was planned in advance.
 
     Attributes:
         round: Network round.
         source: Sending peer.
         target: Receiving peer.
-        arrived: Round in which it arrives, -1 if never.
-        copy: False for the first send of a message, True for a resend of it.
+        arrived: Round of arrival, or -1 if it never arrives.
+        copy: Whether this is a retransmission.
     """
 
     round: int
@@ -36,9 +36,9 @@ class Send:
 
 
 def arrival(draws: FaultDraws, t: int, source: int, target: int, copy: int = 0) -> int:
-    """Return when a message that is sent in round t arrives.
+    """Return the arrival round of a message sent in round t.
 
-    - returns: The round, or -1: it was lost, or came to a peer that was down.
+    The result is -1 if the message is lost or its receiver is down on arrival.
     """
     faults = draws.at(t)
     if not faults.delivers(source, target, copy):
@@ -50,11 +50,10 @@ def arrival(draws: FaultDraws, t: int, source: int, target: int, copy: int = 0) 
 
 
 def arrivals(draws: FaultDraws, t: int, edges: NDArray[np.int64], copy: int) -> Arrived:
-    """Return when messages that are sent in round t arrive.
+    """Return the arrival rounds of messages sent in round t, and a duplicate mask.
 
-    - edges: (source, target) of each, shape ``(k, 2)``.
-    - returns: Their rounds as from ``arrival``, and which of them arrive twice;
-      ``(k,)`` each.
+    ``edges`` holds (source, target) pairs, shape ``(k, 2)``. Both results have shape
+    ``(k,)``; the rounds are as in ``arrival``.
     """
     now, (source, target) = draws.at(t), edges.T
     comes = now.up[source] & now.up[target] & draws.whole(t, source, target)
@@ -67,14 +66,14 @@ def arrivals(draws: FaultDraws, t: int, edges: NDArray[np.int64], copy: int) -> 
 
 
 class Handing:
-    """What is being handed out, and which copies are on their way.
+    """The state of a broadcast in progress.
 
     Attributes:
-        source: Who made it.
-        kind: What it is.
+        source: The originating peer.
+        kind: Kind of payload.
         nbytes: Size without the header.
         how: ``tree``, ``flood`` or ``push``.
-        numbers: Edge -> number of the message on it.
+        numbers: Edge -> sequence number of its message.
         coming: Edge -> round in which its first copy arrives.
     """
 
@@ -87,14 +86,14 @@ class Handing:
         parents: dict[int, int],
         generator: np.random.Generator | None,
     ) -> None:
-        """Begin to hand out."""
+        """Start a broadcast."""
         self.source, self.kind, self.nbytes, self.how = source, kind, nbytes, how
         self.numbers: dict[Edge, int] = {}
         self.coming: dict[Edge, int] = {}
         self._parents, self._generator = parents, generator
 
     def forget(self, peers: Sequence[int]) -> None:
-        """Let peers that lost their state be sent a new copy."""
+        """Discard the deliveries to crashed peers, so that they get a new copy."""
         for book in (self.numbers, self.coming):
             for edge in [edge for edge in book if edge[1] in peers]:
                 del book[edge]
@@ -105,10 +104,10 @@ class Handing:
         senders: NDArray[np.bool_],
         lacking: NDArray[np.bool_],
     ) -> list[Edge]:
-        """Return who sends to whom in a round.
+        """Return the (sender, receiver) pairs of one round.
 
-        - senders: Who holds it and is up, shape ``(N,)``.
-        - lacking: Who lacks it and has not left, shape ``(N,)``.
+        ``senders`` marks the peers that hold the payload and are up, and ``lacking``
+        those that lack it and have not left; both have shape ``(N,)``.
         """
         if self.how == "push":
             assert self._generator is not None

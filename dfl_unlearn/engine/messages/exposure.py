@@ -1,7 +1,8 @@
-"""What was seen before a request: training messages, which no later noise can recall.
+"""Exposure before a forget request: training messages that no later noise can undo.
 
-A neighbour of the owner got the owner's model in every round. Peers further away got
-models that the owner's data had reached through others. Neither carries an epsilon.
+A neighbour of the data's owner received the owner's model in every round. More distant
+peers received models that the owner's data had influenced indirectly. No epsilon
+applies to either.
 """
 
 from collections.abc import Iterable, Mapping
@@ -24,13 +25,11 @@ Sent = Mapping[str, Mapping[int, int]]
 def messages_from(
     schedule: TopologySchedule, owner: int, rounds: int
 ) -> NDArray[np.int64]:
-    """Return how many training messages a peer sent to each other peer.
+    """Return the number of training messages from a peer to each peer, ``(N,)``.
 
-    In each round every peer sends one message to each neighbour that takes from it. In
-    a network with faults this is an upper bound: what was lost, or not sent because a
-    peer was down, counts as well.
-
-    - returns: Counts, shape ``(N,)``; 0 for the owner itself.
+    In each round a peer sends one message to every neighbour that gives it a nonzero
+    weight, and none to itself. With faults this is an upper bound: messages that were
+    lost, or not sent because a peer was down, count too.
     """
 
     def takers(network: Topology) -> NDArray[np.int64]:
@@ -53,7 +52,7 @@ def sent_before(
 ) -> dict[str, dict[int, int]]:
     """Return the training messages of several owners, for ``PrivacyLedger.table``.
 
-    - owners: Ledger ids; one that is no peer's, ``"*"``, has sent none.
+    ``owners`` are ledger ids; ``"*"`` belongs to no peer and has sent nothing.
     """
     found: dict[str, dict[int, int]] = {}
     for name in owners:
@@ -67,7 +66,7 @@ def sent_before(
 def sent_in_training(
     topology: Topology, config: "SimulationConfig", owners: Iterable[str], rounds: int
 ) -> dict[str, dict[int, int]] | None:
-    """Return ``sent_before`` of a training; None where it had no common rounds."""
+    """Return ``sent_before`` for a training run; None if it was asynchronous."""
     if config.trainer.form == "events":
         return None
     schedule = topology if config.schedule is None else config.schedule

@@ -1,21 +1,22 @@
-"""Messages of protocols in a network with faults: a clock, resends, acknowledgements.
+"""Protocol messages under faults: a clock, retransmissions and acknowledgements.
 
-The network's rounds are the clock. A message is sent again in every round until it has
-arrived (the acknowledgement comes with the same round and is not counted); every send
-is counted and logged with the round it was sent in and the round it arrived in. Copies
-have the number of the first one, so that whoever gets two drops the second. Identical
-bytes sent twice tell nobody anything new: resends cost no privacy.
+Time is counted in network rounds. A message is retransmitted in every round until it
+arrives (the acknowledgement arrives in the same round and is not counted). Every
+transmission is counted and logged with its sending and arrival rounds. Copies keep the
+sequence number of the original, so receivers drop duplicates. Identical bytes sent
+twice reveal nothing new, so retransmissions cost no privacy budget.
 
-Who takes part. A peer that left for good takes no part; one that is down is waited for,
-up to ``patience`` rounds, since a sum over all peers needs every one of them. Nothing
-that a sum is taken for has been charged or released by then.
+Participation. A peer that has left permanently does not participate. A peer that is
+down is awaited for up to ``patience`` rounds, because an all-reduce needs every peer.
+At that point no budget has been spent on, and nothing has been released from, the
+computation that the all-reduce belongs to.
 
-Handing out. Whoever holds the corrected model hands it on to the neighbours that lack
-it, in every round, until all that have not left hold it or patience ends. A crash loses
-a model that was taken before (the peer restarts from a copy of before the request), so
-such a peer lacks it again; where it was made it is on disk before it is sent. Who lacks
-it sends no model: such a peer is left out of mixing like one that is down, and the
-stamps of the base class refuse it.
+Dissemination. In every round, peers that hold the corrected model forward it to the
+neighbours that lack it, until all remaining peers hold it or ``patience`` runs out. A
+peer that crashes restarts from a copy that predates the request and so lacks the model
+again; the originating peer writes it to disk before sending. A peer that lacks it sends
+no model: it is excluded from mixing as if it were down, and the version stamps of the
+base class reject its messages.
 """
 
 from collections.abc import Iterable, Sequence
@@ -45,28 +46,27 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.topology.graph import Topology
 
 SUMS = 128
-"""Sums over all peers that a correction takes in a network with faults; a multiple of
-it where it needs more."""
+"""Under faults, a correction's all-reduces are padded to a multiple of this."""
 
 
 class PeerLeftError(Exception):
-    """A peer left for good in the middle of a sum; inside the program only."""
+    """A peer left permanently during an all-reduce; internal only."""
 
 
 class FaultyTransport(Transport):
-    """Carries messages on a clock, under the faults of a run.
+    """A transport that delivers messages round by round under a run's faults.
 
     Attributes:
         clock: The network round in which the next message is sent.
-        patience: Rounds that are waited for peers that are down.
-        members: Peers that sums are taken over, shape ``(N,)``; see ``settle``.
-        applied: Round in which each peer took the corrected model, -1 if it has not,
-            shape ``(N,)``.
+        patience: Rounds to wait for peers that are down.
+        members: Mask of the peers in all-reduces, shape ``(N,)``; see ``settle``.
+        applied: Round in which each peer applied the corrected model, or -1, shape
+            ``(N,)``.
         states: State of the request -> round in which it was reached.
-        sends: Sends, copies included.
-        duplicates: Copies that arrived after the first one, and were dropped.
-        stale: Models from before the request that somebody tried to send after it.
-        sums: Sums over all peers since ``settle``.
+        sends: Number of transmissions, including retransmissions.
+        duplicates: Number of copies that arrived after the first and were dropped.
+        stale: Number of attempts to send a model that predates the request.
+        sums: Number of all-reduces since ``settle``.
     """
 
     def __init__(
@@ -79,10 +79,7 @@ class FaultyTransport(Transport):
         patience: int,
         guard: Guard | None = None,
     ) -> None:
-        """Open a transport with an empty log.
-
-        - guard: Holds messages back; None lets all pass.
-        """
+        """Open a transport with an empty log; see ``Transport`` for ``guard``."""
         super().__init__(topology, requests, guard=guard)
         self.draws, self.clock, self.patience = draws, clock, patience
         self.members = np.ones(topology.n, dtype=np.bool_)
@@ -95,31 +92,31 @@ class FaultyTransport(Transport):
 
     @property
     def now(self) -> RoundFaults:
-        """What is up and what arrives in the present round."""
+        """The faults of the current round."""
         return self.draws.at(self.clock)
 
     @property
     def left(self) -> NDArray[np.bool_]:
-        """Peers that have left for good, shape ``(N,)``."""
+        """Mask of the peers that have left permanently, shape ``(N,)``."""
         return self.now.left
 
     @property
     def current(self) -> NDArray[np.bool_]:
-        """Peers whose state carries the last correction, shape ``(N,)``."""
+        """Mask of the peers whose state has the latest correction, shape ``(N,)``."""
         held: NDArray[np.bool_] = self.carried >= self.required
         return held
 
     @property
     def lacking(self) -> NDArray[np.bool_]:
-        """Peers that have not left and lack the last correction, shape ``(N,)``."""
+        """Mask of the remaining peers without the latest correction, ``(N,)``."""
         return ~self.left & ~self.current
 
     def mark(self, state: RequestState) -> None:
-        """Note the round in which the request came so far."""
+        """Record the round in which the request first reached a state."""
         self.states.setdefault(state, self.clock)
 
     def settle(self) -> None:
-        """Take sums over the peers that have not left by now."""
+        """Restrict all-reduces to the peers that have not left so far."""
         self.members, self.sums = ~self.left, 0
         self._neighbours = [
             [j for j in near if self.members[i] and self.members[j]]
@@ -131,23 +128,24 @@ class FaultyTransport(Transport):
         cut = [int(i) for i in np.flatnonzero(self.members) if int(i) not in reached]
         if cut:
             raise RefusedError(
-                f"network: must hold together without the peers that left "
+                "network: must stay connected without the peers that left "
                 f"({_listed(np.flatnonzero(self.left))}), got {_listed(cut)} cut off "
-                "from the others, so no sum over all peers can be taken; nothing was "
-                "charged or released: use rr-du"
+                "from the others, so no all-reduce is possible; no privacy budget "
+                "was spent and nothing was released: use rr-du"
             )
 
     def all_reduce(self, kind: str, payload_bytes: int, root: int = 0) -> None:
-        """Carry a sum over all peers; see ``Transport.all_reduce``."""
+        """Send the messages of an all-reduce; see ``Transport.all_reduce``."""
         self.sums += 1
         for edges in self._sum_steps(root):
             self._step(kind, edges, payload_bytes, sums=True)
 
     def fill(self, payload_bytes: int, root: int) -> None:
-        """Go on with sums that change nothing until their number is a public one.
+        """Pad with dummy all-reduces up to a multiple of the public ``SUMS``.
 
-        How many sums a correction takes depends on the forgotten data, and every one
-        takes time. What the network meets afterwards would tell that time.
+        The number of all-reduces in a correction depends on the forget set, and each
+        takes time. Without padding, the faults that the network meets afterwards would
+        reveal that time.
         """
         while not self.sums or self.sums % SUMS:
             self.all_reduce("padding", payload_bytes, root)
@@ -158,19 +156,19 @@ class FaultyTransport(Transport):
         while not self.now.up[peer]:
             if self.left[peer] or self.clock - begin >= self.patience:
                 why = (
-                    "a peer that left for good"
+                    "a peer that left permanently"
                     if self.left[peer]
                     else f"one that was down for {self.patience} rounds"
                 )
                 raise RefusedError(
-                    f"request: must come from a peer that is there, got peer {peer}, "
-                    f"{why}; nothing was charged or released: ask again later, or with "
-                    "a larger patience"
+                    "request: must come from a peer that is available, got peer "
+                    f"{peer}, {why}; no privacy budget was spent and nothing was "
+                    "released: ask again later, or with a larger patience"
                 )
             self.clock += 1
 
     def correct(self, peers: object = None) -> None:
-        """Do nothing: peers are noted as they acknowledge."""
+        """Do nothing; peers are marked as corrected when they acknowledge."""
 
     def broadcast(
         self,
@@ -180,16 +178,16 @@ class FaultyTransport(Transport):
         how: Dissemination,
         generator: np.random.Generator | None = None,
     ) -> int:
-        """Hand a corrected model to all peers that have not left.
+        """Disseminate a corrected model to all peers that have not left.
 
-        From now on nobody who lacks it may send a model.
+        Afterwards no peer that lacks it may send a model. ``source`` has it on disk.
+        With ``how="tree"`` each peer receives it from its parent in a breadth-first
+        tree or, if the parent cannot send, from the first neighbour that holds it. With
+        ``flood`` every holder sends it to all neighbours that lack it, and with
+        ``push`` to one random neighbour per round.
 
-        - source: Who made it; it has it on disk.
-        - how: ``tree``: each peer gets it from its parent in a breadth-first tree, from
-          the first neighbour that holds it where the parent cannot; ``flood``: whoever
-          holds it sends it to all neighbours that lack it; ``push``: in every round to
-          one random neighbour.
-        - returns: Rounds until all held it or patience ended.
+        Returns:
+            The number of rounds until all peers held it or ``patience`` ran out.
         """
         if how == "gossip_average":
             raise UnsupportedRequestError(
@@ -209,13 +207,13 @@ class FaultyTransport(Transport):
         begin = self.clock
         while self.lacking.any() and self.clock - begin < self.patience:
             if self.left[source] and not (self.current & ~self.left).any():
-                break  # whoever held it has left
+                break  # every holder has left
             self.hand_on()
             self.clock += 1
         return self.clock - begin
 
     def hand_on(self, copy: int = 0) -> None:
-        """Hand the corrected model on for one round; the clock stands still."""
+        """Forward the corrected model for one round without advancing the clock."""
         handing = self._handing
         assert handing is not None
         lost = (self.now.crashed | self._crash_now()) & self.current
@@ -237,7 +235,7 @@ class FaultyTransport(Transport):
                 self.carried[target], self.applied[target] = self.required, self.clock
 
     def left_since(self) -> dict[int, int]:
-        """Return peer -> round in which it left for good, up to now."""
+        """Return peer -> round of departure for the peers that have left so far."""
         events = sorted(
             (t, peer)
             for model in self.draws.plan.models
@@ -248,7 +246,7 @@ class FaultyTransport(Transport):
         return {peer: t for t, peer in reversed(events)}
 
     def _crash_now(self) -> NDArray[np.bool_]:
-        """Return who loses its state in this round, restarting later or now."""
+        """Return the mask of peers that crash in this round, whenever they restart."""
         crashed = np.zeros(self.topology.n, dtype=np.bool_)
         for model in self.draws.plan.models:
             if isinstance(model, ScheduledChurn):
@@ -264,13 +262,13 @@ class FaultyTransport(Transport):
         network: Topology | None = None,
         again: int | None = None,
     ) -> None:
-        """Carry one gossip round: every peer that may sends its row to all neighbours.
+        """Run one gossip round: each eligible peer sends its model to all neighbours.
 
-        Who lacks the last correction, or took it in this very round, sends nothing.
-        Nothing is sent again.
+        Peers that lack the latest correction, or received it in this round, send
+        nothing. Nothing is retransmitted.
 
-        - again: The round whose faults are met, where training repeats them; None is
-          the present one.
+        ``again`` is the round whose faults apply when training replays them; None is
+          the current round.
         """
         self._hold_back(kind)
         t = self.clock if again is None else again
@@ -289,14 +287,14 @@ class FaultyTransport(Transport):
     def planned(
         self, kind: str, edges: list[Edge], payload_bytes: int, late: list[int]
     ) -> None:
-        """Count messages of event-driven training; the clock stands still."""
+        """Log messages of event-driven training without advancing the clock."""
         self._hold_back(kind)
         numbers = [self._number(source) for source, _ in edges]
         arrived = [self.clock + wait if wait >= 0 else -1 for wait in late]
         self._log(kind, edges, numbers, arrived, payload_bytes, self.clock)
 
     def carry(self, kind: str, payload_bytes: int, sends: Iterable[Send]) -> None:
-        """Carry messages whose way was drawn ahead; the clock goes with them."""
+        """Log transmissions that were planned in advance, advancing the clock."""
         self._hold_back(kind)
         for send in sends:
             if not send.copy:
@@ -319,7 +317,7 @@ class FaultyTransport(Transport):
         *,
         sums: bool = False,
     ) -> None:
-        """Send messages until all have arrived; the clock goes on."""
+        """Retransmit messages until all have arrived, advancing the clock."""
         self._hold_back(kind, sums=sums)
         waiting = {edge: self._number(edge[0]) for edge in edges}
         coming: dict[Edge, int] = {}
@@ -332,8 +330,9 @@ class FaultyTransport(Transport):
                 down = sorted(i for i in ends if not self.now.up[i]) or sorted(ends)
                 raise RefusedError(
                     f"{kind}: must get through between all peers that have not left "
-                    f"within {self.patience} rounds, got no way to {_listed(down)}; "
-                    "nothing was charged or released: raise the fault plan's patience"
+                    f"within {self.patience} rounds, got no path to {_listed(down)}; "
+                    "no privacy budget was spent and nothing was released: raise the "
+                    "fault plan's patience"
                 )
             self._attempt(kind, waiting, payload_bytes, coming, 0)
             waiting = {
@@ -353,7 +352,7 @@ class FaultyTransport(Transport):
         *,
         again: int | None = None,
     ) -> None:
-        """Send once what waits and whose sender is up; note when it will arrive."""
+        """Send once each pending message whose sender is up; record its arrival."""
         t = self.clock if again is None else again
         up = self.draws.at(t).up
         edges = sorted(edge for edge in waiting if up[edge[0]])
@@ -374,7 +373,7 @@ class FaultyTransport(Transport):
         self._log(kind, edges, numbers, arrived, payload_bytes, self.clock)
 
     def _refuse_stale(self, kind: str, sources: NDArray[np.int64]) -> None:
-        """Count a model from before the last correction, and refuse it."""
+        """Count and reject models that predate the latest correction."""
         self.stale += int(np.count_nonzero(~self.current[sources]))
         super()._refuse_stale(kind, sources)
 
@@ -398,7 +397,7 @@ class FaultyTransport(Transport):
         self.log.append(kind, ends[:, 0], ends[:, 1], nbytes, passage)
 
     def _number(self, source: int) -> int:
-        """Return the number of a sender's next message."""
+        """Allocate a sender's next sequence number."""
         self._numbers[source] += 1
         return int(self._numbers[source]) - 1
 

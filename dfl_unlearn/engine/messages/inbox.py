@@ -1,4 +1,4 @@
-"""The messages of a round one by one, for peers that do more than ``W @ rows``."""
+"""The individual messages of a round, for aggregation other than ``W @ params``."""
 
 from collections.abc import Iterator, Sequence
 
@@ -15,14 +15,14 @@ from dfl_unlearn.engine.trainers.contract import Heard
 Index = NDArray[np.int64]
 
 AT_ONCE = 2**20
-"""Numbers of messages that are laid out together, unless one peer hears more."""
+"""Maximum message elements gathered at once, unless a single peer receives more."""
 
 
 class Inbox:
-    """Who of a shard's n peers hears whom in a round.
+    """The messages that each of a shard's n peers receives in a round.
 
     Attributes:
-        deceived: Who hears a peer that forges its messages, shape ``(n,)``.
+        deceived: Mask of the peers that receive a forged message, shape ``(n,)``.
     """
 
     def __init__(
@@ -34,13 +34,16 @@ class Inbox:
         places: Index,
         shared: Tensor | None,
     ) -> None:
-        """Sort out the messages that have a weight.
+        """Index the messages that have a nonzero weight.
 
-        - pattern: The shard's rows of W on the held columns; under faults only its
-          places count, each of which has a weight at one age at most.
-        - held: The numbers of the held rows in the whole network.
-        - places: Of the shard's peers among the held rows.
-        - shared: The columns that are sent; None for all.
+        Args:
+            pattern: The shard's rows of W on the held columns. Under faults only its
+                sparsity pattern is used; each entry has a weight at one staleness at
+                most.
+            faults: The faults of the round, or None.
+            held: Global indices of the held rows.
+            places: Positions of the shard's peers among the held rows.
+            shared: The columns that are sent; None for all.
         """
         self._faults, self._held = faults, held
         self._places, self._shared = places, shared
@@ -65,10 +68,10 @@ class Inbox:
     def read(
         self, name: str, sent: Sequence[Tensor], *, peers: Index, t: int
     ) -> Iterator[tuple[Tensor, Heard]]:
-        """Yield places among the held rows, and what the peers there hear in round t.
+        """Yield positions among the held rows and the messages received in round t.
 
-        - sent: The held rows of this round, of the one before, and so on.
-        - peers: Numbered within the shard; those that hear nobody are left out.
+        ``sent`` lists the held rows of this round, the previous round, and so on.
+        ``peers`` are shard-local indices; peers that receive nothing are skipped.
         """
         counts, width = self._counts[peers], sent[0].shape[1]
         for count in np.unique(counts[counts > 0]).tolist():
@@ -79,7 +82,7 @@ class Inbox:
     def _of(
         self, name: str, sent: Sequence[Tensor], peers: Index, t: int
     ) -> tuple[Tensor, Heard]:
-        """Return what ``read`` yields, for peers that hear equally many."""
+        """Return one item of ``read``, for peers with equally many messages."""
         at = self._first[peers, None] + np.arange(self._counts[peers[0]])
         senders, ages, now = self._senders[at], self._ages[at], sent[0]
         places = to_device(self._places[peers], now.device)

@@ -1,4 +1,4 @@
-"""The log of a protocol's messages: who sent how much to whom, and in which step."""
+"""The log of a protocol's messages: sender, receiver, size and step."""
 
 import json
 from collections import Counter, deque
@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 SERVER = -1
-"""Stands for a peer's number where the server sends or receives."""
+"""Peer index that denotes the server as a sender or receiver."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -22,11 +22,11 @@ class Message:
         step: Communication step after the request, from 0.
         source: Sending peer.
         target: Receiving peer.
-        kind: What it carries, e.g. ``"correction"``.
+        kind: Kind of payload, e.g. ``"correction"``.
         nbytes: Payload and header, in bytes.
         round: Network round in which it was sent; None in a network without faults.
-        arrived: Round in which it came to its target, -1 if it never did; likewise.
-        seq: Its number at its sender, the same for every copy of it; likewise.
+        arrived: Round of arrival, or -1 if it never arrived; None without faults.
+        seq: Sequence number at the sender, shared by all copies; None without faults.
     """
 
     step: int
@@ -41,12 +41,12 @@ class Message:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Passage:
-    """When the messages of one step were sent in a network with faults, and arrived.
+    """Sending and arrival rounds of one step's messages in a network with faults.
 
     Attributes:
         round: Network round in which they were sent.
-        arrived: Round in which each came to its target, -1 if never, shape ``(M,)``.
-        seqs: Number of each at its sender, equal for copies, shape ``(M,)``.
+        arrived: Arrival round of each message, or -1 if never, shape ``(M,)``.
+        seqs: Sequence numbers at the senders, equal for copies, shape ``(M,)``.
     """
 
     round: int
@@ -60,7 +60,7 @@ Edges = tuple[NDArray[np.int64], NDArray[np.int64]]
 
 @dataclass(frozen=True, eq=False)
 class Pattern:
-    """Who sends to whom, step by step; rows that go the same way share one.
+    """Senders and receivers, step by step; shared by transfers with the same route.
 
     Attributes:
         steps: The edges of each step.
@@ -75,20 +75,20 @@ class Pattern:
 
     @cached_property
     def served(self) -> bool:
-        """Whether the messages go to the server or come from it."""
+        """Whether the messages are sent to or by the server."""
         return any(SERVER in ends[:1] for ends in self.steps[0])
 
 
 @dataclass(frozen=True, eq=False)
 class Transfer:
-    """One row of the log: a step of equal messages, or a whole sum over all peers.
+    """One log entry: a step of equal-sized messages, or an entire all-reduce.
 
     Attributes:
-        kind: What the messages carry.
-        pattern: Their way.
+        kind: Kind of payload.
+        pattern: Route of the messages.
         nbytes: Size of each message in bytes.
-        passage: When they were sent and came, in a network with faults; there every
-            step is a row, since each meets faults of its own.
+        passage: Sending and arrival rounds in a network with faults. There every step
+            is a separate entry, since each meets different faults.
     """
 
     kind: str
@@ -106,12 +106,12 @@ class Transfer:
 
 @dataclass(frozen=True, eq=False)
 class Paced:
-    """Event-driven rounds in a log: they last their periods, whatever is sent in them.
+    """Event-driven rounds in a log; their duration is fixed regardless of traffic.
 
     Attributes:
-        transfers: Their rows of the log.
-        samples: Per-sample gradients of every peer in them, shape ``(N,)``.
-        seconds: Their length on the simulated clock.
+        transfers: Their log entries.
+        samples: Per-sample gradients computed by each peer, shape ``(N,)``.
+        seconds: Their duration in simulated time.
     """
 
     transfers: tuple[Transfer, ...]
@@ -120,19 +120,19 @@ class Paced:
 
 
 class MessageLog:
-    """All messages of one attempt, in order.
+    """All messages of one unlearning attempt, in order.
 
     Attributes:
-        guarded: Whether a ``Guard`` held messages back until a noised release.
-        transfers: The rows of the log.
-        paced: For the simulated clock; not kept on disk.
+        guarded: Whether a ``Guard`` blocked messages until a noised release.
+        transfers: The log entries.
+        paced: Event-driven rounds, for the simulated clock; not stored on disk.
     """
 
     def __init__(self, *, guarded: bool = False) -> None:
         """Start an empty log.
 
         Args:
-            guarded: Whether a guard watched all of it from the start.
+            guarded: Whether a guard covers the entire log from its start.
         """
         self.guarded = guarded
         self.transfers: list[Transfer] = []
@@ -147,33 +147,33 @@ class MessageLog:
         nbytes: int,
         passage: Passage | None = None,
     ) -> None:
-        """Add one communication step: equal messages along the given edges.
+        """Add one communication step: equal-sized messages along the given edges.
 
         Args:
-            kind: What the messages carry.
+            kind: Kind of payload.
             sources: Sending peers, shape ``(M,)``.
             targets: Receiving peers, shape ``(M,)``.
             nbytes: Size of each message in bytes.
-            passage: When they were sent and came, in a network with faults.
+            passage: Sending and arrival rounds, in a network with faults.
         """
         pattern = Pattern(((sources, targets),))
         self.transfers.append(Transfer(kind, pattern, nbytes, passage))
 
     def work(self, peers: NDArray[np.int64], samples: NDArray[np.float64]) -> None:
-        """Note what peers compute before the next communication step.
+        """Record the peers' computation before the next communication step.
 
-        The simulated clock reads it; it is not kept on disk.
+        It is used by the simulated clock and is not stored on disk.
 
         Args:
-            peers: Who, each once, shape ``(k,)``.
-            samples: Per-sample gradients of each, a Hessian-vector product counted
-                twice, shape ``(k,)``.
+            peers: Distinct peers, shape ``(k,)``.
+            samples: Per-sample gradients of each peer, with a Hessian-vector product
+                counted twice, shape ``(k,)``.
         """
         self._works.append((len(self.transfers), peers, samples))
 
     @property
     def works(self) -> list[tuple[NDArray[np.int64], NDArray[np.float64]]]:
-        """What was computed: peers and their per-sample gradients, in order."""
+        """The recorded computation, in order: peers and their per-sample gradients."""
         return [(peers, samples) for _, peers, samples in self._works]
 
     def computed(self, n: int) -> NDArray[np.float64]:
@@ -235,7 +235,7 @@ class MessageLog:
 
     @property
     def nbytes(self) -> int:
-        """Bytes of all messages together."""
+        """Total bytes of all messages."""
         return sum(len(row.pattern.senders) * row.nbytes for row in self.transfers)
 
     def view(self, observer: int) -> list[Message]:
@@ -245,7 +245,7 @@ class MessageLog:
     def received(self, n: int) -> NDArray[np.int64]:
         """Return how many messages each of ``n`` peers received, shape ``(n,)``.
 
-        Messages that never arrived do not count, copies do.
+        Lost messages do not count; duplicates do.
         """
         counts = np.zeros(n, dtype=np.int64)
         for row in self.transfers:
@@ -254,7 +254,7 @@ class MessageLog:
         return counts
 
     def max_edge_bytes(self) -> int:
-        """Return the most bytes that any directed edge carried."""
+        """Return the maximum number of bytes sent over any directed edge."""
         carried: Counter[Pattern] = Counter()
         for row in self.transfers:
             carried[row.pattern] += row.nbytes
@@ -266,13 +266,13 @@ class MessageLog:
         return max(loads.values(), default=0)
 
     def rows(self) -> list[dict[str, Any]]:
-        """Return one JSON-able row per communication step; see ``append_row``."""
+        """Return one JSON-serializable record per step; see ``append_row``."""
         return [
             _fields(step, row, edges) for step, (row, edges) in enumerate(self._steps())
         ]
 
     def to_jsonl(self) -> str:
-        """Return ``rows`` as lines of JSON; steps that come again are encoded once."""
+        """Return ``rows`` as JSON Lines; repeated steps are encoded only once."""
         known: dict[object, list[tuple[str, str, str]]] = {}
         lines: list[str] = []
         for row in self.transfers:
@@ -286,7 +286,7 @@ class MessageLog:
         return "".join(lines)
 
     def append_row(self, row: Mapping[str, Any]) -> None:
-        """Add a communication step that ``rows`` gave."""
+        """Add a communication step from a record returned by ``rows``."""
         sources = np.array(row["sources"], dtype=np.int64)
         targets = np.array(row["targets"], dtype=np.int64)
         passage = None

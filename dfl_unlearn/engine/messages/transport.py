@@ -1,14 +1,14 @@
-"""Messages of protocols: edges checked, counted and logged per observer.
+"""The transport of protocol messages, which checks, counts and logs them.
 
-A protocol reaches another peer only through a ``Transport``. Payloads are handed over
-as they are; what the log keeps is who sent how much to whom and in which step, so
-``MessageLog.view(observer)`` is what that peer saw after the request. Where there is a
-server every message goes to it or comes from it, so that its view is the whole log.
+A protocol reaches another peer only through a ``Transport``. Payloads are passed
+directly; the log records only sender, receiver, size and step, so
+``MessageLog.view(observer)`` is what that peer observed after the request. With a
+server, every message goes to or comes from it, so its view is the entire log.
 
-A peer's state is stamped with the number of forget requests that it carries. Once a
-protocol has handed out corrected models, whoever still has an older one is refused: a
-straggler cannot send it again, and a peer that comes back must take the corrected model
-first. The stamp is what a message says of itself, as honest as its sender.
+A peer's state is stamped with the number of forget requests applied to it. Once a
+protocol has distributed corrected models, messages from older states are rejected: a
+straggler cannot resend its old model, and a returning peer must first take the
+corrected one. The stamp is self-reported, so it is only as honest as its sender.
 """
 
 from collections import deque
@@ -51,26 +51,26 @@ __all__ = [
 Dissemination = Literal["tree", "flood", "gossip_average", "push"]
 RequestState = Literal["received", "computed", "charged", "released"]
 
-# request id, protocol, sequence, influence weight, noise std, cap, epsilon, delta,
-# checksum: what a message carries besides its vector
+# Fields of a message besides its vector: request id, protocol, sequence number,
+# influence weight, noise std, bound, epsilon, delta and checksum.
 HEADER_BYTES = 96
 
 
 @dataclass(frozen=True, kw_only=True)
 class Guard:
-    """Holds every message back until a noised release has been paid for.
+    """Blocks all messages until a noised release is recorded in the ledger.
 
-    A claim about all messages after a request (scopes ``view`` and ``view_joint``)
-    bears no message without noise, not even a number: until the release is in the
-    ledger, sending raises, whatever the protocol thinks of it. What is sent later may
-    depend on the release and on what others hold anyway.
+    A guarantee about all messages after a request (scopes ``view`` and ``view_joint``)
+    allows no message without noise, not even a scalar. Until the release is in the
+    ledger, sending raises an error, regardless of the protocol. Later messages may
+    depend on the release and on what the other peers already hold.
 
     Attributes:
-        request_id: The request.
-        released: Tells whether a noised release of it is in the ledger.
-        sums: Whether sums over all peers pass before, as secure aggregation is
-            assumed to hide them, or as they follow from retained rows and a public
-            start alone.
+        request_id: Id of the forget request.
+        released: Returns whether the ledger holds a noised release for the request.
+        sums: Whether all-reduces are allowed earlier, either because secure aggregation
+            is assumed to hide them or because they depend only on the retain set and
+            public initial parameters.
     """
 
     request_id: str
@@ -79,13 +79,13 @@ class Guard:
 
 
 class Transport:
-    """Carries a protocol's messages over the edges of a topology.
+    """Delivers and logs a protocol's messages over the edges of a topology.
 
     Attributes:
-        topology: The network.
+        topology: The communication graph.
         log: Every message so far.
-        required: Forget requests that a sender's state must carry.
-        carried: Forget requests that each peer's state carries, shape ``(N,)``.
+        required: Number of forget requests that a sender's state must reflect.
+        carried: Number of forget requests applied to each peer's state, ``(N,)``.
     """
 
     def __init__(
@@ -94,9 +94,9 @@ class Transport:
         """Open a transport with an empty log.
 
         Args:
-            topology: The network.
-            requests: Forget requests that every peer's state carries already.
-            guard: Holds messages back; None lets all pass.
+            topology: The communication graph.
+            requests: Number of forget requests already applied to every peer's state.
+            guard: Blocks messages until a noised release; None allows all.
         """
         self.topology = topology
         self.log = MessageLog(guarded=guard is not None)
@@ -110,30 +110,26 @@ class Transport:
         self._ways: dict[object, tuple[list[tuple[int, int]], Pattern]] = {}
 
     def mark(self, state: RequestState) -> None:
-        """Note that the request has come so far; kept only where there is a clock.
-
-        Args:
-            state: What it has reached.
-        """
+        """Record that the request reached a state; only transports with a clock do."""
 
     def send(self, source: int, target: int, kind: str, payload_bytes: int) -> None:
-        """Carry one message to a neighbour; through a server it counts as two.
+        """Send one message to a neighbour; via a server it counts as two.
 
         Args:
             source: Sending peer.
             target: Receiving peer.
-            kind: What it carries.
+            kind: Kind of payload.
             payload_bytes: Size without the header.
 
         Raises:
             TopologyError: If the two are not neighbours.
-            StaleModelError: If the sender's state is older than the last correction.
+            StaleModelError: If the sender's state predates the latest correction.
         """
         self._hold_back(kind)
         if target not in self._neighbours[source]:
             raise TopologyError(
-                f"send: {source} -> {target} must be an edge of the network, got none; "
-                "route the message over neighbours"
+                f"send: {source} -> {target} must be an edge of the topology, got "
+                "none; route the message over neighbours"
             )
         if self.topology.server:
             self._relay(kind, [source], [target], payload_bytes)
@@ -143,20 +139,20 @@ class Transport:
     def work(
         self, samples: NDArray[np.float64], peers: NDArray[np.int64] | None = None
     ) -> None:
-        """Note what peers compute before they send on, for the simulated clock.
+        """Record the peers' computation before they send, for the simulated clock.
 
         Args:
-            samples: Per-sample gradients of each peer, a Hessian-vector product
+            samples: Per-sample gradients of each peer, with a Hessian-vector product
                 counted twice, shape ``(k,)``.
-            peers: Who, each once; None is all peers in order.
+            peers: Distinct peers; None means all peers in order.
         """
         self.log.work(np.arange(self.topology.n) if peers is None else peers, samples)
 
     def correct(self, peers: Iterable[int] | None = None) -> None:
-        """Note that peers hold the corrected model; from now on no older one is sent.
+        """Mark peers as holding the corrected model; older models are then rejected.
 
         Args:
-            peers: Who took it; None is everybody.
+            peers: The peers that received it; None means all.
         """
         self.required = self._request
         self.carried[slice(None) if peers is None else list(peers)] = self.required
@@ -169,21 +165,21 @@ class Transport:
         how: Dissemination,
         generator: np.random.Generator | None = None,
     ) -> int:
-        """Carry a vector from one peer to all others.
+        """Send a vector from one peer to all others.
 
         Args:
-            source: Where it starts.
-            kind: What it carries.
+            source: The originating peer.
+            kind: Kind of payload.
             payload_bytes: Size without the header.
-            how: ``tree`` sends along a breadth-first tree, N-1 messages; ``flood`` has
-                every peer forward its first copy to all neighbours but the sender,
-                2|E|-N+1 messages; ``push`` has every peer that holds it tell one random
-                neighbour a round, until all do, about N times the rounds;
-                ``gossip_average`` mixes N times the vector at the source and 0
-                elsewhere, 2|E| messages a round, which leaves every peer a multiple of
-                it (``multiples``). A server passes it on by itself: N messages for all
-                but the last way.
-            generator: Draws the neighbours of ``push``.
+            how: ``tree`` sends along a breadth-first tree (N-1 messages). With
+                ``flood`` every peer forwards its first copy to all neighbours but the
+                sender (2|E|-N+1 messages). With ``push`` every holder sends to one
+                random neighbour per round until all hold it (about N messages per
+                round). ``gossip_average`` mixes N times the vector at the source with 0
+                elsewhere (2|E| messages per round), which leaves every peer with a
+                multiple of it (see ``multiples``). A server relays the vector in N
+                messages, except with ``gossip_average``.
+            generator: Samples the neighbours for ``push``.
 
         Returns:
             Number of communication steps; for a tree or a flood the eccentricity of
@@ -191,7 +187,7 @@ class Transport:
 
         Raises:
             InvalidArgumentError: If ``push`` has no generator.
-            TopologyError: If gossip on this network does not reach the average.
+            TopologyError: If gossip on this topology does not converge to the average.
         """
         validate.one_of(get_args(Dissemination), how=how)
         if self.topology.server and how != "gossip_average":
@@ -235,13 +231,13 @@ class Transport:
     def notify(
         self, source: int, kind: str, payload_bytes: int, hops: int | None = None
     ) -> None:
-        """Tell the peers within some hops: a flood that stops there.
+        """Flood a message to the peers within a number of hops.
 
         Args:
-            source: Where it starts.
-            kind: What it carries.
+            source: The originating peer.
+            kind: Kind of payload.
             payload_bytes: Size without the header.
-            hops: How far it goes; None is everywhere.
+            hops: Maximum distance; None reaches all peers.
         """
         levels = self._levels(source)
         if hops is None or hops >= len(levels):
@@ -261,14 +257,14 @@ class Transport:
             senders = {child for _, child in edges}
 
     def all_reduce(self, kind: str, payload_bytes: int, root: int = 0) -> None:
-        """Count a sum over all peers: up a breadth-first tree and down again.
+        """Log an all-reduce: a sum up a breadth-first tree, sent back down.
 
-        The engine computes such sums fused, in peer order, in float64; this carries
-        the messages a network needs for it: 2(N-1), in 2 ecc(root) steps; with a server
-        2N, in 2 steps.
+        The engine computes the sum itself, in peer order and in float64. This method
+        logs the messages that a network needs for it: 2(N-1) in 2 ecc(root) steps, or
+        2N in 2 steps with a server.
 
         Args:
-            kind: What is summed.
+            kind: Kind of payload.
             payload_bytes: Size of one summand.
             root: Peer at the root of the tree.
         """
@@ -284,10 +280,10 @@ class Transport:
     def exchange(
         self, kind: str, payload_bytes: int, *, network: Topology | None = None
     ) -> None:
-        """Count one gossip round: every peer sends its row to all neighbours.
+        """Log one gossip round: every peer sends its model to all neighbours.
 
-        A server gets one row from every peer and returns their mean: 2N messages.
-        ``network`` is that of the round, where training follows a schedule.
+        A server receives one model from every peer and returns their mean (2N
+        messages). ``network`` is the round's topology if it varies over time.
         """
         if self.topology.server:
             peers = self.topology.members.tolist()
@@ -304,18 +300,18 @@ class Transport:
         payload_bytes: int,
         late: list[int],
     ) -> None:
-        """Count messages of event-driven training, whose fate it has drawn itself.
+        """Log messages of event-driven training, whose faults are already drawn.
 
         Args:
-            kind: What they carry.
+            kind: Kind of payload.
             edges: Sender and receiver of each.
             payload_bytes: Size without the header.
-            late: Rounds after which each arrives, -1 for never; kept under faults.
+            late: Delay of each in rounds, or -1 if lost; logged only under faults.
         """
         self._step(kind, edges, payload_bytes)
 
     def from_server(self, kind: str, payload_bytes: int) -> None:
-        """Carry what the network's server has computed to every peer: N messages."""
+        """Send a result of the server to every peer (N messages)."""
         assert self.topology.server
         self._relay(kind, [], self.topology.members.tolist(), payload_bytes)
 
@@ -332,7 +328,7 @@ class Transport:
         payload_bytes: int,
         generator: np.random.Generator | None,
     ) -> int:
-        """Spread a rumour; every round draws one number per peer, in peer order."""
+        """Run push gossip; each round draws one number per peer, in peer order."""
         if generator is None:
             raise InvalidArgumentError(
                 "generator: must be given with how='push', got None; take it from the "
@@ -354,14 +350,15 @@ class Transport:
         return rounds
 
     def _hold_back(self, kind: str, *, sums: bool = False) -> None:
-        """Refuse a message that must wait."""
+        """Raise if the guard does not yet allow a message."""
         guard = self._guard
         if guard is None or (sums and guard.sums) or guard.released():
             return
         raise SensitivityUnprovenError(
             f"send: must wait for the noised release of request {guard.request_id} "
-            f"under a claim about all messages, got {kind!r} before it; nothing was "
-            "sent: use what is known without a message, or a scope of final models"
+            f"under a guarantee about all messages, got {kind!r} before it; nothing "
+            "was sent: use what is known without a message, or a scope of final "
+            "models"
         )
 
     def _step(
@@ -383,32 +380,31 @@ class Transport:
         self.log.transfers.append(Transfer(kind, pattern, payload_bytes + HEADER_BYTES))
 
     def _pattern(self, edges: list[tuple[int, int]]) -> Pattern:
-        """Return a step's pattern; a token's links and rounds of gossip come again."""
-        link = edges[0] if len(edges) == 1 else None  # of others the last one is kept
+        """Return a step's pattern, cached because token and gossip steps repeat."""
+        link = edges[0] if len(edges) == 1 else None  # others: cache only the last
         if link not in self._ways or self._ways[link][0] != edges:
             ends = np.array(edges, dtype=np.int64)
             self._ways[link] = list(edges), Pattern(((ends[:, 0], ends[:, 1]),))
         return self._ways[link][1]
 
     def _refuse_stale(self, kind: str, sources: NDArray[np.int64]) -> None:
-        """Refuse a sender that still has a model from before the last correction."""
+        """Reject a sender whose model predates the latest correction."""
         sources = sources[sources != SERVER]
         stale = sources[self.carried[sources] < self.required]
         if stale.size:
             raise StaleModelError(
-                f"message {kind!r} from peer {stale[0]}: must come from a state "
-                f"that carries {self.required} forget requests, got one that "
-                f"carries {self.carried[stale[0]]}; hand that peer the corrected "
-                "model first"
+                f"message {kind!r} from peer {stale[0]}: must come from a state that "
+                f"reflects {self.required} forget requests, got one that reflects "
+                f"{self.carried[stale[0]]}; send that peer the corrected model first"
             )
 
     def _sum_steps(self, root: int) -> list[list[tuple[int, int]]]:
-        """Return the edges of a sum, step by step: up the tree and down again."""
+        """Return the edges of an all-reduce by step: up the tree, then down."""
         if self.topology.server:
             peers = self.topology.members.tolist()
             return _through_server(peers, peers)
         down = up = self._levels(root)
-        if self.topology.directed:  # the way to the root is another tree
+        if self.topology.directed:  # paths to the root form a different tree
             senders: list[list[int]] = [[] for _ in self._neighbours]
             for i, near in enumerate(self._neighbours):
                 for j in near:
@@ -424,7 +420,7 @@ class Transport:
 
 
 def neighbours_in(network: Topology) -> list[list[int]]:
-    """Return whom each peer can send to, ascending."""
+    """Return each peer's out-neighbours in ascending order."""
     return [sorted(network.graph.neighbors(i)) for i in range(network.n)]
 
 
@@ -455,13 +451,13 @@ def _through_server(
 def multiples(
     topology: Topology, source: int, how: Dissemination
 ) -> NDArray[np.float64]:
-    r"""Return which multiple of a vector every peer holds after ``broadcast``.
+    r"""Return the multiple of a vector that each peer holds after ``broadcast``.
 
-    - how: How it is sent; only ``gossip_average`` gives others than 1: after J rounds
-      :math:`N [W^J]_{iu}` with source u, off by at most
-      :math:`N \|W^J - \mathbf{1}\mathbf{1}^T / N\|`; J is the least that brings this
-      norm to 1e-3.
-    - returns: Shape ``(N,)``; they depend on the network alone, so they are public.
+    The result has shape ``(N,)`` and depends only on the topology, so it is public. It
+    is 1 except with ``gossip_average``, where after J rounds from source u it is
+    :math:`N [W^J]_{iu}`. This differs from 1 by at most
+    :math:`N \|W^J - \mathbf{1}\mathbf{1}^T / N\|`, and J is the smallest number of
+    rounds that brings this norm to 1e-3.
     """
     held = np.ones(topology.n)
     if how == "gossip_average":

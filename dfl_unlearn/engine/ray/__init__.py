@@ -1,1 +1,1 @@
-"""The same rounds on worker processes of Ray."""
+"""Parallel training on Ray worker processes."""

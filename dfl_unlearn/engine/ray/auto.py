@@ -1,7 +1,7 @@
-"""Starts in this process and moves to Ray where the rest of the run gains by it.
+"""The ``auto`` engine: start in this process and switch to Ray if that saves time.
 
-Both backends give the same bits, so the clock may decide where a round is computed: it
-changes nothing but the time. The first rounds are measured instead of guessed.
+Both backends give bitwise identical results, so the choice may depend on timings. The
+first rounds are measured rather than predicted.
 """
 
 import logging
@@ -21,23 +21,23 @@ from dfl_unlearn.record.training import TrainingRecord
 
 _log = logging.getLogger(__name__)
 
-# Measured on two cores: Ray starts, workers import torch and get their data.
+# Measured on two cores: starting Ray, importing torch and sending the data.
 START_SECONDS = 8.0
-# One round's calls, and one byte from worker to worker, put and get together.
+# Overhead of one round's calls, and cost per byte between workers (put plus get).
 CALL_SECONDS = 0.004
 BYTE_SECONDS = 1.0e-9
-# What a second worker is worth: memory is shared, work is not cut evenly.
+# Parallel efficiency: memory bandwidth is shared and work is split unevenly.
 EFFICIENCY = 0.88
 
-_LEAST_ROUNDS = 3  # before the first is believed: the first round is slower
-_LAST = 15  # rounds whose median counts
+_LEAST_ROUNDS = 3  # measured before deciding, since the first round is slower
+_LAST = 15  # recent rounds in the median
 
 
 class Auto:
-    """Inline until Ray is worth its start."""
+    """Trains inline until the expected saving exceeds Ray's start-up time."""
 
     def __init__(self, execution: ExecutionConfig) -> None:
-        """Prepare the backend."""
+        """Create the backend."""
         most = workers()
         wanted = execution.workers if execution.workers > 1 else most
         self._execution = replace(execution, workers=min(wanted, most))
@@ -47,7 +47,7 @@ class Auto:
     def start(
         self, setup: EngineSetup, state: PeerState, recorder: Recorder | None = None
     ) -> None:
-        """Take over a state; it is not written to."""
+        """Start from a state, which is not modified."""
         self._setup = setup
         self._workers = len(
             split_blocks(setup.data.sizes, setup.config, self._execution.workers)
@@ -55,10 +55,7 @@ class Auto:
         self._now.start(setup, state, recorder)
 
     def advance(self, t: int) -> RoundInfo:
-        """Run round t (from 0) at every peer.
-
-        - returns: Losses, gradient norms and seconds of the round.
-        """
+        """Run round t (from 0) at every peer."""
         if isinstance(self._now, Inline) and self._gain(t) > START_SECONDS:
             self._move(t)
         info = self._now.advance(t)
@@ -66,11 +63,11 @@ class Auto:
         return info
 
     def gather(self) -> PeerState:
-        """Return a copy of the whole state."""
+        """Return a copy of the state of all peers."""
         return self._now.gather()
 
     def glance(self) -> PeerState:
-        """Return the whole state, which the next round may write to."""
+        """Return the state of all peers, valid only until the next round."""
         return glance(self._now)
 
     def stop(self) -> TrainingRecord:
@@ -78,11 +75,11 @@ class Auto:
         return self._now.stop()
 
     def close(self) -> None:
-        """End what was started."""
+        """Release the active backend's resources."""
         self._now.close()
 
     def report(self) -> dict[str, Any]:
-        """Return who did what, for the manifest."""
+        """Return execution details for the manifest."""
         return self._now.report()
 
     def _gain(self, t: int) -> float:
@@ -92,7 +89,7 @@ class Auto:
         here = statistics.median(self._seconds[-_LAST:])
         vectors = len(self._setup.config.trainer.mixed)
         config, n = self._setup.config, self._setup.data.n
-        # At worst every worker needs all other rows.
+        # In the worst case every worker needs all other peers' models.
         topology = self._setup.schedule.at(t)
         rows = min(topology.weights.nnz - n, n * (self._workers - 1))
         nbytes = rows * vectors * self._setup.model.size * config.item_size
@@ -104,8 +101,8 @@ class Auto:
         return float((config.rounds - t) * (here - there))
 
     def _move(self, t: int) -> None:
-        """Go on with Ray from the state that is here."""
-        _log.info("round %d: going on with %d Ray workers", t + 1, self._workers)
+        """Continue on Ray from the current state."""
+        _log.info("round %d: continuing with %d Ray workers", t + 1, self._workers)
         state = self._now.gather()
         assert isinstance(self._now, Inline)
         recorder, self._now = self._now.recorder, RaySharded(self._execution)

@@ -1,12 +1,13 @@
-"""Blocks of peers on a few Ray workers; the same bits as in one process.
+"""The Ray backend: blocks of peers on workers, bitwise identical to one process.
 
-A worker owns whole blocks and keeps them between rounds. In each round it works on
-them, sends the rows that another worker's mixing needs (one array per pair of workers,
-from worker to worker) and mixes. The driver keeps a copy of the state from some rounds
-ago. Whatever dies, it makes anew what is missing, sends that copy to everybody under a
-new epoch and runs the rounds since then again: keyed draws make them the same.
+A worker owns entire blocks and retains them between rounds. In each round it runs their
+local steps, sends the rows that other workers need for mixing (one array per pair of
+workers, sent directly) and mixes. The driver holds a copy of the state from a recent
+round. After any failure it replaces the missing workers, sends that copy to all workers
+under a new epoch and replays the rounds since then; keyed random streams make the
+replay identical.
 
-Workers are never restarted by Ray itself, since a restarted one has lost its rows; the
+Ray itself never restarts a worker, since a restarted worker has lost its state; the
 driver starts new ones.
 """
 
@@ -59,17 +60,17 @@ from dfl_unlearn.record.training import TrainingRecord
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-_SENT_BYTES = 64 * 2**20  # data on their way at once
-_COPY_EVERY = 25  # rounds between the driver's copies, where "auto"
-_FIRST_PAUSE = 0.1  # seconds before the first new try; doubles
-_HALVINGS = 2  # of the number of workers, where memory runs out
+_SENT_BYTES = 64 * 2**20  # maximum data in transit
+_COPY_EVERY = 25  # rounds between the driver's state copies with "auto"
+_FIRST_PAUSE = 0.1  # seconds before the first retry; doubles each time
+_HALVINGS = 2  # maximum halvings of the workers after running out of memory
 
 
 class RaySharded:
     """Trains blocks of peers on Ray workers."""
 
     def __init__(self, execution: ExecutionConfig) -> None:
-        """Prepare the backend; Ray starts with ``start``."""
+        """Create the backend; Ray is launched by ``start``."""
         self._execution = execution
         self._open = ExitStack()
         self._every = (
@@ -82,9 +83,9 @@ class RaySharded:
     def start(
         self, setup: EngineSetup, state: PeerState, recorder: Recorder | None = None
     ) -> None:
-        """Start workers and send them their blocks; the state is not written to.
+        """Start workers and send them their blocks; the state is not modified.
 
-        - recorder: One that has recorded the rounds so far; None starts one.
+        ``recorder`` holds the rounds so far; None creates a new one.
         """
         self._setup = setup
         self._recorder = recorder if recorder is not None else Recorder(setup, state)
@@ -97,7 +98,7 @@ class RaySharded:
         self._past = past_names(setup.config)
         self._failing = RoundsOfFaults.of(setup, state.slots, state.round)
         self._linked: tuple[object, list[Links]] | None = None
-        self._told: list[Links] | None = None  # what the workers hold
+        self._told: list[Links] | None = None  # the links that the workers hold
         self._data = LocalData.of(setup.data, setup.config, setup.schedule)
         self._faults = read_faults()
         session = self._open.enter_context(
@@ -117,10 +118,7 @@ class RaySharded:
         self._trying(lambda: None)
 
     def advance(self, t: int) -> RoundInfo:
-        """Run round t (from 0) at every peer.
-
-        - returns: Losses, gradient norms and seconds of the round.
-        """
+        """Run round t (from 0) at every peer."""
         began = time.perf_counter()
         self._crew.rest()
         loss, norms = self._trying(lambda: self._step(t))
@@ -137,7 +135,7 @@ class RaySharded:
         )
 
     def gather(self) -> PeerState:
-        """Return a copy of the whole state."""
+        """Return a copy of the state of all peers."""
         return check_finite(self._gather())
 
     def stop(self) -> TrainingRecord:
@@ -145,13 +143,13 @@ class RaySharded:
         return self._recorder.record()
 
     def close(self) -> None:
-        """Leave the workers to the next run, or end them and Ray with the session."""
+        """Release the workers for reuse, or stop them and Ray with the session."""
         if hasattr(self, "_crew"):
             self._crew.leave(healthy=self._fresh)
         self._open.close()
 
     def report(self) -> dict[str, Any]:
-        """Return who did what, for the manifest."""
+        """Return execution details for the manifest."""
         workers = self._trying(
             lambda: self._crew.ask(
                 {s: a.hello.remote() for s, a in enumerate(self._crew.actors)}
@@ -169,13 +167,13 @@ class RaySharded:
 
     @property
     def _number(self) -> int:
-        """The round that is being worked on, or was last, from 1."""
+        """The current or most recent round, from 1."""
         return max(self._reached, 1)
 
     # --- one round -----------------------------------------------------------------
 
     def _step(self, t: int) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-        """Run one round, or the rounds up to it after going back."""
+        """Run round t, first replaying any rounds lost in a rollback."""
         while self._round < t:
             self._one(self._round)
         return self._one(t)
@@ -216,7 +214,7 @@ class RaySharded:
         return self._trying(self._gather_once)
 
     def _gather_once(self) -> PeerState:
-        if self._round < self._reached:  # went back: catch up first
+        if self._round < self._reached:  # after a rollback, catch up first
             self._step(self._reached - 1)
         key = self._key()
         parts = self._crew.ask(
@@ -232,13 +230,10 @@ class RaySharded:
         params = whole.pop("params")
         return PeerState(params=params, slots=whole, round=self._round)
 
-    # --- starting and going back ---------------------------------------------------
+    # --- start-up and recovery ---
 
     def _trying(self, action: Callable[[], T]) -> T:
-        """Do something with the workers; bring them back and do it again if need be.
-
-        - returns: What the action gave.
-        """
+        """Return the result of an action, restoring workers and retrying as needed."""
         while True:
             try:
                 if not self._fresh:
@@ -258,10 +253,7 @@ class RaySharded:
             time.sleep(pause)
 
     def _after_loss(self, cause: Exception) -> float:
-        """Find out who is lost, and whether it makes sense to go on.
-
-        - returns: Seconds to wait before the next try.
-        """
+        """Handle lost workers; return seconds to wait, or raise if out of retries."""
         lost = self._crew.lost()
         if self._short_of_memory(cause):
             self._back_off(cause)
@@ -270,8 +262,8 @@ class RaySharded:
         self._losses.update(blocks)
         worst = max(self._losses.values())
         _log.warning(
-            "round %d: %s; the workers of blocks %s are replaced, all get their rows "
-            "again (%d of %d)",
+            "round %d: %s; replacing the workers of blocks %s and restoring the "
+            "state of all workers (%d of %d)",
             self._number,
             type(cause).__name__,
             listed(blocks),
@@ -287,7 +279,7 @@ class RaySharded:
         where = f"round {self._number}"
         if isinstance(cause, self._ray.exceptions.GetTimeoutError):
             raise StalledError(
-                f"{where}: the workers of blocks {listed(blocks)} gave no answer for "
+                f"{where}: the workers of blocks {listed(blocks)} did not respond for "
                 f"{self._execution.block_timeout_s:g} s, {times} times; use "
                 "engine='inline', fewer workers or a larger block_timeout_s"
             ) from cause
@@ -306,7 +298,7 @@ class RaySharded:
         )
 
     def _short_of_memory(self, cause: Exception) -> bool:
-        """Tell whether a worker was ended because memory ran out."""
+        """Return whether a worker was killed because memory ran out."""
         kills, before = memory_kills(), self._memory_kills
         self._memory_kills = kills
         return kills > before or isinstance(
@@ -314,7 +306,7 @@ class RaySharded:
         )
 
     def _back_off(self, cause: Exception) -> None:
-        """Go on with half the workers; results do not depend on their number."""
+        """Continue with half the workers; results do not depend on their number."""
         workers = len(self._cut)
         if self._halved >= _HALVINGS or workers == 1:
             size, need = self._setup.config.block_peers, block_bytes(self._setup)
@@ -329,20 +321,20 @@ class RaySharded:
         self._split(workers // 2)
         self._losses.clear()
         _log.warning(
-            "round %d: memory ran out; going on with %d instead of %d workers",
+            "round %d: memory ran out; continuing with %d instead of %d workers",
             self._number,
             len(self._cut),
             workers,
         )
 
     def _split(self, workers: int) -> None:
-        """Give the blocks to so many workers, all of them new ones."""
+        """Redistribute the blocks over the given number of new workers."""
         self._cut = split_blocks(self._setup.data.sizes, self._setup.config, workers)
         self._linked = None
         self._crew.resize(len(self._cut))
 
     def _bring_back(self) -> None:
-        """Make missing workers and send the driver's copy to all, under a new epoch."""
+        """Replace missing workers and send all the driver's state, in a new epoch."""
         if self._epoch:
             self.rebuilt += 1
         self._epoch += 1
@@ -354,10 +346,10 @@ class RaySharded:
         done = {}
         for s, (actor, one) in enumerate(zip(self._crew.actors, links, strict=True)):
             own = torch.from_numpy(one.own)
-            common = self._copy.params.stride(0) == 0  # a start that is sent once
+            common = self._copy.params.stride(0) == 0  # shared initial row: send once
             params = self._copy.params[own[:1] if common else own].numpy()
             held = torch.from_numpy(one.held)
-            slots = {  # of rows sent in earlier rounds the neighbours' as well
+            slots = {  # slots of past rounds also include the neighbours' rows
                 name: rows[held if name in self._past else own].numpy()
                 for name, rows in self._copy.slots.items()
             }
@@ -367,7 +359,7 @@ class RaySharded:
         self._fresh = True
 
     def _furnish(self, s: int, ready: str) -> None:
-        """Send a new worker the data of its peers and what to do with them."""
+        """Send a new worker its peers' data and the training settings."""
         config, actor = self._setup.config, self._crew.actors[s]
         part = self._data.part(self._cut[s], config.block_peers)
         inputs, labels = part.inputs.numpy(), part.labels.numpy()
@@ -386,7 +378,7 @@ class RaySharded:
             s,
             self._faults,
             self._setup.model,
-            replace(config, schedule=None),  # workers are told what changes
+            replace(config, schedule=None),  # workers are sent topology changes
             self._setup.rng,
             counts,
             part.unit,

@@ -1,8 +1,8 @@
-"""The worker processes of one run: started, asked within time limits, replaced.
+"""The worker pool of one run: start-up, calls with timeouts, and replacement.
 
-Ray never restarts one by itself, since a restarted one has lost its rows, and it never
-calls one again by itself, since a call that ran twice is a round that ran twice. Every
-wait is cut into short looks: at what is ready, at the clock, at Ray's own processes.
+Ray is configured neither to restart a worker, which would have lost its state, nor to
+retry a call, which would run a round twice. Every wait is a polling loop that checks
+results, the clock and Ray's own processes.
 """
 
 import time
@@ -13,31 +13,31 @@ from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.ray.life import Session
 from dfl_unlearn.engine.ray.worker import Worker
 
-_LOOK = 0.5  # seconds of one wait
-_START = 300.0  # seconds that the start of processes may take at least
-_RESTARTS = 0  # by Ray itself; other values are for tests of the epoch check
+_LOOK = 0.5  # polling interval in seconds
+_START = 300.0  # minimum timeout in seconds for starting processes
+_RESTARTS = 0  # by Ray itself; tests of the epoch check use other values
 
 
 class SilenceError(Exception):
-    """No worker gave an answer for ``stall_timeout_s``.
+    """No worker responded within ``stall_timeout_s``.
 
     Attributes:
-        waiting: The workers that were waited for.
+        waiting: The workers that were being waited for.
     """
 
     def __init__(self, waiting: Sequence[int]) -> None:
-        """Keep who was waited for."""
-        super().__init__(f"no answer of workers {list(waiting)}")
+        """Store the unresponsive workers."""
+        super().__init__(f"no response from workers {list(waiting)}")
         self.waiting = tuple(waiting)
 
 
 class Crew:
-    """Some workers, by number; a place is empty until ``bring`` fills it."""
+    """A numbered pool of workers; a position is empty until ``bring`` fills it."""
 
     def __init__(
         self, session: Session, execution: ExecutionConfig, threads: int
     ) -> None:
-        """Prepare a crew of nobody."""
+        """Create an empty pool."""
         self._session = session
         self._ray = session.ray
         self._execution = execution
@@ -48,22 +48,22 @@ class Crew:
         self._greeted: set[int] = set()
 
     def resize(self, size: int) -> None:
-        """End all workers; as many places as asked are empty afterwards."""
+        """Stop all workers, leaving ``size`` empty positions."""
         for actor in self.actors:
             self._end(actor)
         self.actors = [None] * size
         self._greeted = set()
 
     def bring(self, ready: Sequence[str]) -> list[int]:
-        """Fill the empty places, with workers that an earlier run left or new ones.
+        """Fill the empty positions with idle workers of earlier runs or new ones.
 
-        - returns: The workers that must get their data.
+        Returns the workers that still need their data.
         """
         self._session.check()
         empty = [s for s, actor in enumerate(self.actors) if actor is None]
         while empty and (actor := self._left_over()) is not None:
             self.actors[empty.pop()] = actor
-        for s in empty:  # their processes start side by side
+        for s in empty:  # the processes start concurrently
             self.actors[s] = (
                 self._ray.remote(Worker)
                 .options(
@@ -89,12 +89,13 @@ class Crew:
         moves: bool = False,
         limit: float | None = None,
     ) -> dict[int, Any]:
-        """Wait for one answer of each of some workers.
+        """Wait for one call per worker; return worker -> result, in the same order.
 
-        - limit: Seconds to wait; None is ``block_timeout_s``.
-        - returns: Worker -> answer, in the same order.
-        - raises Exception: What a call raised; Ray's ``GetTimeoutError`` after the
-          limit, ``late`` then holds who did not answer.
+        ``limit`` is the timeout in seconds, by default ``block_timeout_s``.
+
+        Raises:
+            Exception: The error of a failed call, or Ray's ``GetTimeoutError`` after
+                the timeout; ``late`` then holds the workers that did not respond.
         """
         refs = list(calls.values())
         limit = self._execution.block_timeout_s if limit is None else limit
@@ -108,7 +109,7 @@ class Crew:
             self._session.check()
             if not left:
                 break
-            for ref in done:  # one that failed ends the wait
+            for ref in done:  # a failed call ends the wait
                 self._ray.get(ref, timeout=self._execution.block_timeout_s)
             waiting = [s for s, ref in calls.items() if ref in set(left)]
             if now - self._moved > self._execution.stall_timeout_s:
@@ -116,17 +117,17 @@ class Crew:
             if now - began > limit:
                 self.late |= set(waiting)
                 raise self._ray.exceptions.GetTimeoutError(
-                    f"no answer of workers {waiting} for {limit:g} s"
+                    f"no response from workers {waiting} for {limit:g} s"
                 )
         found = self._ray.get(refs, timeout=self._execution.block_timeout_s)
         return dict(zip(calls, found, strict=True))
 
     def rest(self) -> None:
-        """Count silence from now on; whoever uses the crew did something else."""
+        """Reset the stall timer, since the caller was busy with other work."""
         self._moved = time.monotonic()
 
     def lost(self) -> list[int]:
-        """Empty the places of workers that died or were late."""
+        """Remove and return the workers that died or timed out."""
         found = []
         for s, actor in enumerate(self.actors):
             if s in self.late or (actor is not None and not self._answers(s, actor)):
@@ -138,11 +139,11 @@ class Crew:
         return found
 
     def alive(self) -> int:
-        """Return how many workers have started and have not been given up."""
+        """Return the number of workers that have started and not timed out."""
         return len(self._greeted - self.late)
 
     def leave(self, *, healthy: bool) -> None:
-        """Leave the workers to the session's next run, or end them."""
+        """Release healthy workers to the session's next run, or stop them."""
         actors, self.actors = self.actors, []
         for actor in filter(None, actors):
             if healthy:
@@ -152,7 +153,7 @@ class Crew:
                 self._end(actor)
 
     def clear_idle(self) -> None:
-        """End the workers that earlier runs left: their memory is needed."""
+        """Stop the idle workers of earlier runs to free their memory."""
         while self._session.idle:
             self._end(self._session.idle.pop()[1])
 
@@ -161,7 +162,7 @@ class Crew:
             threads, actor = self._session.idle.pop()
             if threads == self._threads and self._answers(-1, actor):
                 return actor
-            self._end(actor)  # its processor is needed
+            self._end(actor)  # frees its CPU
         return None
 
     def _answers(self, s: int, actor: Any) -> bool:
@@ -182,13 +183,13 @@ class Crew:
 
 
 def inner_error(error: Exception) -> Exception:
-    """Return the error inside a call that failed."""
+    """Return the underlying error of a failed remote call."""
     cause = getattr(error, "cause", None)
     return cause if isinstance(cause, Exception) else error
 
 
 def is_loss(ray: Any, error: BaseException) -> bool:
-    """Tell whether something died or got lost, as opposed to an error of ours."""
+    """Return whether an error means a lost worker or object, not one in our code."""
     lost = ray.exceptions
     return isinstance(
         error,

@@ -1,7 +1,8 @@
-"""The variables that Ray reads, kept apart from those that other work has set.
+"""Isolation of Ray's environment variables from those set for other purposes.
 
-A ``RAY_ADDRESS`` would make Ray join a cluster that nobody asked for here; others name
-tokens, hooks or ports of that cluster. Where Ray is joined is said by ``ray_address``.
+An inherited ``RAY_ADDRESS`` would make Ray join an unrequested cluster, and other
+variables name that cluster's tokens, hooks or ports. Only ``ray_address`` selects the
+cluster.
 """
 
 import functools
@@ -16,19 +17,18 @@ from typing import Any
 _log = logging.getLogger(__name__)
 
 _ADDRESS = "RAY_ADDRESS"
-_MEMORY = "RAY_memory_"  # how much of this machine Ray lets workers take
+_MEMORY = "RAY_memory_"  # prefix of Ray's limits on worker memory
 _READ_ONCE = ("ENABLE_RAY_CLUSTER", "RAY_ENABLE_UV_RUN_RUNTIME_ENV")
 _TOKENS = {"RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"}
 
 
 @contextmanager
 def ray_variables(settings: Mapping[str, str], *, alone: bool) -> Iterator[None]:
-    """Give Ray the variables it should read while a block runs.
+    """Set Ray's environment variables within a block, and restore them afterwards.
 
-    - alone: Whether Ray serves this program alone. Then nothing that was set holds,
-      except limits of memory, and a token of this program is added; otherwise
-      everything holds except an address.
-    - yields: Nothing; afterwards the variables are as they were.
+    With ``alone``, Ray serves only this program: inherited variables are ignored except
+    for memory limits, and the program's own token is used. Otherwise all inherited
+    variables apply except the address.
     """
     before = _now()
     kept = {
@@ -37,7 +37,7 @@ def ray_variables(settings: Mapping[str, str], *, alone: bool) -> Iterator[None]
         if (name.startswith(_MEMORY) if alone else name != _ADDRESS)
     }
     if ignored := sorted(before.keys() - kept.keys()):
-        _log.info("variables that are not used here: %s", ", ".join(ignored))
+        _log.info("ignoring environment variables: %s", ", ".join(ignored))
     _put({**settings, **kept})
     try:
         yield
@@ -47,9 +47,10 @@ def ray_variables(settings: Mapping[str, str], *, alone: bool) -> Iterator[None]
 
 @contextmanager
 def this_machine_only(ray: Any) -> Iterator[None]:
-    """Hold Ray to loopback and to this program's modules while it starts.
+    """Restrict Ray to loopback and to this program's modules while it starts.
 
-    It reads this once, when it is imported, and a notebook may have done so long ago.
+    Ray reads these settings once, on import, which may have happened long before, e.g.
+    in a notebook.
     """
     constants = ray._private.ray_constants
     before = {name: getattr(constants, name, False) for name in _READ_ONCE}
@@ -64,14 +65,14 @@ def this_machine_only(ray: Any) -> Iterator[None]:
 
 @contextmanager
 def without_api_server(ray: Any) -> Iterator[None]:
-    """Keep Ray from starting the process of its dashboard, which nothing here uses.
+    """Prevent Ray from starting its dashboard process, which is not used here.
 
-    With dashboard and usage statistics off, that process still asks the metadata
-    addresses of cloud providers where it runs. No option of Ray leaves it out.
+    Even with the dashboard and usage statistics disabled, that process queries the
+    metadata addresses of cloud providers. No Ray option disables it.
     """
     services = ray._private.services
     start = services.start_api_server
-    services.start_api_server = lambda *_, **__: (None, None)  # as where it fails
+    services.start_api_server = lambda *_, **__: (None, None)  # as on failure
     try:
         yield
     finally:
@@ -79,12 +80,12 @@ def without_api_server(ray: Any) -> Iterator[None]:
 
 
 def with_token(settings: Mapping[str, str]) -> dict[str, str]:
-    """Return settings with a token of this program; without one Ray keeps a file."""
+    """Return settings with this program's token; otherwise Ray stores one in a file."""
     return {**settings, "RAY_AUTH_TOKEN": _token()}
 
 
 def has_token_named() -> bool:
-    """Tell whether the environment names a token."""
+    """Return whether the environment specifies a token."""
     return bool(_TOKENS & os.environ.keys())
 
 
@@ -98,11 +99,11 @@ def _now() -> dict[str, str]:
 
 
 def _put(variables: Mapping[str, str]) -> None:
-    """Replace all of Ray's variables, also where Ray has read them already."""
+    """Replace all Ray variables, including values that Ray has already read."""
     for name in _now():
         del os.environ[name]
     os.environ.update(variables)
     inner: Any = sys.modules.get("ray._raylet")
-    with suppress(AttributeError):  # no public part of Ray, None before
+    with suppress(AttributeError):  # private Ray API; None before import
         inner.Config.initialize("")
         inner.AuthenticationTokenLoader.instance().reset_cache()

@@ -1,14 +1,15 @@
-"""The test hook: workers that die, or dawdle, where a test wants them to.
+"""Fault injection for tests: workers that die or pause at specified points.
 
-``DFL_UNLEARN_FAULT`` holds entries that commas keep apart:
+``DFL_UNLEARN_FAULT`` holds comma-separated entries:
 
-- ``worker:<round>:<phase>[:<which>[:<times>]]`` kills workers by SIGKILL in a round
-  (from 1). ``which`` is a worker's number or ``*`` (default) for all; it dies in each
-  of the first ``times`` (1) tries of the round.
-- ``delay:<milliseconds>[:<seed>]`` makes every worker wait before each part of a round,
-  for a time that the seed, the worker and the round give: what is ready first changes.
+- ``worker:<round>:<phase>[:<which>[:<times>]]`` kills workers with SIGKILL in a round
+  (from 1). ``which`` is a worker's index, or ``*`` (default) for all. The worker dies
+  in each of the first ``times`` (default 1) attempts of the round.
+- ``delay:<milliseconds>[:<seed>]`` makes every worker pause before each part of a
+  round, for a time determined by the seed, the worker and the round. This varies the
+  order of completion.
 
-Entries that begin otherwise are for other parts of the program and are skipped.
+Entries with other prefixes belong to other parts of the package and are skipped.
 """
 
 import hashlib
@@ -28,13 +29,13 @@ PHASES = ("before-compute", "after-compute", "during-return")
 
 @dataclass(frozen=True, kw_only=True)
 class Death:
-    """Where workers kill themselves.
+    """A point at which workers kill themselves.
 
     Attributes:
         round: The round, from 1.
         phase: One of ``PHASES``.
-        which: Number of the worker; None is all of them.
-        times: Tries of the round in which it happens.
+        which: Index of the worker; None means all.
+        times: Number of attempts of the round in which it happens.
     """
 
     round: int
@@ -43,7 +44,7 @@ class Death:
     times: int = 1
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the settings."""
         if self.round < 1 or self.times < 1 or self.phase not in PHASES:
             raise ConfigError(
                 f"{FAULT}: a worker's entry must have a round and a number of times "
@@ -54,12 +55,12 @@ class Death:
 
 @dataclass(frozen=True, kw_only=True)
 class Faults:
-    """What a worker does to itself.
+    """The faults that workers inject into themselves.
 
     Attributes:
-        deaths: Where workers kill themselves.
-        delay_ms: Longest wait before a part of a round, milliseconds.
-        seed: Changes the waits.
+        deaths: Points at which workers kill themselves.
+        delay_ms: Maximum pause before a part of a round, in milliseconds.
+        seed: Seed of the pauses.
     """
 
     deaths: tuple[Death, ...] = ()
@@ -67,7 +68,7 @@ class Faults:
     seed: str = "0"
 
     def strikes(self, worker: int, t: int, attempt: int, phase: str) -> bool:
-        """Tell whether a worker is to die here."""
+        """Return whether a worker should die at this point."""
         return any(
             (death.round, death.phase) == (t + 1, phase)
             and death.which in (None, worker)
@@ -76,7 +77,7 @@ class Faults:
         )
 
     def dawdle(self, worker: int, t: int, attempt: int, part: str) -> None:
-        """Wait for a time that the arguments and the seed give."""
+        """Sleep for a time determined by the arguments and the seed."""
         if self.delay_ms > 0:
             text = f"{self.seed}|{worker}|{t}|{attempt}|{part}"
             first = hashlib.sha256(text.encode()).digest()[:4]
@@ -85,24 +86,21 @@ class Faults:
 
 
 class DiesWhenSent:
-    """Kills the process that turns it into bytes: it dies while it answers."""
+    """Kills the process that pickles it, so that a worker dies while replying."""
 
     def __reduce__(self) -> str | tuple[object, ...]:
-        """Die."""
+        """Kill this process."""
         die()
         return "never"
 
 
 def die() -> None:
-    """End this process as nothing else could."""
+    """Kill this process with SIGKILL."""
     os.kill(os.getpid(), signal.SIGKILL)
 
 
 def read_faults() -> Faults:
-    """Return what the environment variable asks for.
-
-    - returns: The faults; none where it is not set.
-    """
+    """Parse the faults in ``DFL_UNLEARN_FAULT``; none if it is unset."""
     deaths: list[Death] = []
     delay = ("0", "0")
     for entry in filter(None, os.environ.get(FAULT, "").split(",")):

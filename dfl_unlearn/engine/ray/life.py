@@ -1,4 +1,4 @@
-"""A running Ray: whether it still lives, and how it ends without leftovers."""
+"""A running Ray session: health checks and clean shutdown."""
 
 import contextlib
 import socket
@@ -12,21 +12,21 @@ import psutil
 
 from dfl_unlearn.errors import ResourceError
 
-_LOOKS = 1.0  # seconds from look to look at Ray's own processes
-_KNOCKS = 5.0  # seconds from try to try to reach another machine's
-_MISSED = 3  # tries in a row that count as its death
-_PATIENCE = 30.0  # seconds that Ray may take to end
+_LOOKS = 1.0  # seconds between checks of Ray's own processes
+_KNOCKS = 5.0  # seconds between connection attempts to a remote head
+_MISSED = 3  # consecutive failed attempts after which it counts as dead
+_PATIENCE = 30.0  # seconds allowed for Ray's shutdown
 
 
 class Session:
-    """A running Ray that this program started or joined.
+    """A Ray instance that this program started or joined.
 
     Attributes:
-        ray: The module.
-        cpus: Workers that fit.
-        ours: Whether this program started it, and so ends all of it.
+        ray: The ``ray`` module.
+        cpus: Maximum number of workers.
+        ours: Whether this program started Ray and therefore shuts all of it down.
         joined: Address of the cluster that was joined, or None.
-        idle: Workers that runs left to the next one, with their threads.
+        idle: (threads, worker) pairs left by earlier runs for reuse.
     """
 
     def __init__(
@@ -38,7 +38,7 @@ class Session:
         joined: str | None = None,
         started: Iterable[int] = (),
     ) -> None:
-        """Note which of Ray's processes must live; ``started`` end with it."""
+        """Find the Ray processes to monitor; ``started`` end with the session."""
         self.joined = joined
         self.ray, self.cpus, self.ours = ray, cpus, ours
         self.idle: list[tuple[int, Any]] = []
@@ -54,7 +54,7 @@ class Session:
         self._remember_descendants()
 
     def check(self) -> None:
-        """Look at Ray's own processes, once in a second."""
+        """Raise if one of Ray's own processes has died; polls once per second."""
         now = time.monotonic()
         if now - self._looked > _LOOKS and not self._cause:
             self._looked = now
@@ -67,7 +67,7 @@ class Session:
             )
 
     def lives(self) -> bool:
-        """Tell whether Ray can still be asked for something."""
+        """Return whether Ray is still usable."""
         try:
             self._looked = 0.0
             self.check()
@@ -76,14 +76,14 @@ class Session:
         return True
 
     def remember(self, pids: Iterable[int]) -> None:
-        """Note processes that must not outlive the session; other machines' are not."""
+        """Track processes that must not outlive a session started by this program."""
         if self.ours:
             for pid in pids:
                 with contextlib.suppress(psutil.NoSuchProcess):
                     self._processes.setdefault(pid, psutil.Process(pid))
 
     def end(self) -> None:
-        """End Ray where this program started it; else only its workers."""
+        """Shut Ray down if this program started it; otherwise stop only its workers."""
         if self.ours:
             self._remember_descendants()
         elif self.ray.is_initialized() and self.lives():
@@ -92,7 +92,7 @@ class Session:
         self.idle.clear()
         if not (self.ours or self.joined):
             return
-        # A thread, since with dead daemons this may take for ever.
+        # Use a thread, since shutdown can hang if the daemons are dead.
         ending = threading.Thread(target=self.ray.shutdown, daemon=True)
         ending.start()
         ending.join(_PATIENCE)
@@ -104,7 +104,7 @@ class Session:
         psutil.wait_procs(left, timeout=3)
 
     def _remember_descendants(self) -> None:
-        """Note what Ray's processes started; the user's own children must live on."""
+        """Track the descendants of Ray's processes, but not the user's children."""
         for process in list(self._processes.values()):
             with contextlib.suppress(psutil.NoSuchProcess):
                 self.remember(p.pid for p in process.children(recursive=True))
@@ -122,9 +122,9 @@ class Session:
 
 
 def end_leftover_processes(home: Path) -> None:
-    """End what a start that failed has left running.
+    """Kill the processes left running by a failed start.
 
-    - home: The folder that this Ray was given; all its processes are told of it.
+    ``home`` is this Ray's directory, which is on all its processes' command lines.
     """
     left = []
     for process in psutil.Process().children(recursive=True):
@@ -136,7 +136,7 @@ def end_leftover_processes(home: Path) -> None:
 
 
 def _daemons(node: str, port: int, *, ours: bool) -> list[psutil.Process]:
-    """Return this machine's raylet of the session, and its head where it is here."""
+    """Return the session's local raylet, and its head if that is on this machine."""
 
     def wanted(process: psutil.Process) -> bool:
         line = process.info["cmdline"] or []

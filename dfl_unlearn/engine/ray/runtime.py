@@ -1,9 +1,9 @@
-"""Ray, started for this program alone: on loopback, verified, and ended afterwards.
+"""A private Ray instance: bound to loopback, verified, and shut down afterwards.
 
-The only module that calls ``ray.init``. Left alone, Ray listens on every interface of
-the machine, and whoever reaches it can run code. Here it is told to stay on loopback
-and to ask for a token, and before anything is sent the listening sockets of all its
-processes are looked at: one outside loopback ends the session with an error.
+This is the only module that calls ``ray.init``. By default Ray listens on every network
+interface, and anyone who reaches it can run code. Here it is restricted to loopback and
+requires a token. Before anything is sent, the listening sockets of all its processes
+are checked, and any socket outside loopback ends the session with an error.
 """
 
 import atexit
@@ -49,7 +49,7 @@ _log = logging.getLogger(__name__)
 
 OLDEST = (2, 52)
 
-# Read by Ray when it is imported or started; see ``ray_environment`` for what holds.
+# Read by Ray on import or start-up; see ``ray_variables`` for precedence.
 _ENVIRONMENT = {
     "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",  # on Linux: use 127.0.0.1 only
     "RAY_AUTH_MODE": "token",
@@ -57,36 +57,38 @@ _ENVIRONMENT = {
     "RAY_DISABLE_IMPORT_WARNING": "1",
     "RAY_gcs_server_port_wait_time_s": "120",  # a busy machine needs more than 30
 }
-_ENVIRONMENT_HERE = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"}  # for one machine only
+_ENVIRONMENT_HERE = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"}  # single machine only
 
-# Ray opens its folder to all users, so it gets one inside a private one.
+# Ray makes its directory accessible to all users, so it is nested in a private one.
 _INSIDE = "r"
 # Bytes of its longest path and two more digits:
 # r/session_2026-01-31_23-59-59_999999_4194304/sockets/plasma_store
 _BELOW = 67
-_SPACE = 100 * 10**6  # for Ray's logs, and what it moves out of memory
+_SPACE = 100 * 10**6  # bytes for Ray's logs and spilled objects
 
 _open: list[Session] = []
-_printing: list[tuple[Any, Any]] = []  # Ray's module that prints, and what did it
-_prepared: list[bool] = []  # whether the environment was set before Ray was imported
+_printing: list[tuple[Any, Any]] = []  # (Ray's module, its original print function)
+_prepared: list[bool] = []  # whether the environment was set before importing Ray
 
 
 @contextmanager
 def ray_session(
     cpus: int, *, address: str | None = None, allow_remote: bool = False
 ) -> Iterator[Session]:
-    """Run a block with Ray; an open session is shared, the outermost ends it.
+    """Run a block with Ray; nested blocks share the outermost block's session.
 
-    Several runs in one program start Ray only once when they lie in one block, and a
-    run takes over the worker processes of the one before:
+    Several runs within one block start Ray only once, and each run reuses the worker
+    processes of the previous one::
 
         with ray_session(2):
             ...  # simulate(..., execution=ExecutionConfig(engine="ray", workers=2))
 
-    - address: ``host:port`` of a cluster to join; None starts Ray on this machine.
-    - allow_remote: Whether other machines may take part: needed to join a cluster, also
-      one that is on this machine, whose other members can run code as the user; sockets
-      beyond loopback then only give a warning.
+    Args:
+        cpus: Maximum number of workers.
+        address: ``host:port`` of a cluster to join; None starts Ray on this machine.
+        allow_remote: Whether other machines may take part. Required to join a cluster,
+            even one on this machine, since its other members can run code as the user.
+            Sockets outside loopback then only cause a warning.
     """
     if _open:
         if cpus > _open[-1].cpus:
@@ -105,7 +107,7 @@ def ray_session(
         home = None
         if address is None:
             home = socket_folder("dfl-ray-", _BELOW, nbytes=_SPACE)
-        atexit.register(_clean, home)  # for a block that is never left
+        atexit.register(_clean, home)  # in case the block is never exited
         try:
             if home is not None:
                 session = _start(cpus, home, allow_remote=allow_remote)
@@ -120,7 +122,7 @@ def ray_session(
 
 
 def _clean(home: Path | None) -> None:
-    """End what is open and remove Ray's files."""
+    """End the open sessions and remove Ray's files."""
     while _open:
         session = _open.pop()
         session.end()
@@ -134,12 +136,12 @@ def _clean(home: Path | None) -> None:
 def _variables(
     address: str | None, *, allow_remote: bool
 ) -> AbstractContextManager[None]:
-    """Return what keeps the right variables in place during a session."""
+    """Return a context that sets Ray's environment variables during a session."""
     if "ray" in sys.modules and _initialized(sys.modules["ray"]):
-        return nullcontext()  # the user's program has started it its own way
+        return nullcontext()  # the user's program started Ray itself
     settings = dict(_ENVIRONMENT)
     if address and not _on_loopback(address):
-        for name in _ENVIRONMENT_HERE:  # a cluster of several machines has other ones
+        for name in _ENVIRONMENT_HERE:  # not for multi-machine clusters
             del settings[name]
     alone = address is None and not allow_remote
     if alone or (address is None and not has_token_named()):
@@ -150,8 +152,8 @@ def _variables(
 def _import_ray() -> Any:
     if "ray" in sys.modules and not _prepared:
         _log.warning(
-            "ray was imported before dfl_unlearn could prepare it; its sockets are "
-            "checked all the same"
+            "ray was imported before dfl_unlearn could configure it; its sockets are "
+            "still checked"
         )
     _prepared.append(True)
     import ray
@@ -161,7 +163,7 @@ def _import_ray() -> Any:
 
 
 def _start(cpus: int, home: Path, *, allow_remote: bool) -> Session:
-    """Start Ray, or take the one that the user's program has started."""
+    """Start Ray, or reuse the instance started by the user's program."""
     before = listening(psutil.Process())
     ray = _import_ray()
     if _initialized(ray):
@@ -183,11 +185,12 @@ def _start(cpus: int, home: Path, *, allow_remote: bool) -> Session:
 
 
 def _launch(ray: Any, cpus: int, home: Path) -> None:
-    """Start Ray's processes, twice where the first start takes too long for Ray.
+    """Start Ray's processes, retrying once after a start-up timeout.
 
-    That is when a busy machine, or a slow disk, reads all of it for the first time.
+    Timeouts occur when a busy machine or slow disk loads Ray for the first time.
 
-    - raises ResourceError: If it does not start; nothing of it is left then.
+    Raises:
+        ResourceError: If Ray does not start; no process is left behind.
     """
     room = available_memory()
     for again in (True, False):
@@ -202,7 +205,7 @@ def _launch(ray: Any, cpus: int, home: Path) -> None:
                     object_store_memory=max(100 * 2**20, min(room // 4, 2 * 2**30)),
                     _temp_dir=str(home / _INSIDE),
                 )
-        except Exception as error:  # Ray raises all kinds, also the plain one
+        except Exception as error:  # Ray raises many types, even Exception
             end_leftover_processes(home)
             if again and "timed out" in str(error).lower() and not _initialized(ray):
                 _log.warning("Ray took too long to start; trying once more")
@@ -216,7 +219,7 @@ def _launch(ray: Any, cpus: int, home: Path) -> None:
 
 
 def _join(address: str, cpus: int, *, allow_remote: bool) -> Session:
-    """Join a running cluster, with permission and by token only."""
+    """Join a running cluster; this requires permission and token authentication."""
     if not allow_remote:
         raise InsecureRayError(
             f"ray_address: joining {address} needs ray_allow_remote=True "
@@ -263,9 +266,9 @@ def _first_line(error: Exception) -> str:
 
 
 def _silence(ray: Any) -> None:
-    """Log what Ray would print to standard output, where results go.
+    """Redirect Ray's messages from standard output, where results go, to the log.
 
-    Deaths of workers and machines, 20 lines each; no option of Ray turns it off.
+    Ray prints 20 lines for each dead worker or machine and has no option to disable it.
     """
     module = ray._private.worker
     if hasattr(module, "print_to_stdstream"):
@@ -307,7 +310,7 @@ def _has_token() -> bool:
 
 
 def _check_asks_for_token(address: str) -> None:
-    """Ask the cluster's head something without a token; it must refuse."""
+    """Check that the cluster's head rejects a request without a token."""
     try:
         import grpc
     except ImportError as error:
@@ -334,7 +337,7 @@ def _check_asks_for_token(address: str) -> None:
 
 @contextmanager
 def _own_signals() -> Iterator[None]:
-    """Keep this program's handler of SIGTERM; Ray puts its own in its place."""
+    """Preserve this program's SIGTERM handler, which Ray would replace."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
@@ -347,7 +350,7 @@ def _own_signals() -> Iterator[None]:
 
 
 def check_version(version: str) -> None:
-    """Refuse a Ray without token authentication."""
+    """Reject a Ray version without token authentication."""
     parts = version.split(".")
     if (int(parts[0]), int(parts[1])) < OLDEST:
         raise RayVersionError(

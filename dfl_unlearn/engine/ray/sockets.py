@@ -1,4 +1,4 @@
-"""Which sockets Ray's processes listen on, and whether other machines reach them."""
+"""Checks that Ray's listening sockets are unreachable from other machines."""
 
 from ipaddress import IPv6Address, ip_address
 
@@ -10,10 +10,7 @@ Socket = tuple[str, int]
 
 
 def check_loopback(sockets: set[Socket]) -> None:
-    """Refuse sockets that other machines can reach.
-
-    - raises InsecureRayError: If one of them is not on loopback; names it.
-    """
+    """Raise ``InsecureRayError`` for a socket that is not on loopback."""
     for host, port in sorted(sockets):
         address = ip_address(host)
         if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
@@ -37,7 +34,7 @@ def ray_sockets(before: set[Socket]) -> set[Socket]:
 
 
 def listening(process: psutil.Process) -> set[Socket]:
-    """Return the sockets on which a process listens; none where it has ended."""
+    """Return the listening sockets of a process; none if it has exited."""
     try:
         return {
             (c.laddr.ip, c.laddr.port)

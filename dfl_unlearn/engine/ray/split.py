@@ -1,4 +1,4 @@
-"""Which worker gets which blocks, and what a block needs of the memory."""
+"""Assignment of blocks to workers, and the memory that a block needs."""
 
 from collections.abc import Sequence
 
@@ -14,11 +14,10 @@ from dfl_unlearn.engine.rounds.shard import slot_names
 def split_blocks(
     sizes: NDArray[np.int64], config: SimulationConfig, workers: int
 ) -> list[NDArray[np.int64]]:
-    """Give each worker a run of blocks, of whole units and about equal work.
+    """Assign each worker consecutive blocks: entire units with about equal work.
 
-    - sizes: Stored rows per peer, shape ``(N,)``.
-    - workers: Workers wanted; there are never more than units.
-    - returns: The blocks of each worker, ascending; every worker has at least one.
+    ``sizes`` holds the stored samples per peer, shape ``(N,)``. There are never more
+    workers than units, so every worker gets at least one block.
     """
     local = config.local
     batch = sizes if local.batch_size is None else np.minimum(sizes, local.batch_size)
@@ -26,12 +25,12 @@ def split_blocks(
     firsts = np.arange(0, len(sizes), unit * config.block_peers)
     work = np.cumsum(np.add.reduceat(local.per_round(sizes) * batch, firsts))
     workers = min(workers, len(firsts))
-    # A worker ends with the unit whose end is nearest to its share of the work.
+    # A worker's last unit is the one that ends nearest to its fraction of the work.
     ends = [
         int(np.abs(work - work[-1] * (w + 1) / workers).argmin()) + 1
         for w in range(workers - 1)
     ]
-    for w in range(workers - 1):  # nobody without a unit
+    for w in range(workers - 1):  # every worker gets a unit
         low = ends[w - 1] + 1 if w else 1
         ends[w] = min(max(ends[w], low), len(firsts) - (workers - 1 - w))
     blocks = np.arange(-(-len(sizes) // config.block_peers))
@@ -39,14 +38,14 @@ def split_blocks(
 
 
 def listed(blocks: Sequence[int]) -> str:
-    """Return numbers of blocks for a message, each once."""
+    """Format distinct block indices for a message."""
     return ", ".join(map(str, sorted(set(blocks))))
 
 
 def block_bytes(setup: EngineSetup) -> int:
-    """Return what the rows and the data of one block take, the process itself not.
+    """Return the bytes of one block's state and data, excluding process overhead.
 
-    - returns: Bytes: two copies of what is mixed, one of the other slots, and the data.
+    This counts two copies of the mixed vectors, one of the other slots, and the data.
     """
     config = setup.config
     mixed = set(config.trainer.mixed)

@@ -1,8 +1,8 @@
-"""One worker process: owns some blocks of peers and keeps them between rounds.
+"""A worker process, which owns blocks of peers and retains them between rounds.
 
-Every call says which run, epoch and round it is about. A worker that does not hold just
-that, because it is new or because the driver has gone back to an earlier round, says so
-by ``StaleStateError`` instead of computing from other rows.
+Every call names its run, epoch and round. A worker that does not hold exactly that
+state, because it is new or the driver has rolled back, raises ``StaleStateError``
+instead of computing from the wrong state.
 """
 
 import os
@@ -32,13 +32,13 @@ Array = NDArray[Any]
 
 @dataclass(frozen=True)
 class Key:
-    """Which state a call is about.
+    """Identifies the state that a call refers to.
 
     Attributes:
-        run: Identity of the run.
-        epoch: How often its state was sent to the workers.
-        round: Rounds that are behind the state.
-        attempt: How often the round was tried before; None where it is only caught up.
+        run: Id of the run.
+        epoch: Number of times the state has been sent to the workers.
+        round: Rounds completed in the state.
+        attempt: Number of earlier attempts of the round; None if it is only replayed.
     """
 
     run: str
@@ -48,10 +48,10 @@ class Key:
 
 
 class Worker:
-    """Holds a shard; a plain class that Ray makes an actor of."""
+    """Holds one shard; a plain class that Ray turns into an actor."""
 
     def __init__(self, threads: int) -> None:
-        """Limit the threads for good; everything else comes by calls."""
+        """Limit threads permanently; all other state arrives through calls."""
         self._threads = limited_threads(threads)
         self._threads.__enter__()
         self._columns: dict[str, Array] = {}
@@ -59,21 +59,21 @@ class Worker:
         self._held: tuple[str, int, int, str] | None = None
 
     def hello(self) -> dict[str, Any]:
-        """Return process id and BLAS, for the manifest."""
+        """Return the process id and BLAS details, for the manifest."""
         return {"pid": os.getpid(), "blas": blas_report()}
 
     def ready(self) -> tuple[int, str | None]:
-        """Return process id and the part of which run's data are here."""
+        """Return the process id and the id of the run and blocks held, if any."""
         return os.getpid(), self._ready
 
     def forget(self) -> None:
-        """Give all data and rows back; the process can serve another run."""
+        """Release all data and state so that the process can serve another run."""
         self._columns, self._ready, self._held = {}, None, None
         for name in ("_shard", "_links"):
             self.__dict__.pop(name, None)
 
     def receive(self, name: str, rows: int, first: int, part: Array) -> None:
-        """Take a stretch of a column of the data."""
+        """Receive a slice of the inputs or labels."""
         if first == 0:
             self._columns[name] = np.empty((rows, *part.shape[1:]), dtype=part.dtype)
         self._columns[name][first : first + len(part)] = part
@@ -91,7 +91,7 @@ class Worker:
         digest: str,
         libraries: Mapping[str, Built],
     ) -> None:
-        """Build the local work on the data that was received."""
+        """Set up local training on the received data."""
         adopt(libraries)
         if config.kernel in IN_C and not is_at_hand(config.dtype):
             raise DependencyError(
@@ -104,7 +104,7 @@ class Worker:
         if columns_digest(inputs, labels) != digest:
             raise StoreCorruptError(
                 f"worker {os.getpid()}: data must have the digest {digest[:16]}..., "
-                "got others; the transfer went wrong, run it again"
+                "got a different one; the transfer failed, run it again"
             )
         data = LocalData(
             inputs=torch.from_numpy(inputs),
@@ -119,7 +119,7 @@ class Worker:
     def load(
         self, key: Key, links: Links, params: Array, slots: Mapping[str, Array]
     ) -> None:
-        """Take over the rows of the worker's peers; one row of params is everyone's."""
+        """Load the peers' state; a single row of ``params`` is shared by all."""
         self._shard.load(
             links,
             torch.from_numpy(np.array(params)).expand(len(links.own), -1),
@@ -132,11 +132,10 @@ class Worker:
     def begin(
         self, key: Key, links: Links | None, faults: ShardFaults | None = None
     ) -> tuple[Any, ...] | bool:
-        """Work before the mixing.
+        """Run the part of a round before mixing.
 
-        - links: What is mixed from now on, where it changed.
-        - faults: What goes wrong in the round, or None for nothing.
-        - returns: True, then the rows for each shard that needs some, shards ascending.
+        ``links`` is None if unchanged, and ``faults`` is None without faults. Returns
+        True, followed by the rows for each shard that needs any, in shard order.
         """
         self._expect(key, "begin")
         self._trouble(key, "before-compute")
@@ -149,10 +148,7 @@ class Worker:
         return (True, *sent) if sent else True
 
     def finish(self, key: Key, *incoming: Array) -> tuple[Any, Any]:
-        """Mix and work after it.
-
-        - returns: Losses and gradient norms of the worker's peers.
-        """
+        """Mix, finish the round and return the peers' losses and gradient norms."""
         self._expect(key, "finish")
         shards = sorted(self._links.receive)
         loss, norms = self._shard.finish(
@@ -180,14 +176,14 @@ class Worker:
         )
 
     def _trouble(self, key: Key, phase: str) -> None:
-        """Carry out the test hook."""
+        """Inject the delay or death requested by the test hook."""
         self._faults.dawdle(self._number, key.round, key.attempt or 0, phase)
         if self._struck(key, phase):
             die()
 
 
 def columns_digest(inputs: Array, labels: Array) -> str:
-    """Return the SHA-256 of a part's data."""
+    """Return the SHA-256 of a shard's inputs and labels."""
     digest = sha256(np.ascontiguousarray(inputs).view(np.uint8).data)
     digest.update(np.ascontiguousarray(labels).view(np.uint8).data)
     return digest.hexdigest()

@@ -1,1 +1,1 @@
-"""One round for some peers: local steps, then mixing."""
+"""One training round for a set of peers: local steps and mixing."""

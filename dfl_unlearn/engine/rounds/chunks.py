@@ -1,4 +1,4 @@
-"""What a trainer is given of a chunk of peers: their rows, and their local work."""
+"""A trainer's view of a chunk of peers: their state and their local work."""
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -20,21 +20,21 @@ Index = NDArray[np.int64]
 
 
 def configured_slots(local: LocalSteps) -> dict[str, bool]:
-    """Return the slots of an optimizer of torch; see ``optimizer_slots``."""
+    """Return the state names of a torch optimizer; see ``optimizer_slots``."""
     return optimizer_slots(local.optimizer, local.optimizer_options, local.weight_decay)
 
 
 def step_slots(local: LocalSteps) -> tuple[str, ...]:
-    """Return the slots that local steps write to."""
+    """Return the names of the optimizer state that local steps update."""
     momentum = ("momentum",) if local.momentum > 0 else ()
     return (*momentum, *configured_slots(local))
 
 
 @contextmanager
 def taken_back(arrays: Iterable[Tensor], idle: Index | None) -> Iterator[None]:
-    """Take back what is done to the rows of peers that do no work in the round.
+    """Undo all changes to the rows of peers that are idle in this round.
 
-    The work of the whole chunk is computed, so its shapes never change.
+    The entire chunk is always computed, so tensor shapes never change.
     """
     if idle is None:
         yield
@@ -47,7 +47,7 @@ def taken_back(arrays: Iterable[Tensor], idle: Index | None) -> Iterator[None]:
 
 
 class ChunkRows:
-    """A chunk's rows by name: views where they lie together, else copies."""
+    """A chunk's state by name: views if its rows are contiguous, else copies."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class ChunkRows:
         places: Index,
         chunk: Index,
     ) -> None:
-        """Look into the held rows of what is mixed and the own rows of the rest."""
+        """Index the held rows of mixed tensors and the local rows of the others."""
         self._state, self._kept = state, kept
         self._places, self._chunk = places, chunk
         self._taken: dict[str, Tensor] = {}
@@ -75,7 +75,7 @@ class ChunkRows:
         return self._taken[name]
 
     def write_back(self) -> None:
-        """Put copies that were taken where they belong."""
+        """Write any copied rows back to the state."""
         for name, rows in self._taken.items():
             whole, index = self._where(name)
             if contiguous(index) is not None:
@@ -93,12 +93,12 @@ class ChunkRows:
 
 @dataclass(frozen=True)
 class WorkOfChunk:
-    """The local work of one chunk; a ``ChunkWork``.
+    """The local work of one chunk; implements ``ChunkWork``.
 
     Attributes:
-        work: That of the whole shard.
-        chunk: The peers, numbered within the shard.
-        idle: Places in the chunk of peers whose local work has no effect, or None.
+        work: The local work of the entire shard.
+        chunk: Shard-local indices of the peers.
+        idle: Positions in the chunk of peers whose work is discarded, or None.
     """
 
     work: LocalWork
@@ -112,11 +112,11 @@ class WorkOfChunk:
 
     @property
     def peers(self) -> Index:
-        """The peers' numbers in the whole network."""
+        """The peers' global indices."""
         return self.work.numbers(self.chunk)
 
     def draws(self, t: int, draw: int = 0) -> list[np.random.Generator]:
-        """Return every peer's generator of a round."""
+        """Return every peer's random generator for a round."""
         return self.work.draws(t, self.chunk, draw)
 
     def steps(self, t: int, params: Tensor, rows: Rows) -> Report:

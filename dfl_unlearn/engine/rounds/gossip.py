@@ -1,4 +1,4 @@
-"""W @ params: every peer averages its parameters with its neighbours'."""
+"""Gossip averaging, ``W @ params``: each peer averages with its neighbours."""
 
 import warnings
 from collections.abc import Iterable
@@ -11,7 +11,7 @@ from torch import Tensor
 from dfl_unlearn.engine.device import to_device
 from dfl_unlearn.models.flat import FlatModel
 
-_LONGEST = 32  # neighbours in a list; a matrix with more of them is multiplied densely
+_LONGEST = 32  # maximum neighbours per row; beyond that the product is dense
 
 
 def as_csr(weights: sp.csr_array, dtype: torch.dtype) -> Tensor:
@@ -19,7 +19,7 @@ def as_csr(weights: sp.csr_array, dtype: torch.dtype) -> Tensor:
 
     Args:
         weights: W, shape ``(N, N)``, float64.
-        dtype: Type of the product.
+        dtype: Floating-point type of the product.
 
     Returns:
         The same matrix, cast once.
@@ -27,7 +27,7 @@ def as_csr(weights: sp.csr_array, dtype: torch.dtype) -> Tensor:
     weights = weights.tocsr()
     weights.sort_indices()
     with warnings.catch_warnings():
-        # torch says once per process that CSR is in beta; the product is tested.
+        # torch warns once per process that CSR is in beta; the product is tested.
         warnings.filterwarnings("ignore", "Sparse CSR tensor support", UserWarning)
         return torch.sparse_csr_tensor(
             torch.from_numpy(weights.indptr.astype(np.int64)),
@@ -39,7 +39,7 @@ def as_csr(weights: sp.csr_array, dtype: torch.dtype) -> Tensor:
 
 
 def row_blocks(weights: Tensor, blocks: Iterable[slice]) -> list[Tensor]:
-    """Return runs of rows of a matrix from ``as_csr``, which share its entries."""
+    """Return row ranges of a matrix from ``as_csr`` that share its storage."""
     pointers = weights.crow_indices().numpy()
     columns, values = weights.col_indices(), weights.values()
     found = []
@@ -59,14 +59,14 @@ def row_blocks(weights: Tensor, blocks: Iterable[slice]) -> list[Tensor]:
 
 
 def with_values(weights: Tensor, values: Tensor) -> Tensor:
-    """Return a CSR matrix with the places of another one.
+    """Return a CSR matrix with the sparsity pattern of another and new values.
 
     Args:
-        weights: From ``as_csr``.
-        values: Its new entries, in order, of its type.
+        weights: A matrix from ``as_csr``.
+        values: The new entries, in storage order and of the same dtype.
 
     Returns:
-        The matrix; places are shared.
+        The matrix; the index arrays are shared.
     """
     return torch.sparse_csr_tensor(
         weights.crow_indices(),
@@ -78,21 +78,22 @@ def with_values(weights: Tensor, values: Tensor) -> Tensor:
 
 
 class DeviceWeights:
-    """A mixing matrix on a GPU, whose product gives the same bits every time.
+    """A mixing matrix on a GPU whose product is bitwise deterministic.
 
-    cuSPARSE does not promise that. Each row is a list of its neighbours, ascending, all
-    lists padded to one length; with a hub among the peers the matrix is a dense one.
+    cuSPARSE does not guarantee that. Each row is stored as an ascending list of
+    neighbours, padded to a common length; if the topology has a hub, the matrix is
+    stored densely.
     """
 
     def __init__(
         self, weights: sp.csr_array, dtype: torch.dtype, device: torch.device
     ) -> None:
-        """Bring a matrix there.
+        """Copy a matrix to the device.
 
         Args:
             weights: Rows of W, shape ``(n, N)``, float64.
-            dtype: Type of the product.
-            device: Where.
+            dtype: Floating-point type of the product.
+            device: The target device.
         """
         weights = weights.tocsr()
         weights.sort_indices()
@@ -136,11 +137,11 @@ def mix(
     Args:
         params: One row per peer, shape ``(N, P)``.
         weights: Mixing matrix W, shape ``(N, N)``: CSR from ``as_csr``, or on a device.
-        out: Receives the result; writing into a buffer that was used before is about
-            eight times faster than into a fresh one (page faults).
+        out: Output buffer. Reusing a buffer is about eight times faster than writing to
+            a fresh one, because of page faults.
 
     Returns:
-        W @ params, shape ``(N, P)``: ``out`` where it was given.
+        W @ params, shape ``(N, P)``; this is ``out`` if given.
     """
     if out is None:
         out = torch.empty_like(params)
@@ -156,19 +157,19 @@ def average(
     *,
     out: Tensor | None = None,
 ) -> Tensor:
-    """Average models by ``mix``, or in the way that the model says.
+    """Average models with ``mix``, or with the model's custom mixing rule.
 
     Args:
-        model: Whose parameters they are.
+        model: The model that the parameters belong to.
         params: Shape ``(N, P)``.
         weights: As in ``mix``.
-        out: Receives the result.
+        out: Output buffer.
 
     Returns:
         Shape ``(N, P)``.
     """
     if model.mix_block is None:
         return mix(params, weights, out=out)
-    assert isinstance(weights, Tensor)  # refused on a device
+    assert isinstance(weights, Tensor)  # custom rules are rejected on a GPU
     found = model.mix_block(params, weights)
     return found if out is None else out.copy_(found)

@@ -1,4 +1,4 @@
-"""Figures taken while training, and what must be equal in a repeated run."""
+"""Evaluation during training, and the digest that identifies a run's results."""
 
 import hashlib
 import platform
@@ -35,20 +35,20 @@ from dfl_unlearn.engine.threads import blas_report
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.models.flat import FlatModel
 
-# round, loss, accuracy, consensus, seconds, simulated seconds (NaN: not known)
+# round, loss, accuracy, consensus, seconds, simulated seconds (NaN if unknown)
 Evaluated = tuple[int, NDArray[np.float64], NDArray[np.float64], float, float, float]
 
 
 def peer_scores(
     model: FlatModel, params: Tensor, data: PeerData, *, rows: Rows = None
 ) -> NDArray[np.float64]:
-    """Return every peer's test accuracy, or minus its mean squared error, or loss.
+    """Return every peer's test accuracy, negative mean squared error or negative loss.
 
     Args:
-        model: The model; without classes it is a regression, or has losses of texts.
-        params: State, shape ``(N, P)``; where it lies is computed.
-        data: Holds the test set; large networks see a part of it, see ``data.sample``.
-        rows: Most test rows, or ``all``, in place of that part.
+        model: The model; without classes, a regression or a language model.
+        params: Parameters, shape ``(N, P)``; scores are computed on their device.
+        data: Holds the test set; large networks use a subset, see ``data.sample``.
+        rows: Maximum number of test samples, or ``all``; overrides that subset.
 
     Returns:
         One score per peer, shape ``(N,)``; NaN without a test set.
@@ -64,7 +64,7 @@ def scores_and_consensus(
     arithmetic: Mapping[str, Any],
     left: Sequence[int] = (),
 ) -> tuple[NDArray[np.float64], float]:
-    """Return the figures of a state, counted or estimated as the arithmetic says."""
+    """Return a state's scores and consensus distance, estimated if so recorded."""
     model, data, device = setup.model, setup.data, device_of(setup.config)
     rows = arithmetic.get(ESTIMATED)
     with device_arithmetic(device):
@@ -80,7 +80,7 @@ def scores_and_consensus(
 
 
 def versions() -> dict[str, str]:
-    """Return the versions that a repeated run needs to be equal."""
+    """Return the library versions that must match to reproduce a run."""
     return {
         "dfl_unlearn": dfl_unlearn.__version__,
         "python": platform.python_version(),
@@ -92,23 +92,23 @@ def versions() -> dict[str, str]:
 
 
 def own_scores(model: FlatModel, params: Tensor, data: PeerData) -> NDArray[np.float64]:
-    """Return every peer's score on its own test rows, as ``peer_scores`` counts it.
+    """Return every peer's score on its local test set, as in ``peer_scores``.
 
     Args:
         model: The model.
-        params: State, shape ``(N, P)``.
-        data: Holds the peers' own test rows.
+        params: Parameters, shape ``(N, P)``.
+        data: Holds the peers' local test sets.
 
     Returns:
-        One score per peer, shape ``(N,)``; NaN for a peer without test rows.
+        One score per peer, shape ``(N,)``; NaN for a peer without test samples.
 
     Raises:
-        MissingInputError: If no peer has any.
+        MissingInputError: If there are no local test sets.
     """
     if data.own_tests is None:
         raise MissingInputError(
-            "data: must have test rows of each peer, got none; give them as tests= to "
-            "PeerData.from_tensors or from_datasets"
+            "data: must have a test set for each peer, got none; pass them as tests= "
+            "to PeerData.from_tensors or from_datasets"
         )
     found = [
         mean_scores(model, params[i : i + 1], own, data.num_classes)[0]
@@ -118,13 +118,13 @@ def own_scores(model: FlatModel, params: Tensor, data: PeerData) -> NDArray[np.f
 
 
 def is_evaluated(done: int, config: SimulationConfig) -> bool:
-    """Return whether figures are taken after ``done`` rounds."""
+    """Return whether an evaluation is due after ``done`` rounds."""
     every = config.evaluate_every
     return done == config.rounds or (every > 0 and done % every == 0)
 
 
 def rows_to_history(rows: Sequence[Evaluated]) -> History:
-    """Return what was taken so far as arrays."""
+    """Convert the evaluations so far to a ``History``."""
     simulated = np.array([r[5] for r in rows])
     return History(
         rounds=np.array([r[0] for r in rows], dtype=np.int64),
@@ -137,7 +137,7 @@ def rows_to_history(rows: Sequence[Evaluated]) -> History:
 
 
 def history_to_rows(history: History) -> list[Evaluated]:
-    """Return the rows that ``rows_to_history`` made arrays of."""
+    """Convert a ``History`` to evaluations; the inverse of ``rows_to_history``."""
     columns = (history.rounds, history.loss, history.accuracy)
     simulated = history.simulated_seconds
     if simulated is None:
@@ -151,7 +151,7 @@ def history_to_rows(history: History) -> list[Evaluated]:
 
 
 def describe_arithmetic(model: FlatModel, config: SimulationConfig) -> dict[str, Any]:
-    """Return what computes: kernel, chunks, blocks, threads, BLAS and compiler.
+    """Describe the numerics: kernel, chunks, blocks, threads, BLAS and compiler.
 
     Call it after ``with_kernel`` and with the threads limited, as training does.
     """
@@ -168,7 +168,7 @@ def describe_arithmetic(model: FlatModel, config: SimulationConfig) -> dict[str,
 
 
 def as_begun(arithmetic: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the choices in a recorded arithmetic that its run goes on with."""
+    """Return the recorded numerical choices that a resumed run must keep."""
     rows = arithmetic.get(ESTIMATED)
     if rows is not None:
         validate.integer(scores_estimated_from_rows=rows, at_least=1)
@@ -184,12 +184,10 @@ def run_digest(
     ledger: tuple[int, str] | None = None,
     requests: Sequence[str] = (),
 ) -> str:
-    """Hash what must be equal in a repeated run; no time is in it.
+    """Return the hex SHA-256 of all that a repeated run must reproduce; no timings.
 
-    - params: Final parameters, shape ``(N, P)``.
-    - ledger: The ledger's head, which is a hash of all its lines; an empty ledger adds
-      nothing.
-    - returns: SHA-256 in hex digits.
+    ``params`` are the final parameters, shape ``(N, P)``. ``ledger`` is the ledger's
+    head, a hash of all its entries; an empty ledger contributes nothing.
     """
     digest = hashlib.sha256()
     digest.update(raw_bytes(params))

@@ -1,4 +1,4 @@
-"""The reference backend: one process, one shard with every peer."""
+"""The reference backend: one process with a single shard of all peers."""
 
 import time
 from typing import Any
@@ -22,16 +22,15 @@ class Inline:
     def start(
         self, setup: EngineSetup, state: PeerState, recorder: Recorder | None = None
     ) -> None:
-        """Take over a state; it is not written to.
+        """Start from a state, which is not modified, at round ``state.round``.
 
-        - state: Where training starts; ``state.round`` rounds are behind it.
-        - recorder: One that has recorded the rounds so far; None starts one.
+        ``recorder`` holds the rounds so far; None creates a new one.
         """
         config = setup.config
         self._networks = mixing_networks(config.trainer, setup.schedule)
         self._round = state.round
         self._gathered: PeerState | None = None
-        self._kept = False  # whether somebody may hold on to it
+        self._kept = False  # whether a caller may still hold the gathered state
         self._everyone = np.arange(setup.data.n)
         self.recorder = recorder if recorder is not None else Recorder(setup, state)
         data = LocalData.of(setup.data, config, setup.schedule)
@@ -45,14 +44,11 @@ class Inline:
             )
 
     def advance(self, t: int) -> RoundInfo:
-        """Run round t (from 0) at every peer.
-
-        - returns: Losses, gradient norms and seconds of the round.
-        """
+        """Run round t (from 0) at every peer."""
         began = time.perf_counter()
         faults = self._faults
         with device_arithmetic(self._device):
-            if self._kept and self._device.type == "cpu":  # else it is a copy already
+            if self._kept and self._device.type == "cpu":  # a GPU's is already a copy
                 self._shard.part()
             self._gathered, self._kept = None, False
             self._shard.relink(self._links(t))
@@ -70,14 +66,14 @@ class Inline:
         )
 
     def gather(self) -> PeerState:
-        """Return the whole state; it stays as it is when training goes on."""
+        """Return the state of all peers; further training does not modify it."""
         self._kept = True
         return self.glance()
 
     def glance(self) -> PeerState:
-        """Return the whole state, which the next round may write to."""
+        """Return the state of all peers, valid only until the next round."""
         if self._gathered is None:
-            copy = self._device.type != "cpu"  # also of what a GPU leaves on the host
+            copy = self._device.type != "cpu"  # even slots that a GPU keeps on the host
             with device_arithmetic(self._device):
                 lent = self._shard.lend().items()
                 slots = {name: rows.to("cpu", copy=copy) for name, rows in lent}
@@ -92,10 +88,10 @@ class Inline:
         return self.recorder.record()
 
     def close(self) -> None:
-        """End nothing: there is only this process."""
+        """Do nothing; this backend starts no processes."""
 
     def report(self) -> dict[str, Any]:
-        """Return who did what, for the manifest."""
+        """Return execution details for the manifest."""
         return {"engine": "inline"}
 
     def _links(self, t: int) -> Links:

@@ -1,12 +1,13 @@
-"""Local steps by optimizers of ``torch.optim`` that read whole layers, peer by peer.
+"""Local steps with ``torch.optim`` optimizers that need entire layers, per peer.
 
-A peer's optimizer lives for one round. Between rounds its state lies in slots of the
-parameters' shape, that of a layer at the beginning of the layer's place.
+A peer's optimizer object exists for one round. Between rounds its state is stored in
+slots shaped like the parameters, with each layer's state at the start of that layer's
+segment.
 
-- ``muon`` is for matrices. Other parameters are left to AdamW at the same rate.
-- ``lbfgs`` keeps nothing between rounds: averaging moves a peer by another step than
-  the one that its next pair of step and change of gradient would be made of.
-- ``sparseadam`` moves the numbers whose gradient is not 0.
+- ``muon`` applies to matrices; other parameters use AdamW at the same learning rate.
+- ``lbfgs`` keeps no state between rounds, because averaging moves a peer by a step
+  other than the one that its next curvature pair would assume.
+- ``sparseadam`` updates only the coordinates with a nonzero gradient.
 """
 
 from collections.abc import Iterable, Mapping
@@ -27,7 +28,7 @@ from dfl_unlearn.models.flat import Segment
 
 
 class LayerOptimizer:
-    """Takes the steps of one peer in one round."""
+    """Runs the optimizer steps of one peer in one round."""
 
     def __init__(
         self,
@@ -37,14 +38,14 @@ class LayerOptimizer:
         row: Mapping[str, Tensor],
         rate: float,
     ) -> None:
-        """Go on from the peer's ``params`` and slots, ``(P,)`` or ``(1,)`` each."""
+        """Resume from the peer's ``params`` and slots, ``(P,)`` or ``(1,)`` each."""
         self._name, self._steps = local.optimizer, row[STEPS]
         self._layers = [(s, s.view(row["params"]).detach()) for s in segments]
         taken = int(self._steps[0])
         groups: dict[str, dict[Tensor, dict[str, Any]]] = {}
         for segment, leaf in self._layers:
             name = "adamw" if self._name == "muon" and leaf.ndim != 2 else self._name
-            # Each of them starts at zeros and writes to its state in place.
+            # All of these optimizers start from zeros and update their state in place.
             state: dict[str, Any] = {
                 key: row[SLOT + key].narrow(0, segment.offset, prod(shape)).view(shape)
                 for key, shape in _shapes(name, segment.shape).items()
@@ -60,19 +61,19 @@ class LayerOptimizer:
             self._optimizers.append(optimizer)
 
     def step(self, gradient: Tensor) -> None:
-        """Move the peer's row against a gradient of shape ``(P,)``, in place."""
+        """Update the peer's parameters in place from a gradient of shape ``(P,)``."""
         for segment, leaf in self._layers:
             part = segment.view(gradient)
             leaf.grad = part.to_sparse() if self._name == "sparseadam" else part
         for optimizer in self._optimizers:
             optimizer.step(
                 lambda: 0.0
-            )  # lbfgs asks for a loss; one iteration needs none
+            )  # lbfgs requires a loss, which a single iteration does not use
         self._steps.add_(1)
 
 
 def _shapes(name: str, shape: tuple[int, ...]) -> dict[str, tuple[int, ...]]:
-    """Return what an optimizer keeps of a parameter of some shape."""
+    """Return the shapes of an optimizer's state for a parameter of a given shape."""
     if name == "adafactor" and len(shape) > 1:
         return {"row_var": (*shape[:-1], 1), "col_var": (*shape[:-2], 1, shape[-1])}
     keys = {"adafactor": ("variance",), "lbfgs": (), "muon": ("momentum_buffer",)}

@@ -1,4 +1,4 @@
-"""The backend of ``LeastSquares``: a closed-form first round, and what it costs."""
+"""The backend of ``LeastSquares``: a closed-form first round and its cost."""
 
 import time
 
@@ -21,11 +21,11 @@ from dfl_unlearn.topology.graph import Topology
 
 
 class ClosedForm(Inline):
-    """Solves in round 0; later rounds, which follow a request, are D-SGD.
+    """Solves in closed form in round 0; rounds after a forget request use D-SGD.
 
     Attributes:
-        sums: Those of round 0; None where it was not run.
-        seconds: What that round took.
+        sums: Sufficient statistics from round 0; None if it was not run.
+        seconds: Wall time of that round.
     """
 
     sums: RidgeSums | None = None
@@ -34,7 +34,7 @@ class ClosedForm(Inline):
     def start(
         self, setup: EngineSetup, state: PeerState, recorder: Recorder | None = None
     ) -> None:
-        """Take over a state; it is not written to."""
+        """Start from a state, which is not modified."""
         self._setup = setup
         super().start(setup, state, recorder)
 
@@ -69,20 +69,20 @@ class ClosedForm(Inline):
 
 
 def solved(sums: RidgeSums, data: PeerData, l2: float) -> Tensor:
-    """Return ``sums.solve`` on one thread: equal sums give equal bits in every run."""
+    """Run ``sums.solve`` on one thread, so that results are bitwise reproducible."""
     with limited_threads(1):
         return sums.solve(data, l2)
 
 
 def is_closed_form(config: SimulationConfig, t: int) -> bool:
-    """Tell whether round t (from 0) of a training is the closed-form one."""
+    """Return whether training round t (from 0) is the closed-form one."""
     return t == 0 and isinstance(config.trainer, LeastSquares)
 
 
 def first_round(setup: EngineSetup, transport: Transport | None = None) -> Transport:
-    """Log work and messages of the closed-form round; None logs to a new transport."""
+    """Log the closed-form round's work and messages, by default to a new transport."""
     network, data, cost = setup.schedule, setup.data, RidgeCost.of(setup.data)
-    assert isinstance(network, Topology)  # schedules are refused
+    assert isinstance(network, Topology)  # time-varying topologies are rejected
     transport = Transport(network) if transport is None else transport
     members: NDArray[np.int64] = network.members
     transport.work(cost.per_sample * data.retained.astype(np.float64))

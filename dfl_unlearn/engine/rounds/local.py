@@ -1,4 +1,4 @@
-"""Local work of one round: fixed blocks of peers, cut into chunks that fit a cache."""
+"""Local work of one round: fixed blocks of peers, split into cache-sized chunks."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -46,9 +46,9 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
 
 _CHUNK_PEERS = 16  # measured: 8 to 16 peers are best for linear models and MLPs
-_DEVICE_PEERS = 1024  # a GPU has no such cache; more peers fill it
-_JOINED_SLOTS = 2**15  # of all batches of a round of joined chunks; these stay in cache
-_MOST_BLOCKS, _LEAST_UNITS = 16, 4  # of a unit; of a network with larger ones
+_DEVICE_PEERS = 1024  # a GPU has no such cache and needs more peers to be busy
+_JOINED_SLOTS = 2**15  # batch positions per round of joined chunks; fits in cache
+_MOST_BLOCKS, _LEAST_UNITS = 16, 4  # blocks per unit; units if blocks are grouped
 
 
 def peer_scale(
@@ -56,10 +56,10 @@ def peer_scale(
 ) -> NDArray[np.float64]:
     """Return the factor N p_i on each peer's objective, shape ``(N,)``.
 
-    - data: What the peers hold; a peer whose rows are all forgotten gets 0: it relays,
-      and its share goes to the others, unless it is among ``data.idle``.
-    - weighting: ``uniform``; or by rows, as ``size`` and ``updates`` both are.
-    - network: Where the steps are averaged; N does not count peers that have left it.
+    A peer without retained samples gets 0. It only relays, and its weight goes to the
+    others unless it is in ``data.idle``. ``weighting`` is ``uniform``, or by number of
+    samples for both ``size`` and ``updates``. N excludes peers that have left
+    ``network``.
     """
     active = (data.retained > 0).astype(np.float64)
     rows = np.add.reduceat(data.counted, data.offsets[:-1], dtype=np.int64)
@@ -79,7 +79,7 @@ def resolve_chunk(config: SimulationConfig) -> int:
 
 
 def _torch_optimizer(config: SimulationConfig) -> RowOptimizer | None:
-    """Return the optimizer of torch that takes many peers at once, if one is named."""
+    """Return the torch optimizer batched over peers, if one is configured."""
     local = config.local
     if local.optimizer == "sgd" or local.optimizer in BY_LAYER:
         return None
@@ -87,13 +87,13 @@ def _torch_optimizer(config: SimulationConfig) -> RowOptimizer | None:
 
 
 def blocks_per_unit(sizes: NDArray[np.int64], config: SimulationConfig) -> int:
-    """Return how many neighbouring blocks are one unit, whose peers share chunks.
+    """Return the number of adjacent blocks per unit, whose peers share chunks.
 
-    Where peers take unequal numbers of steps, those that are alike are trained
-    together, and there are more of them in more blocks. A unit is never cut. On a GPU
-    there is one.
+    If peers take different numbers of steps, similar peers are trained together, and
+    more blocks offer more similar peers. A unit is never split. On a GPU there is a
+    single unit.
 
-    - sizes: Stored rows of all peers, shape ``(N,)``.
+    ``sizes`` holds the stored samples of all peers, shape ``(N,)``.
     """
     blocks = -(-len(sizes) // config.block_peers)
     steps = config.local.per_round(sizes)
@@ -106,18 +106,18 @@ def blocks_per_unit(sizes: NDArray[np.int64], config: SimulationConfig) -> int:
 
 @dataclass(frozen=True, kw_only=True)
 class LocalData:
-    """What local steps read: the rows of some blocks of peers, and how each counts.
+    """The input of local steps: the samples of some blocks of peers and their weights.
 
     Attributes:
         inputs: Shape ``(R, ...)``.
         labels: Shape ``(R,)``.
-        offsets: Peer i of the part has the rows ``offsets[i] .. offsets[i+1]-1``.
-        keep: Whether a row is retained, shape ``(R,)``.
-        counted: Whether a row counts in its peer's divisor, shape ``(R,)``.
+        offsets: Local peer i owns the samples ``offsets[i] .. offsets[i+1]-1``.
+        keep: Mask of the retained samples, shape ``(R,)``.
+        counted: Mask of the samples that count in their peer's divisor, ``(R,)``.
         scale: Factor on each peer's objective, shape ``(n,)``; see ``peer_scale``.
-        blocks: Number of each of the part's blocks among all blocks, ascending.
+        blocks: Global indices of the blocks, ascending.
         unit: Blocks that are trained together; see ``blocks_per_unit``.
-        peers: N, of the whole network; a worker gets it as an array.
+        peers: Total number of peers N; a worker receives it as an array.
     """
 
     inputs: Tensor
@@ -137,7 +137,7 @@ class LocalData:
         config: SimulationConfig,
         network: TopologySchedule | None = None,
     ) -> "LocalData":
-        """Return all blocks of a store; nothing is copied."""
+        """Return the data of all blocks without copying."""
         return cls(
             inputs=data.store.inputs,
             labels=config.faults.labels(data),
@@ -151,9 +151,9 @@ class LocalData:
         )
 
     def part(self, blocks: NDArray[np.int64], block_peers: int) -> "LocalData":
-        """Return what some of all blocks hold: views where their rows lie together.
+        """Return the data of some blocks, as views if their samples are contiguous.
 
-        - blocks: Their numbers, ascending; of whole units.
+        ``blocks`` are ascending indices that cover entire units.
         """
         n = len(self.offsets) - 1
         sizes = np.diff(self.offsets)
@@ -179,12 +179,12 @@ class LocalData:
 def trainer_draws(
     rng: RngTree, peer: int, *, t: int, draw: int = 0
 ) -> np.random.Generator:
-    """Return what ``ChunkWork.draws`` gives for one peer."""
+    """Return the generator that ``ChunkWork.draws`` gives one peer."""
     return rng.numpy("method", who=f"trainer:{peer}", round=t, draw=draw)
 
 
 def batch_plan(data: LocalData, config: SimulationConfig, rng: RngTree) -> BatchPlan:
-    """Return the batches of a part's peers."""
+    """Return the batch plan for the peers of ``data``."""
     return BatchPlan(
         offsets=data.offsets,
         keep=data.keep,
@@ -201,10 +201,10 @@ Work = TypeVar("Work", bound=Callable[..., Any])
 
 
 def _leaving_out(work: Work) -> Work:
-    """Let models with dropout leave numbers out in steps, by each peer's own draws.
+    """Decorate a method to apply dropout from each peer's own random stream.
 
-    A peer's steps of a round draw one after the other. Rows that only pad a chunk's
-    batches draw too, so the bits depend on ``chunk_peers``, never on the workers.
+    A peer's steps in a round draw sequentially. Padding samples draw too, so results
+    depend on ``chunk_peers``, but never on the workers.
     """
 
     @wraps(work)
@@ -218,9 +218,9 @@ def _leaving_out(work: Work) -> Work:
 
 
 def _weighing_updates(work: Work) -> Work:
-    """Stretch the change that steps make by the peers' weights, where these ask for it.
+    """Decorate a method to scale local updates under ``peer_weighting="updates"``.
 
-    A row x becomes x + N p_i (L(x) - x); a weight of 1 leaves the bits of L(x).
+    Parameters x become x + N p_i (L(x) - x); a weight of 1 gives exactly L(x).
     """
 
     @wraps(work)
@@ -239,9 +239,9 @@ def _weighing_updates(work: Work) -> Work:
 
 
 class LocalWork:
-    """Takes the local steps of any chunk of its peers in any round.
+    """Runs the local steps of any chunk of its peers in any round.
 
-    Peers are numbered within the part, whose blocks are whole.
+    Peer indices are local to ``data``, which consists of entire blocks.
     """
 
     def __init__(
@@ -251,14 +251,7 @@ class LocalWork:
         config: SimulationConfig,
         rng: RngTree,
     ) -> None:
-        """Prepare batches and kernel.
-
-        Args:
-            data: What the peers of the part hold.
-            model: The model.
-            config: Local steps, blocks and kernel.
-            rng: The run's draws.
-        """
+        """Set up the batch plan and the kernel."""
         self.config, self.model = config, model
         self.device = device_of(config)
         self._rng = rng
@@ -267,7 +260,7 @@ class LocalWork:
         self._block_numbers = data.blocks
         self._block_noise: tuple[int, int, Tensor] | None = None
         self.scale = data.scale
-        known = config.local.known  # else there is no gradient to weigh
+        known = config.local.known  # otherwise there is no gradient to weight
         self.weighs_updates = config.peer_weighting == "updates" or not known
         self._data = data
         self.steps = config.local.per_round(self._sizes)
@@ -308,7 +301,7 @@ class LocalWork:
                 dtype=dtype,
                 threads=self.config.threads,
             )
-        # On a CPU, gradients of single samples are clipped faster peer by peer.
+        # On a CPU, per-sample clipping is faster one peer at a time.
         together = rule.clip_norm is None or device.type != "cpu"
         if self.kernel_name == "vmap" and together:
             return BatchedKernel(model, rule, inputs=inputs, labels=labels, dtype=dtype)
@@ -332,9 +325,9 @@ class LocalWork:
     def chunks(self) -> list[list[NDArray[np.int64]]]:
         """Return the peers of every chunk, unit by unit.
 
-        Inside a unit, peers with more steps per round come first, so that the steps
-        that only some of them take run on a prefix, and those with more rows, so that
-        the last batches of neighbours are about as long.
+        Within a unit, peers are sorted by descending steps per round, so that steps
+        taken by only some of them run on a prefix, and then by descending size, so that
+        adjacent peers have final batches of similar length.
         """
         units = []
         for begin in range(0, len(self.steps), self._unit_peers):
@@ -351,10 +344,10 @@ class LocalWork:
         return units
 
     def joined_chunks(self) -> list[NDArray[np.int64]]:
-        """Return all chunks, with neighbours as one where that changes no bit.
+        """Return all chunks, merging adjacent ones if results stay bitwise identical.
 
-        The compiled kernel takes peer after peer, and plain gossip does nothing to a
-        chunk but call it. Fewer calls spare a tenth of a small model's round.
+        The compiled kernel processes peers one by one, and D-SGD does nothing with a
+        chunk but call the kernel. Fewer calls save a tenth of a small model's round.
         """
         config, chunks = self.config, list(chain.from_iterable(self.chunks()))
         if (
@@ -379,7 +372,7 @@ class LocalWork:
         return joined
 
     def _step_scale(self, peers: NDArray[np.int64]) -> NDArray[np.float64]:
-        """Return the factors on the peers' gradients; 0 for one that only relays."""
+        """Return the factors on the peers' gradients; 0 for a peer that only relays."""
         scale = self.scale[peers]
         return np.sign(scale) if self.weighs_updates else scale
 
@@ -392,17 +385,17 @@ class LocalWork:
         params: Tensor,
         velocity: Tensor | None,
     ) -> tuple[Figures, Figures]:
-        """Take one round's local steps of a chunk, in place.
+        """Run one round's local steps of a chunk, in place.
 
         Args:
             t: Round, counted from 0.
-            peers: The chunk, steps per round descending, shape ``(k,)``.
-            params: Their rows, shape ``(k, P)``; written to.
-            velocity: Their momentum rows or None; written to.
+            peers: The chunk, by descending steps per round, shape ``(k,)``.
+            params: Their parameters, shape ``(k, P)``; updated in place.
+            velocity: Their momentum buffers or None; updated in place.
 
         Returns:
-            Loss of the first batch, NaN where it has no row that counts, and sum over
-            the steps of the data term's gradient norms, shape ``(k,)`` each.
+            The loss of the first batch (NaN if it has no retained sample) and the sum
+            over the steps of the data term's gradient norms, shape ``(k,)`` each.
         """
         if not self.config.local.known:
             return self._foreign_round(t, peers, params)
@@ -423,7 +416,7 @@ class LocalWork:
     def _foreign_round(
         self, t: int, peers: NDArray[np.int64], params: Tensor
     ) -> tuple[Figures, Figures]:
-        """Let other code take the steps; a norm is the move over the learning rate."""
+        """Run external local steps; norms are the update norm / learning rate."""
         data, numbers = self._data, self.numbers(peers)
         loss, before = np.full(len(peers), np.nan), params.clone()
         for i in np.flatnonzero(self.scale[peers]).tolist():
@@ -442,16 +435,9 @@ class LocalWork:
         params: Tensor,
         state: Mapping[str, Tensor],
     ) -> tuple[Figures, Figures]:
-        """Take one round's local steps by an optimizer of torch, in place.
+        """Like ``round``, but with an optimizer of ``torch.optim``.
 
-        Args:
-            t: As in ``round``.
-            peers: As in ``round``.
-            params: As in ``round``.
-            state: The optimizer's slots, k rows each; written to.
-
-        Returns:
-            As ``round``.
+        ``state`` is the optimizer state, k rows per entry; it is updated in place.
         """
         steps, scale = self.steps[peers], self._step_scale(peers)
         moving = np.where(scale > 0, 1.0, 0.0)
@@ -506,18 +492,12 @@ class LocalWork:
     def private_round(
         self, t: int, peers: NDArray[np.int64], params: Tensor
     ) -> tuple[Figures, Figures]:
-        """Take a chunk's private step of a round, in place; see ``PrivateSteps``.
-
-        Args:
-            t: Round, counted from 0.
-            peers: The chunk, shape ``(k,)``.
-            params: Their rows, shape ``(k, P)``; written to.
+        """Run a chunk's DP-SGD step of round t in place; see ``PrivateSteps``.
 
         Returns:
-            Sum of the batch's losses over its expected size, NaN for a batch without
-            rows, and norm of the clipped
-            gradient before the noise, shape ``(k,)`` each. Both are what the simulator
-            sees; they carry no noise and are no messages.
+            The summed batch loss divided by the expected batch size (NaN for an empty
+            batch) and the norm of the clipped gradient before noise, shape ``(k,)``
+            each. Both are simulator diagnostics: they have no noise and are not sent.
         """
         private = self.config.private
         assert private is not None
@@ -540,7 +520,7 @@ class LocalWork:
         return peers // self.config.block_peers
 
     def masks(self, t: int, peers: NDArray[np.int64]) -> list[torch.Generator]:
-        """Return the draws of dropout of a chunk's peers in a round."""
+        """Return the dropout generators of a chunk's peers in a round."""
         return [
             self._rng.torch("dropout", who=int(peer), round=t)
             for peer in self.numbers(peers)
@@ -549,21 +529,21 @@ class LocalWork:
     def draws(
         self, t: int, peers: NDArray[np.int64], draw: int
     ) -> list[np.random.Generator]:
-        """Return a trainer's own draws of a chunk's peers in a round."""
+        """Return the trainer's random generators for a chunk's peers in a round."""
         return [
             trainer_draws(self._rng, int(peer), t=t, draw=draw)
             for peer in self.numbers(peers)
         ]
 
     def numbers(self, peers: NDArray[np.int64]) -> NDArray[np.int64]:
-        """Return the peers' numbers in the whole network."""
+        """Return the peers' global indices."""
         size = self.config.block_peers
         return self._block_numbers[peers // size] * size + peers % size
 
     def _noise(self, peers: NDArray[np.int64], t: int, size: int) -> Tensor:
-        """Return standard normal numbers for peers of one block, ``(k, size)``.
+        """Return standard normal noise for peers of one block, ``(k, size)``.
 
-        One key per (block, round) draws those of the whole block.
+        One key per (block, round) generates the noise of the entire block.
         """
         block = int(peers[0]) // self.config.block_peers
         first = block * self.config.block_peers
@@ -576,7 +556,7 @@ class LocalWork:
                 round=t,
             )
             self._block_noise = (block, t, drawn)
-        begin = int(peers[0]) - first  # a chunk's peers follow one another
+        begin = int(peers[0]) - first  # a chunk's peers are consecutive
         return self._block_noise[2][begin : begin + len(peers)]
 
     @_leaving_out
@@ -585,25 +565,22 @@ class LocalWork:
     ) -> tuple[Tensor, Figures, Figures]:
         """Return the gradients of a chunk's objectives on their batches of round t.
 
-        Args:
-            t: Round, counted from 0; a round has one batch here.
-            peers: The chunk, shape ``(k,)``.
-            params: Where, shape ``(k, P)``; not written to.
+        A round has a single batch here. ``params``, shape ``(k, P)``, is not modified.
 
         Returns:
-            Gradients with l2 and weight decay, ``scale`` applied, shape ``(k, P)``; the
-            batch losses and the norms of the data term, shape ``(k,)`` each.
+            The gradients including l2, weight decay and ``scale``, shape ``(k, P)``;
+            the batch losses and the data term's gradient norms, shape ``(k,)`` each.
 
         Raises:
-            InvalidArgumentError: If other code takes the steps.
+            InvalidArgumentError: If the steps run in external code.
         """
         if not self.config.local.known:
             raise InvalidArgumentError(
-                "trainer: must ask for whole local steps where other code takes them, "
-                f"got {type(self.config.trainer).__name__}, which asks for gradients; "
-                "use d-sgd"
+                "trainer: must use complete local steps when external code runs "
+                f"them, got {type(self.config.trainer).__name__}, which requests "
+                "gradients; use d-sgd"
             )
-        # A step with momentum leaves its gradient in an empty velocity.
+        # A momentum step from zero velocity leaves its gradient in the velocity.
         gradient = torch.zeros_like(params)
         scale = self.scale[peers]
         moving = np.where(scale > 0, 1.0, 0.0)

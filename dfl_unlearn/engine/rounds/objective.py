@@ -1,4 +1,4 @@
-"""The objective that a network minimizes together."""
+"""The global objective that the peers minimize jointly."""
 
 import numpy as np
 from numpy.typing import NDArray
@@ -10,16 +10,11 @@ from dfl_unlearn.models.flat import FlatModel
 
 
 def network_objective(model: FlatModel, data: PeerData, weighting: str) -> Objective:
-    """Return F = sum_i p_i f_i over the rows that are kept.
+    """Return the global objective F = sum_i p_i f_i over the retained samples.
 
-    Args:
-        model: The model.
-        data: What the peers hold. A peer without rows has p_i = 0.
-        weighting: ``uniform``, ``size`` or ``updates``; see ``peer_scale``.
-
-    Returns:
-        The objective: row r of peer i weighs ``p_i / n_i``, where n_i is the divisor
-        of the peer's mean (see ``PeerData.counted``).
+    Each sample of peer i has weight ``p_i / n_i``, where n_i is the divisor of the
+    peer's mean (see ``PeerData.counted``). A peer without samples has p_i = 0. See
+    ``peer_scale`` for ``weighting``.
     """
     return Objective(
         model=model,
@@ -30,7 +25,7 @@ def network_objective(model: FlatModel, data: PeerData, weighting: str) -> Objec
 
 
 def row_weights(data: PeerData, weighting: str) -> NDArray[np.float64]:
-    """Return what every stored row counts in F, shape ``(R,)``; 0 where forgotten."""
+    """Return every stored sample's weight in F, shape ``(R,)``; 0 if forgotten."""
     share = peer_scale(data, weighting) / data.n
     counted = np.add.reduceat(data.counted, data.offsets[:-1], dtype=np.int64)
     per_row = np.repeat(share / np.maximum(counted, 1), data.sizes)

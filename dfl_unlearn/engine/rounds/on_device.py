@@ -1,8 +1,8 @@
-"""Rounds on a GPU, whose host gives out several before it asks what they found.
+"""The GPU backend, which queues several rounds before reading their results.
 
-To read a round's losses the host has to wait for the device, and the device then waits
-while the host draws the next batches. So the figures of a stretch of rounds come back
-in one copy. Where stretches end changes no bit of a result.
+Reading a round's losses makes the host wait for the device, which then waits while the
+host samples the next batches. The metrics of several rounds are therefore copied back
+together. How rounds are grouped does not affect results.
 """
 
 import time
@@ -18,31 +18,31 @@ from dfl_unlearn.engine.rounds.shard import fetched
 from dfl_unlearn.engine.state import PeerState
 
 STRETCH_SECONDS = 1.0
-"""After these the host adds no round to a stretch: progress and signals are due."""
+"""Time after which no more rounds are queued, to handle progress and signals."""
 
 
 class OnDevice(Inline):
-    """Trains ahead, as far as the next round after which the state is read."""
+    """Trains ahead on a GPU until the next round whose state is needed."""
 
     def __init__(self, execution: ExecutionConfig) -> None:
-        """Take what says when checkpoints are due."""
+        """Store the checkpoint interval."""
         self._every = execution.checkpoint_every
         self._untold: deque[RoundInfo] = deque()
 
     @property
     def ahead(self) -> bool:
-        """Whether the state is that of a later round than ``advance`` has told."""
+        """Whether the state is ahead of the last round reported by ``advance``."""
         return bool(self._untold)
 
     def start(
         self, setup: EngineSetup, state: PeerState, recorder: Recorder | None = None
     ) -> None:
-        """Take over a state; see ``Inline.start``."""
+        """Start from a state; see ``Inline.start``."""
         super().start(setup, state, recorder)
         self._config, self._first = setup.config, state.round
 
     def advance(self, t: int) -> RoundInfo:
-        """Return round t (from 0); its seconds are the mean of its stretch."""
+        """Report round t (from 0); its seconds are the mean over its group."""
         if not self._untold:
             self._stretch(t)
         info = self._untold.popleft()
@@ -71,7 +71,7 @@ class OnDevice(Inline):
         )
 
     def _is_read(self) -> bool:
-        """Tell whether the state of this round is evaluated, recorded or saved."""
+        """Return whether this round's state is evaluated, recorded or saved."""
         taken = self._round - self._first
         return (
             taken == 1  # checkpoints are counted from here

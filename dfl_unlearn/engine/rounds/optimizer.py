@@ -1,10 +1,10 @@
-"""Local steps by an optimizer of ``torch.optim``, for all peers of a chunk at once.
+"""Local steps with a ``torch.optim`` optimizer, batched over the peers of a chunk.
 
-Most of torch's optimizers treat every number of a parameter by itself. So one of them
-on the rows of several peers is one per peer, and its state is a row per peer as well:
-slots that stay at the peer, are kept in checkpoints and are lost in a simulated crash.
-Which they are, and whether an optimizer is of this kind, is found by trying it once.
-The others are taken peer by peer: see ``layer_optimizer``.
+Most torch optimizers are element-wise, so one optimizer over the rows of several peers
+is equivalent to one per peer, and its state also has one row per peer. This state stays
+local, is saved in checkpoints and is lost in a simulated crash. A one-time trial
+determines the state's names and whether an optimizer is element-wise. The other
+optimizers run peer by peer; see ``layer_optimizer``.
 """
 
 import inspect
@@ -23,22 +23,22 @@ from dfl_unlearn.engine.device import to_device
 from dfl_unlearn.errors import InvalidArgumentError
 
 SLOT = "optimizer."
-STEPS = f"{SLOT}step"  # how many steps a peer has taken, a column
+STEPS = f"{SLOT}step"  # each peer's step count, shape (N, 1)
 BY_LAYER: Mapping[str, tuple[str, ...]] = {
     "adafactor": ("row_var", "col_var", "variance"),
     "lbfgs": (),
     "muon": ("momentum_buffer", "exp_avg", "exp_avg_sq"),
     "sparseadam": ("exp_avg", "exp_avg_sq"),
 }
-"""Optimizers that cannot take the rows of several peers -> what they keep."""
+"""Optimizers that cannot be batched over peers -> the names of their state."""
 
-# A step is one gradient, in every count of costs.
+# All cost accounting assumes one gradient per step.
 _ONE_GRADIENT = {"max_iter": 1, "line_search_fn": None}
 
 
 def optimizer_names() -> dict[str, Any]:
     """Return the optimizers of ``torch.optim`` by their names in lower case."""
-    # With a name of its own: whatever follows sgd takes momentum for the heavy ball.
+    # Nesterov has its own name, since analyses of sgd assume heavy-ball momentum.
     return {"nesterov": partial(torch.optim.SGD, momentum=0.9, nesterov=True)} | {
         name.lower(): kind
         for name, kind in vars(torch.optim).items()
@@ -49,7 +49,7 @@ def optimizer_names() -> dict[str, Any]:
 
 
 def optimizer_name(given: Any) -> Any:
-    """Return ``adam`` for ``Adam`` and for ``torch.optim.Adam``; others as they are."""
+    """Map ``Adam`` or ``torch.optim.Adam`` to ``adam``; pass other values through."""
     if isinstance(given, torch.optim.Optimizer):
         raise InvalidArgumentError(
             "optimizer: must be a name or a class, since every peer gets its own, got "
@@ -62,7 +62,7 @@ def optimizer_name(given: Any) -> Any:
 
 
 def check_optimizer(name: str, options: Mapping[str, Any], weight_decay: float) -> None:
-    """Refuse an optimizer that cannot take the local steps of peers."""
+    """Reject an optimizer or options that cannot be used for local steps."""
     validate.one_of(tuple(sorted(optimizer_names())), optimizer=name)
     validate.of_type(Mapping, optimizer_options=options)
     for given, where in (("lr", "learning_rate"), ("weight_decay", "weight_decay")):
@@ -95,23 +95,24 @@ def check_optimizer(name: str, options: Mapping[str, Any], weight_decay: float) 
     except (TypeError, ValueError, RuntimeError, AssertionError) as error:
         said = validate.clean(str(error).splitlines()[0] if str(error) else "")
         raise InvalidArgumentError(
-            f"optimizer: must take the local steps with optimizer_options="
-            f"{validate.show(dict(options))}, got from {name}: {said}; see "
+            "optimizer: must accept "
+            f"optimizer_options={validate.show(dict(options))}, got from {name}: "
+            f"{said}; see "
             f"torch.optim.{getattr(optimizer_names()[name], '__name__', 'SGD')}"
         ) from error
     if not together:
         raise InvalidArgumentError(
-            f"optimizer: must treat every number by itself, as adam and adamw do, got "
-            f"{name}, which reads whole matrices; choose another one"
+            f"optimizer: must be element-wise, as adam and adamw are, got {name}, "
+            "which reads entire matrices; choose another one"
         )
 
 
 def optimizer_slots(
     name: str, options: Mapping[str, Any], weight_decay: float
 ) -> dict[str, bool]:
-    """Return an optimizer's state by name, and whether it is one number per peer.
+    """Return an optimizer's state names, each mapped to whether it is a scalar.
 
-    - returns: Slots of shape ``(N, P)``, or ``(N, 1)`` for numbers; sgd has none here.
+    Slots have shape ``(N, P)``, or ``(N, 1)`` for scalars; ``sgd`` has none here.
     """
     if name == "sgd":
         return {}
@@ -124,7 +125,7 @@ def optimizer_slots(
 def some_rows(
     rows: Mapping[str, Tensor], which: NDArray[np.int64]
 ) -> Iterator[dict[str, Tensor]]:
-    """Give copies of some peers' rows for a block, and put them back after it."""
+    """Yield copies of selected peers' rows and write them back afterwards."""
     devices = {each.device for each in rows.values()}
     index = {device: to_device(which, device) for device in devices}
     some = {name: each[index[each.device]] for name, each in rows.items()}
@@ -134,24 +135,24 @@ def some_rows(
 
 
 class RowOptimizer:
-    """Takes one step of some peers with an optimizer of ``torch.optim``."""
+    """Runs one step of an element-wise torch optimizer for several peers."""
 
     def __init__(
         self, name: str, options: Mapping[str, Any], weight_decay: float
     ) -> None:
-        """Take a name that ``check_optimizer`` accepts, and its arguments."""
+        """Set up an optimizer whose name and options pass ``check_optimizer``."""
         self._kind = optimizer_names()[name]
         self._options = optimizer_arguments(name, options, weight_decay)
         self._slots = _probe_slots(name, _key(options), weight_decay)
 
     def step(self, rows: Mapping[str, Tensor], rate: float) -> None:
-        """Move some peers' parameters against their gradients, in place.
+        """Apply one optimizer step to several peers, in place.
 
-        - rows: ``params`` and ``gradient``, shape ``(k, P)``, and the slots, k rows
-          each; all but the gradient are written to.
+        ``rows`` holds ``params`` and ``gradient``, shape ``(k, P)``, and the optimizer
+          state, k rows per entry. All but the gradient are updated.
         """
         taken = rows[STEPS][:, 0].to("cpu", copy=True)
-        for steps in taken.unique().tolist():  # nearly always the same for all
+        for steps in taken.unique().tolist():  # nearly always a single value
             same = taken == steps
             if bool(same.all()):
                 self._together(rows, steps > 0, rate)
@@ -160,12 +161,12 @@ class RowOptimizer:
                 self._together(some, steps > 0, rate)
 
     def _together(self, rows: Mapping[str, Tensor], begun: bool, rate: float) -> None:
-        """Take the next step of peers that have taken as many."""
+        """Apply one step to peers that have equal step counts."""
         leaf = rows["params"].detach()
         leaf.grad = rows["gradient"]
         optimizer = self._kind([leaf], lr=rate, **self._options)
         if begun:
-            # Where torch keeps single numbers, such as the count of steps.
+            # The device on which torch stores scalars such as the step count.
             there = self._options.get("fused") or self._options.get("capturable")
             place = leaf.device if there else torch.device("cpu")
             optimizer.state[leaf] = {
@@ -186,7 +187,7 @@ class RowOptimizer:
 def optimizer_arguments(
     name: str, options: Mapping[str, Any], weight_decay: float
 ) -> dict[str, Any]:
-    """Return what torch's class is called with, besides the learning rate."""
+    """Return the optimizer's constructor arguments other than the learning rate."""
     taken = inspect.signature(optimizer_names()[name]).parameters
     found = {
         key: tuple(value) if isinstance(value, list) else value
@@ -214,7 +215,7 @@ def _key(options: Mapping[str, Any]) -> tuple[tuple[str, Any], ...]:
 def _probe_slots(
     name: str, options: tuple[tuple[str, Any], ...], weight_decay: float
 ) -> dict[str, bool]:
-    """Return the slots of an optimizer; see ``optimizer_slots``."""
+    """Find an optimizer's state by a trial step; see ``optimizer_slots``."""
     rows = torch.ones(2, 3)
     rows.grad = torch.ones(2, 3)
     kind = optimizer_names()[name]
@@ -233,7 +234,7 @@ def _probe_slots(
 def _tried(
     name: str, options: tuple[tuple[str, Any], ...], weight_decay: float
 ) -> bool:
-    """Tell whether two peers get the same together as each alone, in three steps."""
+    """Return whether two peers get equal results batched and alone, over 3 steps."""
     draws = torch.Generator().manual_seed(0)
     start = torch.randn(2, 6, generator=draws)
     gradients = [torch.randn(2, 6, generator=draws) for _ in range(3)]

@@ -1,4 +1,4 @@
-"""Learning rates of the user's own as a table, which files can hold."""
+"""Conversion of custom learning-rate schedules to serializable tables."""
 
 import copy
 import warnings
@@ -12,13 +12,13 @@ from dfl_unlearn.errors import InvalidArgumentError
 
 Schedule = Callable[[int], float] | LRScheduler
 
-_LEAST = 1e-12  # stands for the factor 0: the rate 0 marks a peer without rows
+_LEAST = 1e-12  # replaces the factor 0, since rate 0 marks a peer without samples
 
 
 def steps_of(
     schedule: Schedule, rounds: int, *, rate: float
 ) -> tuple[tuple[int, float], ...]:
-    """Return the rounds in which the factor on a rate changes, each with the factor."""
+    """Tabulate a schedule as (round, factor) pairs, one per change of the factor."""
     validate.integer(rounds=rounds, at_least=1, at_most=MAX_ROUNDS)
     if isinstance(schedule, LRScheduler):
         factors = [each / rate for each in _rates(schedule, rounds)]
@@ -31,7 +31,7 @@ def steps_of(
         )
     steps, last = [], 1.0
     for t, factor in enumerate(factors):
-        validate.number(schedule=factor, at_least=0, why=f"mend it for round {t}")
+        validate.number(schedule=factor, at_least=0, why=f"fix it for round {t}")
         if factor != last:
             steps.append((t, float(factor) or _LEAST))
         last = factor
@@ -39,17 +39,17 @@ def steps_of(
 
 
 def _rates(scheduler: LRScheduler, rounds: int) -> Iterator[float]:
-    """Yield the rates of a scheduler's copy, which takes a step after every round."""
+    """Yield the learning rates of a copy of a scheduler, stepped once per round."""
     if isinstance(scheduler, ReduceLROnPlateau):
         raise InvalidArgumentError(
-            "schedule: must follow from the round alone, got ReduceLROnPlateau; use "
+            "schedule: must depend only on the round, got ReduceLROnPlateau; use "
             "another one, or SimulationConfig(patience=...) to stop on a plateau"
         )
     scheduler = copy.deepcopy(scheduler)
     for t in range(rounds):
         try:
             with warnings.catch_warnings():
-                warnings.simplefilter("ignore")  # that its optimizer took no step
+                warnings.simplefilter("ignore")  # warns that its optimizer took no step
                 if t:
                     scheduler.step()
         except ValueError as error:
@@ -67,7 +67,7 @@ def _rates(scheduler: LRScheduler, rounds: int) -> Iterator[float]:
 
 
 def check_lr_steps(steps: object) -> None:
-    """Refuse what is no list of rounds, ascending, with factors above 0."""
+    """Validate (round, factor) pairs: ascending rounds and positive factors."""
     why = "e.g. ((30, 0.1), (60, 0.01))"
     validate.of_type(tuple, why=why, lr_steps=steps)
     last = -1

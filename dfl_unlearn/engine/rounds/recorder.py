@@ -1,4 +1,4 @@
-"""What every backend writes down in the same way, round by round."""
+"""Round-by-round recording of training, shared by all backends."""
 
 import math
 from collections.abc import Callable, Mapping
@@ -21,11 +21,11 @@ from dfl_unlearn.record.training import Dynamics, TrainingRecord
 
 @dataclass(frozen=True, kw_only=True)
 class Recorded:
-    """What was written down so far, for a run that goes on later.
+    """A partial training record, from which a run can resume.
 
     Attributes:
         rates: Learning rate of each round, shape ``(t,)``.
-        norms: Gradient norms, shape ``(t, N)``, or None where they are not kept.
+        norms: Gradient norms, shape ``(t, N)``, or None if they are not recorded.
         checkpoints: Round -> state after it, shape ``(N, P)``.
     """
 
@@ -35,15 +35,12 @@ class Recorded:
 
 
 class Recorder:
-    """Checks the figures of every round and keeps what the plan asks for."""
+    """Validates each round's metrics and stores what the record plan requests."""
 
     def __init__(
         self, setup: EngineSetup, state: PeerState, recorded: Recorded | None = None
     ) -> None:
-        """Start a record, or go on with one.
-
-        - recorded: What earlier rounds wrote down; None starts an empty record.
-        """
+        """Start an empty record, or resume from ``recorded``."""
         self._setup = setup
         self._initial = state.params
         self._norms: list[NDArray[np.float64]] = []
@@ -66,14 +63,12 @@ class Recorder:
         norms: NDArray[np.float64],
         params: Callable[[], Tensor],
     ) -> None:
-        """Note what round t (from 0) gave.
+        """Record the results of round t (from 0).
 
-        - loss: Losses, shape ``(N,)``; NaN of a peer whose batch was empty.
-        - norms: Gradient norms, shape ``(N,)``.
-        - params: Gives a copy of the state after the round, shape ``(N, P)``; called
-          where it is a checkpoint.
+        ``loss`` (NaN for an empty batch) and ``norms`` have shape ``(N,)``. ``params``
+        returns a copy of the state, ``(N, P)``, and is called only for checkpoints.
         """
-        bad = np.isinf(loss) | ~np.isfinite(norms)  # NaN is the loss of no row
+        bad = np.isinf(loss) | ~np.isfinite(norms)  # a NaN loss means an empty batch
         if bad.any():
             peer = int(np.flatnonzero(bad)[0])
             raise NumericalError(
@@ -89,11 +84,11 @@ class Recorder:
             self._checkpoints[t + 1] = params()
 
     def keeps(self, done: int) -> bool:
-        """Tell whether the state after so many rounds is a checkpoint."""
+        """Return whether the state after ``done`` rounds is a checkpoint."""
         return done in self._keep_at
 
     def so_far(self) -> Recorded:
-        """Return what was written down until now."""
+        """Return the partial record."""
         return Recorded(
             rates=np.array(self._rates, dtype=np.float64),
             norms=np.array(self._norms) if self._norms else None,
@@ -101,11 +96,11 @@ class Recorder:
         )
 
     def record(self) -> TrainingRecord:
-        """Return what was written down."""
+        """Return the complete training record."""
         setup, config = self._setup, self._setup.config
         keep = config.record.parts
         why = uncovered(setup, despite=("tracker", "noise", "weights"))
-        known = "steps" not in gaps(config)  # else not even the loss is known
+        known = "steps" not in gaps(config)  # otherwise even the loss is unknown
         return TrainingRecord(
             plan=config.record,
             dynamics=Dynamics(
@@ -131,8 +126,8 @@ class Recorder:
 
 
 def check_finite(state: PeerState) -> PeerState:
-    """Return a state all of whose parameters are finite."""
-    # One pass, in a thirtieth of a mask's time; both are NaN where a number is.
+    """Return the state after checking that all its parameters are finite."""
+    # One pass, 30 times as fast as a mask; min and max both propagate NaN.
     if not all(map(math.isfinite, state.params.aminmax())):
         finite = state.params.isfinite().all(dim=1)
         peer = int(torch.nonzero(~finite)[0])
@@ -146,7 +141,7 @@ def check_finite(state: PeerState) -> PeerState:
 def _smoothness(setup: EngineSetup) -> Assumption | None:
     """Return a bound on every batch Hessian of a convex model, l2 included.
 
-    None where clipping makes the steps something else than descent on such a model.
+    None if clipping makes the steps differ from gradient descent on such a model.
     """
     model = setup.model
     if not model.convex:

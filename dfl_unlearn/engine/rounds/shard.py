@@ -1,10 +1,11 @@
-"""The rows of some blocks of peers: trained in place, mixed with what they need.
+"""A shard: the state of some blocks of peers, trained in place and mixed.
 
-A shard is all of the network in the inline backend and a worker's part of it in the
-others; both run exactly this code on the same blocks, so the bits are the same. A shard
-holds its own peers' rows and copies of their neighbours' ("held" rows) in one array in
-ascending peer order. Columns of the mixing matrix are numbered anew in that order, so
-each row is summed in the same order as in the whole product.
+A shard is all peers in the inline backend and one worker's peers in the others. All
+backends run this code on the same blocks, so results are bitwise identical. A shard
+stores the rows of its own peers and copies of their neighbours' rows (together the
+"held" rows) in one array, in ascending peer order. Columns of the mixing matrix are
+renumbered in that order, so each row is summed in the same order as in the full
+product.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -45,19 +46,19 @@ from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel
 
 Index = NDArray[np.int64]
-Told = list[tuple[Index, Report]]  # in one round, by the chunks' peers
+Told = list[tuple[Index, Report]]  # (chunk's peers, report) for one round
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Links:
-    """What a shard mixes, and what it exchanges with the others.
+    """A shard's part of the mixing matrix and its exchanges with other shards.
 
     Attributes:
         own: The shard's peers, ascending, shape ``(n,)``.
-        held: Its peers and all that they take rows from, ascending, shape ``(h,)``.
+        held: Its peers and their in-neighbours, ascending, shape ``(h,)``.
         weights: Its rows of W on the held columns, shape ``(n, h)``, float64.
-        send: Shard -> places among the held rows of what that shard needs.
-        receive: Shard -> places among the held rows of what comes from there.
+        send: Shard -> positions among the held rows to send to that shard.
+        receive: Shard -> positions among the held rows to receive from that shard.
     """
 
     own: Index
@@ -73,11 +74,9 @@ class Links:
 
 
 def link(weights: sp.csr_array, shards: Sequence[Index]) -> list[Links]:
-    """Cut a mixing matrix into the parts of shards.
+    """Split a mixing matrix, shape ``(N, N)``, into one ``Links`` per shard.
 
-    - weights: W, shape ``(N, N)``.
-    - shards: The peers of each shard, ascending; together all peers, each once.
-    - returns: One entry per shard.
+    ``shards`` partitions the peers; each part is ascending.
     """
     weights = weights.tocsr()
     weights.sort_indices()
@@ -112,15 +111,10 @@ def link(weights: sp.csr_array, shards: Sequence[Index]) -> list[Links]:
 
 
 class Shard:
-    """Carries the rows of some blocks through the rounds."""
+    """Holds the state of some blocks of peers and advances it round by round."""
 
     def __init__(self, work: LocalWork, config: SimulationConfig) -> None:
-        """Prepare the shard; ``load`` gives it its rows.
-
-        Args:
-            work: Local work of the shard's peers.
-            config: Trainer and dtype.
-        """
+        """Create the shard; ``load`` supplies its state."""
         self._config, self._model = config, work.model
         self._device = device_of(config)
         self._trainer = config.trainer
@@ -144,13 +138,9 @@ class Shard:
     def load(
         self, links: Links, params: Tensor, slots: Mapping[str, Tensor], t: int
     ) -> None:
-        """Take over the rows of the shard's own peers; they are copied.
+        """Copy in the state of the shard's own peers before round t.
 
-        Args:
-            links: What is mixed and exchanged.
-            params: Shape ``(n, P)``.
-            slots: Slot -> ``(n, P)``; slots that are missing start anew.
-            t: The round that comes next.
+        ``params`` and each slot have shape ``(n, P)``; missing slots are initialized.
         """
         dtype = self._config.torch_dtype
         mixed = self._trainer.mixed
@@ -164,7 +154,7 @@ class Shard:
                 self._state[name] = self._zeros(size, dtype)
                 self._next[name] = self._zeros(size, dtype)
             elif configured_slots(self._config.local).get(name):
-                # Counts of steps stay on the host, where torch's optimizers read them.
+                # Step counts stay on the host, where torch's optimizers read them.
                 self._kept[name] = torch.zeros(len(params), width, dtype=dtype)
             else:
                 self._kept[name] = self._zeros((len(params), width), dtype)
@@ -187,17 +177,12 @@ class Shard:
                 rows.write_back()
 
     def begin(self, t: int, faults: ShardFaults | None = None) -> None:
-        """Do the work of round t (from 0) before the mixing.
-
-        Args:
-            t: The round.
-            faults: What goes wrong in it, also after the mixing; None for nothing.
-        """
+        """Run round t (from 0) up to the mixing; ``faults`` apply to all of it."""
         self._faults = faults
         if faults is not None and faults.crashed.any():
             self._lose(faults.crashed)
         self._told: Told = []
-        # Values that are not finite are found by the backend.
+        # The backend detects non-finite values.
         with np.errstate(over="ignore", invalid="ignore"):
             for chunk, work in self._everyone:
                 rows = self._rows(self._state, chunk)
@@ -206,7 +191,7 @@ class Shard:
                 rows.write_back()
 
     def outgoing(self, shard: int) -> NDArray[np.floating]:
-        """Return the rows that another shard needs, all of ``mixed`` side by side."""
+        """Return the rows that another shard needs, all of ``mixed`` concatenated."""
         places = self._links.send[shard]
         rows = [take_rows(self._state[m], places).numpy() for m in self._trainer.mixed]
         return rows[0] if len(rows) == 1 else np.hstack(rows)
@@ -214,20 +199,15 @@ class Shard:
     def finish(
         self, t: int, incoming: Mapping[int, NDArray[np.floating]]
     ) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-        """Mix and do the work of round t after it.
+        """Mix and run the rest of round t; return losses and norms, ``(n,)`` each.
 
-        Args:
-            t: The round, from 0.
-            incoming: Shard -> what its ``outgoing`` gave for this one.
-
-        Returns:
-            Loss and gradient norms of the shard's peers, shape ``(n,)`` each.
+        ``incoming`` maps each other shard to the result of its ``outgoing``.
         """
         self.complete(t, incoming)
         return self._figures()
 
     def complete(self, t: int, incoming: Mapping[int, NDArray[np.floating]]) -> Told:
-        """Do what ``finish`` does, but leave the figures where they were computed."""
+        """Like ``finish``, but leave the metrics on their device."""
         for shard, places in self._links.receive.items():
             rest = incoming[shard]
             for name in self._trainer.mixed:
@@ -251,9 +231,9 @@ class Shard:
         return self._told
 
     def lend(self) -> dict[str, Tensor]:
-        """Return what ``rows`` does of a shard that holds no others, without copies.
+        """Return ``rows`` without copying, for a shard that holds only its own peers.
 
-        ``part`` has to come before the next round.
+        Call ``part`` before the next round to preserve the result.
         """
         found = dict(self._state)
         for age, sent in enumerate(self._past, start=1):
@@ -261,13 +241,13 @@ class Shard:
         return found | self._kept
 
     def part(self) -> None:
-        """Leave the rows that were lent to whoever has them; go on with copies."""
+        """Continue with copies, leaving the lent tensors to their holder."""
         for lent in (self._state, self._kept, *self._past):
             for name, rows in lent.items():
                 copy = empty_rows(tuple(rows.shape), rows.dtype, rows.device)
                 if lent is self._state:
-                    # The new buffer gets its pages in the mixing. By then the lent one
-                    # is gone unless it was kept, and there have never been three.
+                    # The new buffer's pages are first touched during mixing. By then
+                    # the lent one is freed unless retained, so three never coexist.
                     copy, self._next[name] = self._next[name], copy
                 lent[name] = copy.copy_(rows)
 
@@ -283,7 +263,7 @@ class Shard:
     # --- faults of the simulated network ---------------------------------------------
 
     def _load_past(self, links: Links, slots: Mapping[str, Tensor]) -> None:
-        """Make room for what was sent in earlier rounds; own rows or all held ones."""
+        """Allocate the stale messages; ``slots`` may cover own or all held rows."""
         places = torch.from_numpy(np.searchsorted(links.held, links.own))
         self._past: list[dict[str, Tensor]] = []
         for age in range(1, self._oldest + 1):
@@ -298,7 +278,7 @@ class Shard:
             self._past.append(sent)
 
     def _lose(self, crashed: NDArray[np.bool_]) -> None:
-        """Forget what peers that crashed had besides their own checkpoint."""
+        """Erase the state of crashed peers and restore any local checkpoint."""
         lost = torch.from_numpy(np.flatnonzero(crashed))
         for name, rows in self._kept.items():
             if name != OWN_CHECKPOINT:
@@ -309,7 +289,7 @@ class Shard:
 
     @contextmanager
     def _at_work(self, rows: ChunkRows, work: WorkOfChunk) -> Iterator[WorkOfChunk]:
-        """Give a chunk's work of the round; none of it stays at peers that are idle."""
+        """Yield a chunk's work for the round, discarding its effect at idle peers."""
         faults = self._faults
         if faults is None or faults.works[work.chunk].all():
             yield work
@@ -322,17 +302,17 @@ class Shard:
             yield work
 
     def _params(self) -> tuple[Tensor, Tensor]:
-        """Return the array with the parameters, and the own peers' places in it."""
+        """Return the parameter array and the positions of the shard's peers in it."""
         if "params" in self._state:
             return self._state["params"], torch.from_numpy(self._places)
         return self._kept["params"], torch.arange(len(self._places))
 
     def _mix(self, name: str, place: slice, weights: Tensor | DeviceWeights) -> None:
-        """Mix the rows of a block, old ones too where messages are late."""
+        """Mix the rows of a block, including stale ones if messages are delayed."""
         out = self._next[name][place]
         late: list[tuple[int, Tensor]] = []
         if self._faults is not None:
-            assert isinstance(weights, Tensor)  # no faults on a device
+            assert isinstance(weights, Tensor)  # faults are rejected on a GPU
             (_, entries), *late = self._entries(place)
             weights = with_values(weights, entries)
         if name == "params":
@@ -346,7 +326,7 @@ class Shard:
             out[:, part] = self._state[name][place, part]
 
     def _inbox(self) -> Inbox | None:
-        """Return who hears whom in the round; None where the product is all."""
+        """Return the round's inbox; None if the matrix product suffices."""
         faults = self._faults
         if self._combine is None and (faults is None or not faults.forgers):
             return None
@@ -359,7 +339,7 @@ class Shard:
         )
 
     def _hear(self, name: str, inbox: Inbox, block: slice, t: int) -> None:
-        """Put what peers make of their single messages in place of the product."""
+        """Replace the matrix product by an aggregate of the individual messages."""
         out, peers = self._next[name], np.arange(block.start, block.stop)
         if self._combine is None:
             peers = peers[inbox.deceived[block]]
@@ -379,7 +359,7 @@ class Shard:
                 out[places[:, None], self._shared] = found.to(out)
 
     def _entries(self, place: slice) -> list[tuple[int, Tensor]]:
-        """Return the round's entries of a block's rows, without ages that are not."""
+        """Return a block's weights by staleness, omitting unused staleness values."""
         assert self._faults is not None
         first = int(np.searchsorted(self._places, place.start))
         last = int(np.searchsorted(self._places, place.stop - 1))
@@ -393,7 +373,7 @@ class Shard:
         ]
 
     def _turn(self) -> None:
-        """Make the mixed rows the state; with late messages keep what was sent."""
+        """Make the mixed rows the current state; with delay, retain what was sent."""
         if self._past:
             self._past.insert(0, self._state)
             self._state, self._next = self._next, self._past.pop()
@@ -401,7 +381,7 @@ class Shard:
             self._state, self._next = self._next, self._state
 
     def _keep_own(self, t: int) -> None:
-        """Let peers copy their own parameters after round t, where they do."""
+        """Save the peers' local checkpoints after round t, if they are due."""
         every = self._config.faults.own_checkpoints
         if every is None or self._faults is None or (t + 1) % every:
             return
@@ -410,11 +390,7 @@ class Shard:
         self._kept[OWN_CHECKPOINT][up] = params[places[up]]
 
     def relink(self, links: Links) -> None:
-        """Follow a network that changed: hold other rows, mix by other weights.
-
-        Args:
-            links: What is mixed from now on.
-        """
+        """Switch to a changed topology: other held rows and other weights."""
         if links is self._links:
             return
         if not np.array_equal(links.held, self._links.held):
@@ -437,7 +413,7 @@ class Shard:
 
     def _weights(self, links: Links) -> Sequence[Tensor | DeviceWeights]:
         dtype, rows = self._config.torch_dtype, links.weights
-        if self._config.device == "cpu":  # a worker's links may not be written to
+        if self._config.device == "cpu":  # a worker's links are read-only
             return row_blocks(as_csr(rows.copy(), dtype), self._peers)
         return [DeviceWeights(rows[each], dtype, self._device) for each in self._peers]
 
@@ -452,7 +428,7 @@ class Shard:
             self._told.append((chunk, report))
 
     def _figures(self) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
-        """Return what the round's work told; the norms of idle peers are 0."""
+        """Return the round's losses and gradient norms; idle peers have norm 0."""
         loss, norms = np.zeros(len(self._links.own)), np.zeros(len(self._links.own))
         if self._device.type == "cpu":
             for chunk, report in self._told:
@@ -465,7 +441,7 @@ class Shard:
 
 
 def fetched(rounds: Sequence[Told], n: int) -> NDArray[np.float64]:
-    """Return losses and norms from a device, ``(T, 2, n)``; the host waits once."""
+    """Copy losses and norms from the device in one transfer, ``(T, 2, n)``."""
     found = np.zeros((len(rounds), 2, n))
     parts = [(t, *part) for t, told in enumerate(rounds) for part in told]
     if parts:
@@ -478,7 +454,7 @@ def fetched(rounds: Sequence[Told], n: int) -> NDArray[np.float64]:
 
 
 def local_parts(model: FlatModel, config: SimulationConfig) -> list[slice]:
-    """Return the parameters that peers keep to themselves; see ``local_layers``."""
+    """Return the parameter slices that are never averaged; see ``local_layers``."""
     found = {
         name: [s for key, s in model.segments.items() if _lies_in(key, name)]
         for name in config.local_layers
@@ -499,7 +475,7 @@ def local_parts(model: FlatModel, config: SimulationConfig) -> list[slice]:
 
 
 def _lies_in(parameter: str, layer: str) -> bool:
-    """Tell whether a parameter is a layer's; ``fc10.bias`` is none of ``fc1``."""
+    """Return whether a parameter is in a layer; ``fc10.bias`` is not in ``fc1``."""
     return not layer or f"{parameter}.".startswith(f"{layer.rstrip('.')}.")
 
 
@@ -509,7 +485,7 @@ def slot_names(config: SimulationConfig) -> tuple[str, ...]:
 
 
 def slot_widths(config: SimulationConfig, size: int) -> dict[str, int]:
-    """Return how many numbers a peer has of ``params`` and of every slot."""
+    """Return the width per peer of ``params`` and of every slot."""
     single = configured_slots(config.local) | dict.fromkeys(
         numbers_of(config.trainer), True
     )
@@ -518,6 +494,6 @@ def slot_widths(config: SimulationConfig, size: int) -> dict[str, int]:
 
 
 def _block_peers(block: list[tuple[Index, WorkOfChunk]]) -> slice:
-    """Return the peers of a block, within the shard."""
+    """Return the shard-local range of a block's peers."""
     first = min(int(chunk.min()) for chunk, _ in block)
     return slice(first, first + sum(len(chunk) for chunk, _ in block))

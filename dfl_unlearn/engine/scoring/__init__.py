@@ -1,1 +1,1 @@
-"""Test scores of all peers at once: counted, or estimated in large networks."""
+"""Test scores of all peers at once: exact, or estimated in large networks."""

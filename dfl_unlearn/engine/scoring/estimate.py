@@ -1,18 +1,20 @@
-"""Figures of thousands of peers, estimated at the cost of a round or two.
+"""Estimated metrics for thousands of peers, at the cost of one or two rounds.
 
-To ask every peer about every test row would take longer than training. But peers find
-the same rows hard, so the rows are sampled in two phases:
+Evaluating every peer on every test sample would take longer than training. Since peers
+find the same samples hard, two-phase sampling is used:
 
-1. A seeded panel of peers answers all test rows, ``POOL`` at most.
-2. The rows are put in the order of the panel's mean score, and of labels among equals.
-   Every peer answers the same few, evenly spaced from a seeded start, so that hard and
-   easy rows keep their shares and every row has the same chance.
-3. The scores are multiplied by the panel's mean on all rows over its mean on those few.
+1. A seeded panel of peers is evaluated on all test samples, at most ``POOL``.
+2. The samples are sorted by the panel's mean score, then by label. Every peer is
+   evaluated on the same systematic subsample (evenly spaced from a seeded offset), so
+   hard and easy samples keep their proportions and every sample is equally likely to be
+   chosen.
+3. The scores are multiplied by the ratio of the panel's mean on all samples to its mean
+   on the subsample.
 
-Equal models get equal scores, and where all peers agree these are the scores on all
-rows. The further a peer is from the others, the nearer its error comes to that of a
-plain sample: sqrt(p (1 - p) / rows) for an accuracy p. ``benchmarks/evaluation.py``
-measures the errors.
+Equal models get equal scores, and if all peers agree, these are the exact scores. The
+further a peer is from the others, the closer its error is to that of simple random
+sampling: sqrt(p (1 - p) / rows) for accuracy p. ``benchmarks/evaluation.py`` measures
+the errors.
 """
 
 import math
@@ -33,16 +35,16 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 
 COUNTED_PEERS = 2_000
-"""Networks up to this size are never estimated."""
+"""Scores of networks up to this size are always exact."""
 ROWS, PANEL, POOL = 128, 24, 10_000
 ESTIMATED = "scores_estimated_from_rows"
-"""Where the arithmetic of a run says that, and from how many rows, it estimates."""
+"""Key in a run's arithmetic: the number of samples that scores are estimated from."""
 
-_IN_CACHE = 2**19  # numbers of models, or of rows, that are worked on together
+_IN_CACHE = 2**19  # elements of models or samples processed together
 
 
 def describe_scoring(data: PeerData, config: SimulationConfig) -> dict[str, int]:
-    """Return what a new run adds to its arithmetic; nothing where it counts scores."""
+    """Return the scoring entries of a new run's arithmetic; empty if exact."""
     large = data.n > COUNTED_PEERS and data.n * len(data.test) > MOST
     return {ESTIMATED: ROWS} if large and config.evaluate_rows is None else {}
 
@@ -56,11 +58,11 @@ def estimated_scores(
     rows: int = ROWS,
     left: Sequence[int] = (),
 ) -> NDArray[np.float64]:
-    """Return an estimate of every peer's score on all test rows, shape ``(N,)``.
+    """Estimate every peer's score on the entire test set, shape ``(N,)``.
 
-    - params: Shape ``(N, P)``; where it lies is computed.
-    - rng: Draws the same panel and start in every round, which keeps curves smooth.
-    - left: Peers that are not drawn for the panel.
+    Scores are computed on the device of ``params``, shape ``(N, P)``. ``rng`` gives the
+    same panel and offset in every round, which keeps curves smooth. Peers in ``left``
+    are excluded from the panel.
     """
     draws = rng.numpy("data-split", who="evaluation")
     same, classes = first_equal(params), data.num_classes
@@ -87,9 +89,9 @@ def estimated_scores(
 
 
 def estimated_consensus(state: PeerState, left: Sequence[int] = ()) -> float:
-    """Return ``consensus_distance`` to five digits, in one pass of the state's type.
+    """Return ``consensus_distance`` to five digits, in one pass in the state's dtype.
 
-    Distances are taken from the average of a few peers, so that little cancels.
+    Distances are measured from the average of a few peers to limit cancellation.
     """
     members = np.delete(np.arange(state.n), list(left))
     some = members[:: max(1, len(members) // PANEL)]
@@ -115,7 +117,7 @@ def _ease(
     pool: TensorBatch,
     classes: int,
 ) -> NDArray[np.float64]:
-    """Return the panel's mean score on each row; a peer may be named several times."""
+    """Return the panel's mean score on each sample; peers may be repeated."""
     peers, times = np.unique(panel, return_counts=True)
     models, found = _models(params, peers), []
     step = max(ROWS, _IN_CACHE // pool.inputs[0].numel())
@@ -127,7 +129,7 @@ def _ease(
 
 
 def _models(params: Tensor, peers: NDArray[np.int64]) -> Tensor:
-    """Return the rows of ascending peers: a view where they lie together."""
+    """Return the parameters of ascending peers, as a view if they are consecutive."""
     first, last = int(peers[0]), int(peers[-1])
     if last - first + 1 == len(peers):
         return params[first : last + 1]

@@ -1,4 +1,4 @@
-"""What many models score on each of the same rows, block of peers by block."""
+"""Per-sample scores of many models on the same samples, in blocks of peers."""
 
 from functools import cached_property
 
@@ -15,21 +15,21 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.stacks.linear import LinearLayer
 
 SCORE_BYTES = 2**23  # logits held at once while scoring
-DEVICE_BYTES = 2**30  # and on a GPU what a layer reads and returns
-_TELLING = 32  # parameters by which models are told apart before they are compared
+DEVICE_BYTES = 2**30  # on a GPU: a layer's inputs and outputs
+_TELLING = 32  # parameters used to group models before a full comparison
 
 
 class RowScores:
-    """Scores models on some rows: 1 or 0 for a class, else minus the error.
+    """Scores models per sample: 1 or 0 in classification, else the negative error.
 
     Attributes:
-        block: Peers to give it at a time.
+        block: Number of peers to score per call.
     """
 
     def __init__(
         self, model: FlatModel, rows: TensorBatch, *, classes: int, like: Tensor
     ) -> None:
-        """Bring at least one row to the device and the type of ``like``."""
+        """Move the samples (at least one) to the device and dtype of ``like``."""
         self._model, self._classes = model, classes
         self._inputs = rows.inputs.to(like.device)
         self._labels = rows.labels.to(like.device)
@@ -60,9 +60,9 @@ class RowScores:
         return self(params).mean(dim=1).cpu().numpy()
 
     def rough_means(self, params: Tensor) -> NDArray[np.float64]:
-        """Return ``means``, but rounding may decide a near tie the other way.
+        """Like ``means``, but rounding may resolve a near tie differently.
 
-        For estimates. Each class's logits lie together, so all passes fill vectors.
+        Used for estimates. Logits are contiguous per class, so all passes vectorize.
         """
         layer, labels = self._layer, self._labels
         if layer is None:
@@ -73,7 +73,7 @@ class RowScores:
         if layer.bias is not None:
             logits += layer.bias.view(params).numpy()[:, :, None]
         own = logits[:, labels.numpy(), np.arange(rows)][:, None]
-        # Of equal logits the first one wins.
+        # Ties go to the first class.
         later = np.arange(classes)[:, None] >= labels.numpy()
         right = ((logits < own) | ((logits == own) & later)).all(axis=1)
         return np.asarray(np.count_nonzero(right, axis=1) / rows)
@@ -83,10 +83,10 @@ class RowScores:
         return self._inputs.reshape(len(self._inputs), -1).numpy().T.copy()
 
     def _answers(self, layer: LinearLayer, params: Tensor) -> Tensor:
-        """Return the classes that softmax regressions choose, shape ``(n, B)``.
+        """Return the classes predicted by softmax regressions, shape ``(n, B)``.
 
-        The product is that of ``predict_all``, but the logits stay as it lays them:
-        to turn them and take torch's argmax costs half as much as the product.
+        The product is that of ``predict_all``, but the logits keep its layout:
+        transposing them for torch's argmax would cost half as much as the product.
         """
         rows, params = len(self._inputs), params.detach()
         weights = layer.weight.view(params).flatten(0, 1).numpy()
@@ -99,15 +99,16 @@ class RowScores:
 def mean_scores(
     model: FlatModel, params: Tensor, rows: TensorBatch, classes: int
 ) -> NDArray[np.float64]:
-    """Return each peer's mean score over rows, shape ``(N,)``; NaN without any."""
+    """Return each peer's mean score, shape ``(N,)``; NaN if there are no samples."""
     scores = np.full(len(params), np.nan)
     if len(rows) == 0:
         return scores
     scoring = RowScores(model, rows, classes=classes, like=params)
     if len(params) <= scoring.block:
         return scoring.means(params)
-    # Equal models, as after a server's round. Whole blocks only: a product of another
-    # shape may round otherwise, and scores are part of a run's digest.
+    # Reuse the scores of equal models, as after a server round. Only for entire blocks:
+    # a product of another shape may round differently, and scores are part of a run's
+    # digest.
     same, seen = first_equal(params), dict[bytes, slice]()
     for begin in range(0, len(params), scoring.block):
         block = slice(begin, begin + scoring.block)
@@ -118,10 +119,10 @@ def mean_scores(
 
 
 def first_equal(params: Tensor) -> NDArray[np.int64]:
-    """Return for each peer an earlier one with an equal model, or itself; ``(N,)``.
+    """Map each peer to an earlier one with an equal model, or to itself; ``(N,)``.
 
-    A model is compared with the first one that agrees with it in a few places. On a GPU
-    nothing is compared, since the host would wait for every answer.
+    Each model is compared with the first one that agrees with it on a few coordinates.
+    On a GPU nothing is compared, since each comparison would block the host.
     """
     peers = np.arange(len(params))
     if params.device.type != "cpu":
@@ -139,7 +140,7 @@ def first_equal(params: Tensor) -> NDArray[np.int64]:
 
 
 def _outputs(model: FlatModel, params: Tensor, inputs: Tensor) -> Tensor:
-    """Return what ``predict_all`` does; on a GPU all peers are one batch."""
+    """Return the result of ``predict_all``; on a GPU all peers form one batch."""
     if params.device.type == "cpu" or model.reads_texts:
         return model.predict_all(params, inputs)
     rows = inputs.split(model.rows_at_a_time)
@@ -150,6 +151,6 @@ def _outputs(model: FlatModel, params: Tensor, inputs: Tensor) -> Tensor:
         with torch.no_grad():
             return torch.cat([every(params, some) for some in rows], dim=1)
     except RuntimeError as error:
-        if not str(error).startswith("vmap"):  # which does not know every operation
+        if not str(error).startswith("vmap"):  # vmap lacks some operations
             raise
         return model.predict_all(params, inputs)

@@ -1,1 +1,1 @@
-"""Training iterations, one module each; the registry is in ``engine.config``."""
+"""Training algorithms, one per module; the registry is in ``engine.config``."""

@@ -1,4 +1,4 @@
-r"""CHOCO-SGD: gossip by compressed messages, with error feedback.
+r"""CHOCO-SGD: gossip with compressed messages and error feedback.
 
 Every peer has a *public* model :math:`\hat x_i`, of which its neighbours hold copies.
 After its local steps it sends :math:`q_i = Q(x_i - \hat x_i)` for a compression Q, and
@@ -6,13 +6,15 @@ After its local steps it sends :math:`q_i = Q(x_i - \hat x_i)` for a compression
 .. math:: \hat x_i \leftarrow \hat x_i + q_i, \qquad
     x_i \leftarrow x_i + \gamma \sum_j W_{ij} (\hat x_j - \hat x_i).
 
-What Q leaves out stays in :math:`x_i - \hat x_i` and is sent later. The peers' mean is
-kept whatever Q is. Without compression and with :math:`\gamma = 1` this is D-SGD.
+The compression error remains in :math:`x_i - \hat x_i` and is sent later. The peers'
+mean is preserved for any Q. Without compression and with :math:`\gamma = 1` this is
+D-SGD.
 
 All copies of a public model are equal as long as every message arrives, so the
-simulator holds one and mixes that; what is counted is the size of q. Networks in which
-the copies would differ are refused. The paper starts public models at 0; so do we,
-except at a common first model, which all peers know without a message.
+simulator stores and mixes a single copy, and counts the size of q as the communication
+cost. Settings in which the copies would differ are rejected. As in the paper, public
+models start at 0, except with common initial parameters, which all peers know without a
+message.
 
 References:
     Koloskova, Stich and Jaggi (2019), Decentralized stochastic optimization and gossip
@@ -45,18 +47,19 @@ from dfl_unlearn.topology.graph import Topology
 @trainers.register("choco-sgd")
 @dataclass(frozen=True, kw_only=True)
 class ChocoSgd:
-    """CHOCO-SGD: sparse or quantized messages, whose error is sent later.
+    """CHOCO-SGD: sparsified or quantized messages with error feedback.
 
     Attributes:
-        compression: ``top-k`` sends the largest entries, ``random-k`` drawn ones,
-            ``qsgd`` all of them rounded at random, ``sign`` their signs.
-        share: Of the entries that ``top-k`` and ``random-k`` send, in (0, 1]; rounded
-            to whole entries, one at least.
-        bits: Per entry of ``qsgd``, its sign included; 2 to 16.
-        consensus_rate: Step size gamma of the averaging, in (0, 1]. None takes a
-            cautious one for the compression; a larger one may be faster, or diverge.
+        compression: ``top-k`` sends the largest entries, ``random-k`` random entries,
+            ``qsgd`` all entries with stochastic rounding, and ``sign`` their signs.
+        share: Fraction of the entries sent by ``top-k`` and ``random-k``, in (0, 1];
+            rounded to a number of entries, at least one.
+        bits: Bits per entry for ``qsgd``, including the sign; 2 to 16.
+        consensus_rate: Consensus step size gamma, in (0, 1]. None uses a conservative
+            value for the compression; a larger one may be faster, or diverge.
 
     Example:
+        >>> from dfl_unlearn import ChocoSgd
         >>> ChocoSgd(compression="top-k", share=0.01).message_bytes(10_000, 4)
         575
     """
@@ -72,7 +75,7 @@ class ChocoSgd:
     gossips_when_idle: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the settings."""
         validate.one_of(
             ("top-k", "random-k", "qsgd", "sign"), compression=self.compression
         )
@@ -84,7 +87,7 @@ class ChocoSgd:
 
     @property
     def compressor(self) -> Compressor:
-        """The compression Q."""
+        """The compression operator Q."""
         known: dict[str, Compressor] = {
             "top-k": TopK(self.share),
             "random-k": RandomK(self.share),
@@ -99,27 +102,27 @@ class ChocoSgd:
         return self.compression == "random-k"
 
     def rate_for(self, size: int) -> float:
-        """Return the step size of the averaging, for a model of that size."""
+        """Return the consensus step size for a model with ``size`` parameters."""
         return self.consensus_rate or self.compressor.cautious_rate(size)
 
     def message_bytes(self, size: int, item_size: int) -> int:
-        """Return the payload of a message with its indices, seed or scale."""
+        """Return a message's payload in bytes, including indices, seed or scale."""
         return self.compressor.nbytes(size, item_size)
 
     def check(self, config: SimulationConfig) -> None:
-        """Refuse settings under which the copies of a public model would differ.
+        """Reject settings under which the copies of a public model would differ.
 
         Args:
             config: The other settings.
 
         Raises:
-            InvalidArgumentError: If there is one.
+            InvalidArgumentError: If a setting is unsupported.
         """
         if config.schedule is not None:
             raise InvalidArgumentError(
                 "schedule: must be None for choco-sgd (a new neighbour lacks the "
                 "earlier messages, to which a compressed one is added), got "
-                f"{type(config.schedule).__name__}; use a fixed network, or d-sgd"
+                f"{type(config.schedule).__name__}; use a fixed topology, or d-sgd"
             )
         if found := config.faults.besides(_SERVED):
             raise InvalidArgumentError(
@@ -134,13 +137,13 @@ class ChocoSgd:
             )
 
     def check_network(self, topology: Topology) -> None:
-        """Refuse a server, and weights without the symmetry that the proof needs.
+        """Reject a server, and asymmetric weights, which the proof does not cover.
 
         Args:
-            topology: The network.
+            topology: The communication graph.
 
         Raises:
-            InvalidArgumentError: If it is one of these.
+            InvalidArgumentError: If it has a server or asymmetric weights.
         """
         if topology.server:
             raise InvalidArgumentError(
@@ -155,7 +158,7 @@ class ChocoSgd:
             )
 
     def start(self, rows: Rows, work: ChunkWork, t: int) -> None:
-        """Make a common first model public; any other has yet to be sent."""
+        """Publish common initial parameters; any others must still be sent."""
         if t == 0 and work.config.common_init:
             rows["public"].copy_(rows["params"])
 
@@ -167,7 +170,7 @@ class ChocoSgd:
         return report
 
     def after(self, old: Rows, new: Rows, work: ChunkWork, t: int) -> Report | None:
-        """Move by how the neighbours' public models differ from the own one."""
+        """Apply the consensus step to the differences between public models."""
         pull = new["public"].sub_(old["public"])
         new["params"].add_(pull.mul_(self.rate_for(pull.shape[1])))
         new["public"].copy_(old["public"])

@@ -1,8 +1,8 @@
-r"""Compressions of messages: what arrives, and how many bytes it takes.
+r"""Compression operators: the decoded message and its size in bytes.
 
 Each is a contraction, :math:`E\|Q(x) - x\|^2 \le (1 - \omega) \|x\|^2` with
-:math:`\omega > 0`, which is what error feedback needs. Bytes are those of a plain
-packing of bits with all that a receiver needs; no entropy coding is assumed.
+:math:`\omega > 0`, as error feedback requires. Sizes assume plain bit packing of
+everything that a receiver needs, without entropy coding.
 """
 
 import math
@@ -17,30 +17,30 @@ from torch import Tensor
 from dfl_unlearn.engine.device import to_device
 
 Draws = Callable[[], Sequence[np.random.Generator]]
-"""Gives a generator for each row; called only by compressions that draw."""
+"""Returns one generator per row; called only by randomized compressors."""
 
 _SEED_BYTES = 16  # the key of a generator
 
 
 class Compressor(Protocol):
-    """One way to compress."""
+    """A compression operator."""
 
     def __call__(self, rows: Tensor, draws: Draws) -> Tensor:
         """Return every row as its receivers decode it, shape ``(k, P)``."""
         ...
 
     def nbytes(self, size: int, item_size: int) -> int:
-        """Return the bytes of one compressed row of that size."""
+        """Return the bytes of one compressed vector of length ``size``."""
         ...
 
     def cautious_rate(self, size: int) -> float:
-        """Return a step size of the averaging; found by trial, not proven."""
+        """Return a conservative consensus step size; empirical, not proven."""
         ...
 
 
 @dataclass(frozen=True)
 class TopK:
-    """The k entries of the largest size; omega is k / P or more."""
+    """Top-k sparsification by magnitude; omega is at least k / P."""
 
     share: float
 
@@ -50,20 +50,20 @@ class TopK:
         return _only(rows, rows.abs().topk(k, dim=1, sorted=False).indices)
 
     def nbytes(self, size: int, item_size: int) -> int:
-        """Return k values, and their indices or a mask, whichever is shorter."""
+        """Count k values plus their indices or a mask, whichever is smaller."""
         k = _count(self.share, size)
         places = 0 if k == size else min(k * (size - 1).bit_length(), size)
         return k * item_size + math.ceil(places / 8)
 
     def cautious_rate(self, size: int) -> float:
-        """Return about 1.5 times the share, and 1 without compression."""
+        """Return about 1.5 times the fraction sent, and 1 without compression."""
         share = _count(self.share, size) / size
         return 1.5 * share / (1 + 0.5 * share)
 
 
 @dataclass(frozen=True)
 class RandomK:
-    """Any k entries, drawn for each peer and round; omega is k / P."""
+    """Random-k sparsification, sampled per peer and round; omega is k / P."""
 
     share: float
 
@@ -75,7 +75,7 @@ class RandomK:
         return _only(rows, to_device(np.stack(chosen), rows.device))
 
     def nbytes(self, size: int, item_size: int) -> int:
-        """Return k values, and the seed from which receivers draw the indices."""
+        """Count k values plus the seed from which receivers derive the indices."""
         k = _count(self.share, size)
         return k * item_size + (0 if k == size else _SEED_BYTES)
 
@@ -87,7 +87,7 @@ class RandomK:
 
 @dataclass(frozen=True)
 class Qsgd:
-    r"""Entries rounded at random to multiples of the row's norm over s.
+    r"""QSGD: stochastic rounding to multiples of the row's norm divided by s.
 
     That is unbiased (Alistarh et al. 2017); divided by
     :math:`\tau = 1 + \min(P / s^2, \sqrt P / s)` it contracts with omega = 1 / tau.
@@ -104,7 +104,7 @@ class Qsgd:
         return 1 / (1 + min(ratio**2, ratio))
 
     def __call__(self, rows: Tensor, draws: Draws) -> Tensor:
-        """Return the rounded rows over tau."""
+        """Return the rounded rows divided by tau."""
         size, s = rows.shape[1], self._levels
         coins = np.stack([rng.random(size, dtype=np.float32) for rng in draws()])
         step = torch.linalg.vector_norm(rows, dim=1, keepdim=True) / s
@@ -114,7 +114,7 @@ class Qsgd:
         return found
 
     def nbytes(self, size: int, item_size: int) -> int:
-        """Return the bits of every entry, and the norm."""
+        """Count the bits of every entry plus the norm."""
         return math.ceil(size * self.bits / 8) + item_size
 
     def cautious_rate(self, size: int) -> float:
@@ -124,18 +124,18 @@ class Qsgd:
 
 @dataclass(frozen=True)
 class Sign:
-    """Signs times the mean size of the entries; one bit leaves no room for a 0."""
+    """Signs times the mean magnitude of the entries; one bit cannot encode 0."""
 
     def __call__(self, rows: Tensor, draws: Draws) -> Tensor:
         """Return the scaled signs."""
         return torch.copysign(rows.abs().mean(dim=1, keepdim=True), rows)
 
     def nbytes(self, size: int, item_size: int) -> int:
-        """Return a bit for every entry, and the scale."""
+        """Count one bit per entry plus the scale."""
         return math.ceil(size / 8) + item_size
 
     def cautious_rate(self, size: int) -> float:
-        """Return one rate for all sizes."""
+        """Return the same step size for all model sizes."""
         return 0.3
 
 

@@ -1,9 +1,9 @@
-"""What a gossip trainer is: functions of the rows of a few peers, around the mixing.
+"""The interface of synchronous gossip trainers: work before and after mixing.
 
-A round of every trainer is the same three steps for each fixed block of peers: work
-before the mixing, ``W @ rows`` of everything in ``mixed``, work after it. A trainer
-says what happens in the first and the last, and may put its own weights or its own
-way to combine in place of the product. Of other peers it sees their messages only.
+For each fixed block of peers, a round has three phases: work before mixing, ``W @
+rows`` for everything in ``mixed``, and work after mixing. A trainer defines the first
+and last phases, and may replace the weights or the aggregation rule. It sees other
+peers only through their messages.
 """
 
 from collections.abc import Callable
@@ -29,11 +29,11 @@ Floats = NDArray[np.float64]
 
 @dataclass(frozen=True)
 class Report:
-    """What the local work of some peers tells.
+    """Metrics from the local work of k peers.
 
     Attributes:
-        loss: Loss of each peer's first batch (data term, mean), NaN where that has no
-            row, shape ``(k,)``; an array, or a tensor where the rows lie on a GPU.
+        loss: Loss of each peer's first batch (data term, mean), NaN if it is empty,
+            shape ``(k,)``; an array, or a tensor if the state is on a GPU.
         norms: Sum over the steps of the norm of the data term's gradient, ``(k,)``.
     """
 
@@ -43,17 +43,18 @@ class Report:
 
 @dataclass(frozen=True, kw_only=True)
 class PrivateSteps:
-    """How one step of a round hides every single record of a peer.
+    """The parameters of a DP-SGD step, which protects each individual sample.
 
-    The step takes each of the peer's n stored rows by a coin of its own with
-    probability ``rate``, clips every taken row's gradient to ``clip_norm``, adds noise
-    of standard deviation ``noise_multiplier * clip_norm`` per coordinate to the *sum*,
-    also to that of no row at all, and divides by ``rate * n``, which is public.
+    The step includes each of the peer's n stored samples independently with probability
+    ``rate`` (Poisson subsampling) and clips every included gradient to ``clip_norm``.
+    It adds noise with standard deviation ``noise_multiplier * clip_norm`` per
+    coordinate to the *sum*, even if the batch is empty, and divides by ``rate * n``,
+    which is public.
 
     Attributes:
-        clip_norm: C > 0.
-        noise_multiplier: Noise over C, > 0.
-        rate: Probability of every row to be taken, in (0, 1].
+        clip_norm: Clipping norm C > 0.
+        noise_multiplier: Noise standard deviation divided by C, > 0.
+        rate: Sampling rate, in (0, 1].
     """
 
     clip_norm: float
@@ -63,17 +64,17 @@ class PrivateSteps:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Heard:
-    """What k peers, each of which hears d >= 1 neighbours, have to combine; copies.
+    """Copies of the vectors that k peers aggregate, each with d >= 1 messages.
 
-    Layers that stay at their peers are not among the P columns.
+    The P columns exclude local layers.
 
     Attributes:
-        name: Which of the trainer's ``mixed`` these are.
-        own: The peers' own rows, shape ``(k, P)``. One that lost its state in a crash
-            has the median of its messages here.
-        rows: The messages that arrived, senders ascending, shape ``(k, d, P)``.
+        name: The entry of the trainer's ``mixed`` that these vectors belong to.
+        own: The peers' local vectors, shape ``(k, P)``. For a peer that lost its state
+            in a crash, this is the median of its messages.
+        rows: The received messages, by ascending sender, shape ``(k, d, P)``.
         weights: Their entries of the round's mixing matrix, shape ``(k, d)``.
-        own_weight: Those of the own rows, shape ``(k,)``.
+        own_weight: Weights of the local vectors, shape ``(k,)``.
     """
 
     name: str
@@ -83,7 +84,7 @@ class Heard:
     own_weight: Tensor
 
     def average(self) -> Tensor:
-        """Return the sum of own rows and messages by their weights, ``(k, P)``."""
+        """Return the weighted sum of local vectors and messages, ``(k, P)``."""
         total = self.own * self.own_weight[:, None]
         for j in range(self.rows.shape[1]):
             total += self.rows[:, j] * self.weights[:, j, None]
@@ -91,15 +92,15 @@ class Heard:
 
 
 class Rows(Protocol):
-    """The rows of the peers of one chunk, by name."""
+    """The state of one chunk's peers, by name."""
 
     def __getitem__(self, name: str) -> Tensor:
-        """Return ``params`` or a slot, ``(k, P)`` or ``(k, 1)``; writing counts."""
+        """Return ``params`` or a slot, ``(k, P)`` or ``(k, 1)``; writes persist."""
         ...
 
 
 class ChunkWork(Protocol):
-    """What a trainer may compute at the peers of one chunk."""
+    """The computations that a trainer can request at the peers of one chunk."""
 
     @property
     def config(self) -> "SimulationConfig":
@@ -108,7 +109,7 @@ class ChunkWork(Protocol):
 
     @property
     def peers(self) -> NDArray[np.int64]:
-        """The peers' numbers in the whole network, shape ``(k,)``; in any order."""
+        """The peers' global indices, shape ``(k,)``, in any order."""
         ...
 
     def draws(self, t: int, draw: int = 0) -> list[np.random.Generator]:
@@ -118,7 +119,7 @@ class ChunkWork(Protocol):
     def steps(self, t: int, params: Tensor, rows: Rows) -> Report:
         """Take the local steps of round t on ``params``, in place.
 
-        The optimizer's own state is a slot of ``rows``.
+        The optimizer state is stored in slots of ``rows``.
         """
         ...
 
@@ -130,9 +131,9 @@ class ChunkWork(Protocol):
         ...
 
     def private_step(self, t: int, params: Tensor) -> Report:
-        """Take the one private step of round t on ``params``, in place.
+        """Take the single DP-SGD step of round t on ``params``, in place.
 
-        The trainer says how, in an attribute ``private`` of type ``PrivateSteps``.
+        Its parameters are the trainer's attribute ``private``, a ``PrivateSteps``.
         """
         ...
 
@@ -143,79 +144,79 @@ class ChunkWork(Protocol):
 
 @runtime_checkable
 class Trainer(Protocol):
-    """A gossip training iteration as functions of blocks of rows.
+    """A synchronous gossip training algorithm, defined on blocks of peers.
 
-    A trainer may also have any of these:
+    A trainer may also define any of the following:
 
-    * ``private`` (``PrivateSteps``): its rounds are charged to the run's ledger, and it
-      trains by ``ChunkWork.private_step`` alone.
-    * ``numbers``: names of those ``slots`` that are one number, shape ``(k, 1)``.
-    * ``network(topology)``: the ``Topology`` whose weights it mixes by, given that of a
-      round. With it, ``weight_policy="push_sum"`` only lets senders keep what does
-      not arrive: the trainer carries the mass itself.
-    * ``check_network(topology)``: raises where it cannot train on that network.
-    * ``combine(heard, t)``: what peers make of a ``Heard``, shape ``(k, P)``, in place
-      of the product; for every mixed vector of peers that hear anybody.
-    * ``message_bytes(size, item_size)``: the payload of one message, where that is not
-      all of ``mixed``.
-    * ``gossips_when_idle``: true if ``before`` and ``after`` count also at peers that
-      are slow or down; their steps then change nothing and their gradients are 0.
-      Otherwise all that the two do to such peers is taken back.
+    * ``private`` (``PrivateSteps``): its rounds spend privacy budget in the run's
+      ledger, and it trains only through ``ChunkWork.private_step``.
+    * ``numbers``: names of the ``slots`` that are scalars, shape ``(k, 1)``.
+    * ``network(topology)``: maps a round's topology to the ``Topology`` whose weights
+      it mixes with. ``weight_policy="push_sum"`` then only makes senders keep
+      undelivered weight; the trainer tracks the mass itself.
+    * ``check_network(topology)``: raises if it cannot train on that topology.
+    * ``combine(heard, t)``: aggregates a ``Heard`` to shape ``(k, P)`` in place of the
+      matrix product; called for every mixed vector of peers that receive a message.
+    * ``message_bytes(size, item_size)``: the payload of one message, if that is not all
+      of ``mixed``.
+    * ``gossips_when_idle``: true if ``before`` and ``after`` also take effect at peers
+      that are slow or down; their steps then change nothing and their gradients are 0.
+      Otherwise all effects of the two on such peers are undone.
     """
 
     @property
     def form(self) -> Iteration:
-        """Name of the iteration, for recursions that follow it."""
+        """Name of the iteration form, used by recursions that model it."""
         ...
 
     @property
     def slots(self) -> tuple[str, ...]:
-        """Vectors that each peer keeps besides its parameters; zero at the start."""
+        """Names of each peer's state besides its parameters; initially zero."""
         ...
 
     @property
     def mixed(self) -> tuple[str, ...]:
-        """What crosses edges: ``params`` and any of ``slots``."""
+        """Names of the vectors sent over edges: ``params`` and any of ``slots``."""
         ...
 
     def check(self, config: "SimulationConfig") -> None:
-        """Raise where the iteration does not go with the other settings."""
+        """Raise if the trainer is incompatible with the other settings."""
         ...
 
     def start(self, rows: Rows, work: ChunkWork, t: int) -> None:
-        """Fill the slots of a state that has none, before round t."""
+        """Initialize the slots of a state that lacks them, before round t."""
         ...
 
     def before(self, rows: Rows, work: ChunkWork, t: int) -> Report | None:
-        """Work in place on rows that are then mixed; None if nothing was done."""
+        """Update the state in place before mixing; None if no local work was done."""
         ...
 
     def after(self, old: Rows, new: Rows, work: ChunkWork, t: int) -> Report | None:
-        """Work in place on mixed rows.
+        """Update the state in place after mixing.
 
         Args:
-            old: The rows as they went into the mixing; not to be written to.
-            new: The mixed rows, and the slots that do not cross edges.
-            work: What may be computed.
+            old: The state before mixing; read-only.
+            new: The mixed state, and the slots that are not sent.
+            work: The available computations.
             t: The round, from 0.
 
         Returns:
-            What the local work told, or None if there was none.
+            Metrics of the local work, or None if there was none.
         """
         ...
 
 
 def method_of(trainer: Trainer, name: str) -> Callable[..., Any] | None:
-    """Return a method that trainers may have; a plain field of that name is none."""
+    """Return an optional trainer method; None if it is absent or not callable."""
     found = getattr(trainer, name, None)
     return found if callable(found) else None
 
 
 def check_unused(trainer: object, choice: str, **users: tuple[str, ...]) -> None:
-    """Refuse fields that were set although the chosen variant would ignore them.
+    """Reject non-default settings that the chosen variant would ignore.
 
-    - choice: The field that names the variant.
-    - users: Field -> the variants that use it.
+    ``choice`` is the setting that names the variant.
+    ``users`` maps each setting to the variants that use it.
     """
     chosen = getattr(trainer, choice)
     for name, variants in users.items():
@@ -228,12 +229,12 @@ def check_unused(trainer: object, choice: str, **users: tuple[str, ...]) -> None
 
 
 def numbers_of(trainer: Trainer) -> tuple[str, ...]:
-    """Return the trainer's slots that are one number at each peer."""
+    """Return the trainer's slots that hold one scalar per peer."""
     return tuple(getattr(trainer, "numbers", ()))
 
 
 def message_bytes(config: "SimulationConfig", size: int) -> int:
-    """Return the payload of one message of training, for a model of that size."""
+    """Return the payload in bytes of one training message, given the model size."""
     trainer = config.trainer
     if own := method_of(trainer, "message_bytes"):
         return int(own(size, config.item_size))
@@ -244,7 +245,7 @@ def message_bytes(config: "SimulationConfig", size: int) -> int:
 def mixing_networks(
     trainer: Trainer, schedule: "TopologySchedule"
 ) -> "TopologySchedule":
-    """Return the networks whose weights a trainer mixes by; mostly those given."""
+    """Return the topologies that a trainer mixes with; usually the given ones."""
     network = method_of(trainer, "network")
     if network is None or isinstance(schedule, OwnNetworks):
         return schedule
@@ -252,28 +253,28 @@ def mixing_networks(
 
 
 class OwnNetworks:
-    """A schedule with the weights that a trainer gives each of its networks."""
+    """A topology schedule with each topology's weights replaced by the trainer's."""
 
     def __init__(
         self, schedule: "TopologySchedule", network: "Callable[[Topology], Topology]"
     ) -> None:
-        """Follow a schedule."""
+        """Wrap a schedule."""
         self._schedule, self._network = schedule, network
         self._last: tuple[Topology, Topology] | None = None
         self.n = schedule.n
 
     @property
     def connected_within(self) -> float:
-        """As of the schedule."""
+        """The value of the wrapped schedule."""
         return self._schedule.connected_within
 
     @property
     def stochastic(self) -> "Stochastic":
-        """Which sums of the trainer's weights are one."""
+        """Whether the trainer's weights are row, column or doubly stochastic."""
         return self.at(0).stochastic
 
     def at(self, t: int) -> "Topology":
-        """Return the network of round t; one object while nothing changes."""
+        """Return the topology of round t; the same object while it is unchanged."""
         given = self._schedule.at(t)
         if self._last is None or self._last[0] is not given:
             self._last = given, self._network(given)

@@ -5,11 +5,11 @@ W, one round is
 
 * ``atc``, adapt then combine: :math:`x_i \leftarrow \sum_j W_{ij} L_j(x_j)`;
 * ``cta``: :math:`x_i \leftarrow \sum_j W_{ij} x_j + (L_i(x_i) - x_i)`, the consensus
-  form, whose local work starts from the peer's own **un-mixed** row. The diffusion
-  literature's combine-then-adapt starts from the mixed row instead; it is not this.
+  form, whose local work starts from the peer's **unmixed** parameters. This differs
+  from combine-then-adapt in the diffusion literature, which starts from the mixed ones.
 
-Neither reaches consensus with a constant step size on unlike data; the disagreement
-is of the order of the step size over the spectral gap.
+On non-IID data neither form reaches consensus with a constant learning rate; the
+disagreement is of the order of the learning rate divided by the spectral gap.
 
 References:
     Lian et al. (2017), Can decentralized algorithms outperform centralized algorithms?
@@ -30,8 +30,16 @@ class DSgd:
     """Decentralized SGD: local gradient steps and gossip averaging.
 
     Attributes:
-        form: ``atc`` mixes after the local steps, ``cta`` adds the local change to the
-            mixed rows.
+        form: ``atc`` mixes after the local steps; ``cta`` adds the local update to the
+            mixed parameters.
+
+    Example:
+        >>> from dfl_unlearn import DSgd, PeerData, SimulationConfig, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> config = SimulationConfig(rounds=2, trainer=DSgd(form="cta"))
+        >>> run = simulate("ring", data, "logistic", config)
+        >>> run.state.round
+        2
     """
 
     form: Form = "atc"
@@ -40,14 +48,14 @@ class DSgd:
     mixed: ClassVar[tuple[str, ...]] = ("params",)
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the settings."""
         validate.one_of(("atc", "cta"), form=self.form)
 
     def check(self, config: SimulationConfig) -> None:
         """Accept any settings."""
 
     def start(self, rows: Rows, work: ChunkWork, t: int) -> None:
-        """Fill nothing: there are no slots."""
+        """Do nothing; there are no slots."""
 
     def before(self, rows: Rows, work: ChunkWork, t: int) -> Report | None:
         """Take the local steps (atc)."""
@@ -56,7 +64,7 @@ class DSgd:
         return work.steps(t, rows["params"], rows)
 
     def after(self, old: Rows, new: Rows, work: ChunkWork, t: int) -> Report | None:
-        """Add the local change of the un-mixed rows (cta)."""
+        """Add the local update computed from the unmixed parameters (cta)."""
         if self.form == "atc":
             return None
         local = old["params"].clone()

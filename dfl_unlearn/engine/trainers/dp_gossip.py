@@ -1,26 +1,27 @@
 r"""Decentralized DP-SGD: noise on every peer's clipped gradients, then gossip.
 
-In round t peer i takes each of its :math:`n_i` stored rows by a coin of its own with
-probability q, and steps along
+In round t peer i includes each of its :math:`n_i` stored samples independently with
+probability q (Poisson subsampling), and steps along
 
 .. math:: \tilde g_i = \frac{1}{q n_i} \Bigl( \sum_{z \in S_i}
     \mathrm{clip}_C\,\nabla\ell(x_i; z) + \nu C\,\xi_i \Bigr),
     \qquad \xi_i \sim N(0, I),
 
-plus the l2 term; mixing is that of ``d-sgd`` in either form. One row more or less moves
-the sum by at most C, and the divisor, the *expected* size of the batch, is public and
-does not change with it. (The realized size would: a mean over it is not bounded that
-way.) An empty batch is a step like any other: noise is added and charged.
+plus the l2 term; mixing is that of ``d-sgd`` in either form. Adding or removing one
+sample changes the sum by at most C, and the divisor, the *expected* batch size, is
+public and does not change. (The realized size would change, and a mean over it has no
+such bound.) An empty batch is a step like any other: noise is added and privacy budget
+is spent.
 
-Whoever sees all messages of all rounds sees T adaptively composed Poisson-sampled
-Gaussians of any one row (local privacy, ``docs/derivations.md`` D20: given all messages
-so far, every peer's model is known, so a round differs between the two worlds in the
-sum of the row's owner alone). The run's ledger is charged with them under owner ``"*"``
-before the first round. This holds for one row; a group of m rows is not covered by it,
-see ``baselines.dp_gossip``.
+For any one sample, an observer of all messages of all rounds sees T adaptively composed
+Poisson-subsampled Gaussian mechanisms (local privacy, ``docs/derivations.md`` D20: all
+earlier messages determine every peer's model, so on neighbouring datasets a round
+differs only in the sum of the sample's owner). They are entered in the run's ledger
+under owner ``"*"`` before the first round. The guarantee holds for one sample and does
+not cover a group of m samples; see ``baselines.dp_gossip``.
 
-Not covered are what the simulator itself sees: losses, gradient norms and accuracies of
-the run's history carry no noise.
+The simulator's own diagnostics are not covered: the losses, gradient norms and
+accuracies in the run's history have no noise.
 
 References:
     Abadi et al. (2016), Deep learning with differential privacy.
@@ -49,10 +50,16 @@ class DpGossip:
     """Decentralized DP-SGD: clipped gradients of Poisson batches, noise, gossip.
 
     Attributes:
-        clip_norm: Bound C on the L2 norm of every row's gradient (data term).
-        noise_multiplier: Standard deviation of the noise on the sum, over C.
-        rate: Probability of every row to be in a batch, in (0, 1].
-        form: ``atc`` mixes after the step, ``cta`` adds the step to the mixed rows.
+        clip_norm: Bound C on the L2 norm of every per-sample gradient (data term).
+        noise_multiplier: Standard deviation of the noise on the sum, divided by C.
+        rate: Poisson sampling rate, in (0, 1].
+        form: ``atc`` mixes after the step; ``cta`` adds the step to the mixed
+            parameters.
+
+    Example:
+        >>> from dfl_unlearn import DpGossip, SimulationConfig
+        >>> trainer = DpGossip(clip_norm=1.0, noise_multiplier=2.0, rate=0.05)
+        >>> config = SimulationConfig(rounds=50, trainer=trainer)
     """
 
     clip_norm: float = 1.0
@@ -64,7 +71,7 @@ class DpGossip:
     mixed: ClassVar[tuple[str, ...]] = ("params",)
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the settings."""
         validate.number(clip_norm=self.clip_norm, above=0)
         validate.number(
             noise_multiplier=self.noise_multiplier,
@@ -79,7 +86,7 @@ class DpGossip:
 
     @property
     def private(self) -> PrivateSteps:
-        """How every step is made."""
+        """The parameters of the DP-SGD step."""
         return PrivateSteps(
             clip_norm=self.clip_norm,
             noise_multiplier=self.noise_multiplier,
@@ -87,35 +94,35 @@ class DpGossip:
         )
 
     def check(self, config: SimulationConfig) -> None:
-        """Refuse settings under which a step would not be what is charged.
+        """Reject settings under which a step would not match its privacy accounting.
 
         Args:
             config: The other settings.
 
         Raises:
-            InvalidArgumentError: If one of them does not go with the iteration.
+            InvalidArgumentError: If a setting is incompatible with this trainer.
         """
         local, plain = config.local, LocalSteps()
         steps = f"epochs={local.epochs:g}" if local.epochs else f"steps={local.steps}"
         for name, value, differs, remedy in (
-            ("steps", steps, steps != "steps=1", "a round is one step and one noise"),
+            ("steps", steps, steps != "steps=1", "a round is exactly one noisy step"),
             (
                 "batch_size",
                 local.batch_size,
                 local.batch_size != plain.batch_size,
-                "set trainer.rate, the probability of every row; 1 takes all",
+                "set trainer.rate, the sampling rate; 1 uses all samples",
             ),
             (
                 "momentum",
                 local.momentum,
                 local.momentum > 0,
-                "it is not part of this iteration",
+                "it is not part of this algorithm",
             ),
             (
                 "optimizer",
                 local.optimizer,
                 local.optimizer != "sgd",
-                "its noise is for a plain step",
+                "its noise is calibrated for a plain SGD step",
             ),
             (
                 "clip_norm",
@@ -132,12 +139,12 @@ class DpGossip:
         if config.peer_weighting != "uniform":
             raise InvalidArgumentError(
                 "peer_weighting: must be 'uniform' for dp-gossip, got "
-                f"{config.peer_weighting!r}; weights by size change at every peer with "
-                "one row"
+                f"{config.peer_weighting!r}; with weights by size, one sample changes "
+                "the weight of every peer"
             )
 
     def start(self, rows: Rows, work: ChunkWork, t: int) -> None:
-        """Fill nothing: there are no slots."""
+        """Do nothing; there are no slots."""
 
     def before(self, rows: Rows, work: ChunkWork, t: int) -> Report | None:
         """Take the private step (atc)."""
@@ -146,7 +153,7 @@ class DpGossip:
         return work.private_step(t, rows["params"])
 
     def after(self, old: Rows, new: Rows, work: ChunkWork, t: int) -> Report | None:
-        """Add the private step of the un-mixed rows (cta)."""
+        """Add the private step computed from the unmixed parameters (cta)."""
         if self.form == "atc":
             return None
         local = old["params"].clone()

@@ -1,14 +1,14 @@
-r"""Gradient tracking: every peer follows the network's gradient instead of its own.
+r"""Gradient tracking: every peer follows the global gradient instead of its own.
 
-With rows X, trackers Q and learning rate :math:`\eta`, starting at
-:math:`Q^0 = \nabla(X^0)`,
+With parameters X, trackers Q and learning rate :math:`\eta`, starting at :math:`Q^0 =
+\nabla(X^0)`,
 
 .. math:: X^+ = W (X - \eta Q), \qquad Q^+ = W Q + \nabla(X^+) - \nabla(X),
 
 where :math:`\nabla` is every peer's gradient on its batch of the round. The trackers'
-mean is the mean gradient at any time, so with full batches and a constant rate the
-peers reach the exact minimizer, which D-SGD does not on unlike data. Two vectors cross
-every edge in a round.
+mean always equals the mean gradient, so with full batches and a constant learning rate
+the peers reach the exact minimizer, which D-SGD does not on non-IID data. Two vectors
+are sent over every edge per round.
 
 References:
     Nedic, Olshevsky and Shi (2017), Achieving geometric convergence for distributed
@@ -27,9 +27,14 @@ from dfl_unlearn.errors import InvalidArgumentError
 @trainers.register("gradient-tracking")
 @dataclass(frozen=True, kw_only=True)
 class GradientTracking:
-    """Gradient tracking: one step a round along an estimate of the mean gradient.
+    """Gradient tracking: one step per round along an estimate of the mean gradient.
 
-    The loss that a round reports is that of the point it leads to.
+    A round reports the loss at the parameters that it produces.
+
+    Example:
+        >>> from dfl_unlearn import GradientTracking, LocalSteps, SimulationConfig
+        >>> full_batch = LocalSteps(batch_size=None)
+        >>> config = SimulationConfig(trainer=GradientTracking(), local=full_batch)
     """
 
     form: ClassVar[Literal["gradient_tracking"]] = "gradient_tracking"
@@ -37,13 +42,13 @@ class GradientTracking:
     mixed: ClassVar[tuple[str, ...]] = ("params", "tracker")
 
     def check(self, config: SimulationConfig) -> None:
-        """Refuse several local steps and momentum, which this iteration lacks.
+        """Reject multiple local steps, momentum and optimizers other than SGD.
 
         Args:
             config: The other settings.
 
         Raises:
-            InvalidArgumentError: If one of them is asked for.
+            InvalidArgumentError: If one of them is configured.
         """
         local = config.local
         if local.epochs is not None or local.steps != 1:
@@ -64,7 +69,7 @@ class GradientTracking:
             )
 
     def start(self, rows: Rows, work: ChunkWork, t: int) -> None:
-        """Let tracker and gradient be the gradient at the start."""
+        """Initialize the tracker and the stored gradient to the initial gradient."""
         gradient, _ = work.gradient(t, rows["params"])
         rows["gradient"].copy_(gradient)
         rows["tracker"].copy_(gradient)
@@ -75,7 +80,7 @@ class GradientTracking:
         return None
 
     def after(self, old: Rows, new: Rows, work: ChunkWork, t: int) -> Report | None:
-        """Correct the mixed tracker by the change of the peer's own gradient."""
+        """Correct the mixed tracker by the change in the peer's local gradient."""
         gradient, report = work.gradient(t + 1, new["params"])
         new["tracker"].add_(gradient).sub_(new["gradient"])
         new["gradient"].copy_(gradient)

@@ -1,4 +1,4 @@
-"""Closed-form training of ``ridge-head``: one sum over all peers, then one solve."""
+"""Closed-form training of ``ridge-head``: one all-reduce, then one linear solve."""
 
 import logging
 from dataclasses import dataclass, replace
@@ -22,41 +22,48 @@ _log = logging.getLogger(__name__)
 class LeastSquares(DSgd):
     """Trains ``ridge-head`` in closed form; ``simulate`` chooses it for that model.
 
-    Training is one round: the peers add up X'X and X'Y along a spanning tree, and each
-    solves for the same weights. All samples count equally. Rounds that a protocol adds
-    after a request, such as those of ``fine-tune``, are D-SGD.
+    Training takes one round: the peers sum X'X and X'Y along a spanning tree, and each
+    solves for the same weights. All samples have equal weight. Rounds that a protocol
+    adds after a forget request, such as those of ``fine-tune``, use D-SGD.
 
     Attributes:
-        per_class: Keep X'X of every class apart. Training then sends about as many
-            times the bytes as there are classes, and any peer can later forget a class
-            without hearing from the other owners.
+        per_class: Whether to store X'X separately for every class. This multiplies the
+            communication cost of training by about the number of classes, and lets any
+            peer later forget a class without messages from the other owners.
+
+    Example:
+        >>> from dfl_unlearn import LeastSquares, PeerData, SimulationConfig, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> config = SimulationConfig(trainer=LeastSquares(per_class=True))
+        >>> simulate("ring", data, "ridge-head", config).state.round
+        1
     """
 
     per_class: bool = False
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the settings."""
         super().__post_init__()
         validate.of_type(bool, per_class=self.per_class)
 
     def check(self, config: "SimulationConfig") -> None:
-        """Refuse what one sum over all peers cannot honour."""
+        """Reject settings that a single all-reduce cannot support."""
         for applies, got in (
             (config.faults, "faults"),
             (config.schedule is not None, "a schedule"),
             (config.local_layers, "local_layers"),
             (config.patience is not None, "patience"),
-            (not config.local.known, "local steps of other code"),
+            (not config.local.known, "local steps in external code"),
         ):
             if applies:
                 raise InvalidArgumentError(
-                    "config: must allow one reliable sum over all peers, which trains "
+                    "config: must allow one reliable all-reduce, which trains "
                     f"ridge-head, got {got}; leave that out, or use the model head"
                 )
 
 
 def for_model(config: "SimulationConfig", model: FlatModel) -> "SimulationConfig":
-    """Return the settings that a model is trained with: closed form for ridge-head."""
+    """Return the configuration for training a model: closed form for ridge-head."""
     trainer = config.trainer
     if not isinstance(model, RidgeHead):
         if isinstance(trainer, LeastSquares):

@@ -1,15 +1,15 @@
-r"""Stochastic gradient push: gossip on directed networks.
+r"""Stochastic gradient push: gossip on directed topologies.
 
-A peer that only sends cannot make the weights doubly stochastic. So it keeps a mass w,
-1 at the start, which is shared out like its model and divides the imbalance away. With
-column stochastic weights A, local work :math:`L_j` and models z,
+A peer that only sends cannot make the weights doubly stochastic. Each peer therefore
+holds a mass w, initially 1, which is mixed like its model and divides out the
+imbalance. With column-stochastic weights A, local work :math:`L_j` and models z,
 
 .. math:: w_i^+ = \sum_j A_{ij} w_j, \qquad
           z_i^+ = \frac{1}{w_i^+} \sum_j A_{ij} \bigl(w_j z_j + L_j(z_j) - z_j\bigr).
 
-The papers keep :math:`x = w z`; here ``params`` is z, the model of a peer. Mixing
-keeps the sum of the x, so every peer's data count alike. On doubly stochastic weights w
-stays 1, and this is ``d-sgd``.
+The papers store :math:`x = w z`; here ``params`` is z, the peer's model. Mixing
+preserves the sum of the x, so all peers' data have equal weight. With doubly stochastic
+weights w stays 1, and this is ``d-sgd``.
 
 References:
     Nedic and Olshevsky (2016), Stochastic gradient-push for strongly convex functions
@@ -36,22 +36,23 @@ from dfl_unlearn.topology.mixing import out_degree
 
 MASS = "mass"
 FLOOR = 1e-20
-"""Mass that a peer starts every round with at least, so that float32 holds w z."""
+"""Minimum mass at the start of a round, so that float32 can represent w z."""
 
 
 @trainers.register("push-sum")
 @dataclass(frozen=True, kw_only=True)
 class PushSum:
-    """Stochastic gradient push: local steps and gossip on a directed network.
+    """Stochastic gradient push: local steps and gossip on a directed topology.
 
     Attributes:
-        least_mass: A local step moves a model of mass w by 1/w times its length, and a
-            peer that hears little has little mass. Below this mass, in [0, 1], steps
-            grow no further, and the peer's data count less. 0 is the published method.
+        least_mass: A local step on a model of mass w is amplified by 1/w, and a peer
+            that receives little has little mass. Below this mass, in [0, 1], steps are
+            not amplified further, so the peer's data have less weight. 0 gives the
+            published method.
 
     Example:
         >>> import networkx as nx
-        >>> from dfl_unlearn import PeerData, simulate
+        >>> from dfl_unlearn import PeerData, PushSum, SimulationConfig, simulate
         >>> arcs = nx.DiGraph([(0, 1), (1, 2), (2, 0), (0, 2)])
         >>> data = PeerData.load("gaussian-classes", peers=3)
         >>> run = simulate(arcs, data, "logistic", SimulationConfig(trainer=PushSum()))
@@ -68,17 +69,17 @@ class PushSum:
     gossips_when_idle: ClassVar[bool] = True
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the settings."""
         validate.number(least_mass=self.least_mass, at_least=0, at_most=1)
 
     def check(self, config: SimulationConfig) -> None:
-        """Refuse settings under which mass would be lost or miscounted.
+        """Reject settings under which mass would be lost or miscounted.
 
         Args:
             config: The other settings.
 
         Raises:
-            InvalidArgumentError: If one of them does not go with the iteration.
+            InvalidArgumentError: If a setting is incompatible with this trainer.
         """
         faults = config.faults
         if faults.delay is not None or faults.crashes:
@@ -99,22 +100,22 @@ class PushSum:
             )
 
     def network(self, topology: Topology) -> Topology:
-        """Return a round's network; by ``out-degree`` unless its columns sum to 1."""
+        """Return the topology, with ``out-degree`` weights unless columns sum to 1."""
         if topology.stochastic != "row" and topology.weights.sum(axis=1).all():
             return topology
         weights = out_degree(topology.graph)
         return replace(topology, weights=weights, stochastic="column")
 
     def step_share(self, mass: Tensor) -> Tensor | float:
-        """Return the factor on the local change, by ``least_mass``."""
+        """Return the factor on the local update implied by ``least_mass``."""
         return (mass / self.least_mass).clamp(max=1) if self.least_mass else 1.0
 
     def start(self, rows: Rows, work: ChunkWork, t: int) -> None:
-        """Give every peer the mass 1."""
+        """Initialize every peer's mass to 1."""
         rows[MASS].fill_(1.0)
 
     def before(self, rows: Rows, work: ChunkWork, t: int) -> Report | None:
-        """Take the local steps, and put what is shared out in the model's place."""
+        """Take the local steps and replace the model by the mass-weighted value."""
         params, mass = rows["params"], rows[MASS].clamp_(min=FLOOR)
         old = params.clone()
         report = work.steps(t, params, rows)
@@ -122,6 +123,6 @@ class PushSum:
         return report
 
     def after(self, old: Rows, new: Rows, work: ChunkWork, t: int) -> Report | None:
-        """Divide what arrived by its mass."""
+        """Divide the mixed value by the mixed mass."""
         new["params"].div_(new[MASS])
         return None

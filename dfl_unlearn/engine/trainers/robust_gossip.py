@@ -1,8 +1,8 @@
-"""D-SGD with an average that single false messages cannot move far.
+"""D-SGD with Byzantine-robust aggregation.
 
-After its local steps every peer combines its own model and the messages that arrived,
-by one of the rules below. None of them is linear or keeps the peers' mean, and only
-clipping uses the weights of the mixing matrix.
+After its local steps, every peer aggregates its own model and the received messages
+with one of the rules below. None of them is linear or preserves the peers' mean, and
+only clipping uses the weights of the mixing matrix.
 
 References:
     Yin et al. (2018), Byzantine-robust distributed learning: towards optimal
@@ -37,30 +37,38 @@ from dfl_unlearn.errors import InvalidArgumentError
 
 Rule = Literal["median", "trimmed-mean", "krum", "multi-krum", "clipped", "balance"]
 
-_FEW = 24  # rows up to which swaps of whole rows sort faster than a sort of columns
+_FEW = 24  # up to this many rows, a sorting network beats sorting each column
 
 
 @trainers.register("robust-gossip")
 @dataclass(frozen=True, kw_only=True)
 class RobustGossip:
-    """D-SGD that withstands liars: median, trimmed mean, Krum, clipping or BALANCE.
+    """Byzantine-robust D-SGD: median, trimmed mean, Krum, clipping or BALANCE.
 
     Attributes:
-        rule: How a peer combines n models, its own among them. ``median`` and
-            ``trimmed-mean`` go parameter by parameter. ``krum`` takes the model that is
-            nearest to n - f - 2 others, ``multi-krum`` the mean of the n - f best by
-            that score. ``clipped`` averages by the mixing matrix, with every message
-            pulled to within ``radius`` of the own model. ``balance`` averages the
-            messages that are near the own model.
-        liars: f, how many of its neighbours each peer expects to lie. ``median``,
-            ``balance`` and a given ``radius`` do not need it.
-        radius: Of ``clipped``, > 0. None is the distance of the farthest message after
-            f others, or of the nearest where there are no more than f.
-        tolerance: ``balance`` accepts a message whose distance is at most this times
-            the norm of the own model, at first (the paper's gamma).
-        decay: The tolerance falls by ``exp(-decay)`` over ``decay_rounds`` (kappa).
-        decay_rounds: After so many rounds it stays; the paper takes the run's length.
-        own_weight: Of the own model beside the mean of accepted messages (alpha).
+        rule: The rule by which a peer aggregates n models, including its own.
+            ``median`` and ``trimmed-mean`` are coordinate-wise. ``krum`` selects the
+            model closest to its n - f - 2 nearest others, and ``multi-krum`` averages
+            the n - f best by that score. ``clipped`` averages with the mixing matrix
+            after clipping every message to within ``radius`` of the local model.
+            ``balance`` averages the messages that are close to the local model.
+        liars: f, the number of Byzantine neighbours that each peer expects. Not used by
+            ``median``, by ``balance`` or with an explicit ``radius``.
+        radius: Clipping radius of ``clipped``, > 0. None uses the distance of the (f +
+            1)-th farthest message, or of the nearest if there are at most f.
+        tolerance: ``balance`` initially accepts a message whose distance is at most
+            this times the norm of the local model (the paper's gamma).
+        decay: The tolerance decays by ``exp(-decay)`` over ``decay_rounds`` (kappa).
+        decay_rounds: Rounds after which the tolerance stays constant; the paper uses
+            the length of the run.
+        own_weight: Weight of the local model against the mean of the accepted messages
+            (alpha).
+
+    Example:
+        >>> from dfl_unlearn import FaultPlan, RobustGossip, SignFlip, SimulationConfig
+        >>> faults = FaultPlan(models=(SignFlip(peers=(0,)),))
+        >>> trainer = RobustGossip(rule="trimmed-mean", liars=1)
+        >>> config = SimulationConfig(trainer=trainer, faults=faults)
     """
 
     rule: Rule = "trimmed-mean"
@@ -76,7 +84,7 @@ class RobustGossip:
     mixed: ClassVar[tuple[str, ...]] = ("params",)
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the settings."""
         validate.one_of(get_args(Rule), rule=self.rule)
         validate.integer(liars=self.liars, at_least=0)
         if self.radius is not None:
@@ -91,13 +99,13 @@ class RobustGossip:
         )
 
     def check(self, config: SimulationConfig) -> None:
-        """Refuse masses of push-sum, which only a linear average carries.
+        """Reject push-sum mass, which requires linear averaging.
 
         Args:
             config: The other settings.
 
         Raises:
-            InvalidArgumentError: If they are asked for.
+            InvalidArgumentError: If the weight policy is ``push_sum``.
         """
         if config.faults.weight_policy == "push_sum":
             raise InvalidArgumentError(
@@ -106,14 +114,14 @@ class RobustGossip:
             )
 
     def start(self, rows: Rows, work: ChunkWork, t: int) -> None:
-        """Fill nothing: there are no slots."""
+        """Do nothing; there are no slots."""
 
     def before(self, rows: Rows, work: ChunkWork, t: int) -> Report | None:
         """Take the local steps."""
         return work.steps(t, rows["params"], rows)
 
     def combine(self, heard: Heard, t: int) -> Tensor:
-        """Return what the rule makes of own rows and messages, ``(k, P)``."""
+        """Aggregate the local models and the messages by the rule, ``(k, P)``."""
         n = heard.rows.shape[1] + 1
         match self.rule:
             case "median":
@@ -144,14 +152,15 @@ def trimmed_mean(heard: Heard, trim: int) -> Tensor:
 
 
 def krum(heard: Heard, liars: int, *, chosen: int) -> Tensor:
-    """Return the mean of the rows with the least squared distances to near ones.
+    """Return the mean of the ``chosen`` vectors with the lowest Krum scores.
 
-    One near row counts at least. Ties go to the own row, then to the lower sender.
+    A score sums the squared distances to the nearest vectors, at least one. Ties go to
+    the local vector, then to the lower sender index.
     """
     rows = torch.cat([heard.own[:, None], heard.rows], dim=1)
     k, n, _ = rows.shape
     squares = rows.new_zeros(k, n, n)
-    for i in range(n - 1):  # from differences: a Gram matrix loses those of near models
+    for i in range(n - 1):  # differences: a Gram matrix loses small distances
         apart = _norms(rows[:, i + 1 :] - rows[:, i, None]).square_()
         squares[:, i, i + 1 :] = squares[:, i + 1 :, i] = apart
     near = max(n - liars - 2, 1)
@@ -162,7 +171,7 @@ def krum(heard: Heard, liars: int, *, chosen: int) -> Tensor:
 
 
 def clipped(heard: Heard, liars: int, *, radius: float | None) -> Tensor:
-    """Return the own row plus the weighted differences to it, each clipped."""
+    """Return the local vector plus the weighted, clipped differences from it."""
     apart = heard.rows - heard.own[:, None]
     far = _norms(apart)
     limit = radius or far.sort(dim=1).values[:, max(far.shape[1] - liars - 1, 0), None]
@@ -171,7 +180,7 @@ def clipped(heard: Heard, liars: int, *, radius: float | None) -> Tensor:
 
 
 def balance(heard: Heard, tolerance: float, *, own: float) -> Tensor:
-    """Return the own row, averaged with the mean of near messages if there are any."""
+    """Average the local vector with the mean of the nearby messages, if any."""
     apart = heard.rows - heard.own[:, None]
     near = (_norms(apart) <= tolerance * _norms(heard.own)[:, None]).to(apart.dtype)
     shares = (1 - own) * near / near.sum(dim=1, keepdim=True).clamp(min=1)
@@ -188,10 +197,10 @@ def _moved(own: Tensor, apart: Tensor, shares: Tensor) -> Tensor:
 
 
 def _ascending(rows: list[Tensor]) -> list[Tensor]:
-    """Return arrays of one shape, sorted entry by entry."""
+    """Sort equally shaped tensors element-wise across the list."""
     if len(rows) > _FEW:
         stacked = torch.stack(rows, dim=-1)
-        if stacked.device.type == "cpu":  # where NumPy sorts several times faster
+        if stacked.device.type == "cpu":  # NumPy sorts several times faster there
             return list(torch.from_numpy(np.sort(stacked.numpy())).unbind(-1))
         return list(stacked.sort().values.unbind(-1))
     rows = list(rows)

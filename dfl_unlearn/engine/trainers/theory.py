@@ -1,10 +1,11 @@
-"""Whether the theory of D-SGD covers a training, and if it does not, why.
+"""Checks of whether a training run satisfies the assumptions of D-SGD theory.
 
-That theory is about honest peers who take the gradient steps of ``LocalSteps`` in
-common rounds and average whole models by a doubly stochastic matrix. Whatever follows
-training (a bound, a derivative, a light cone, a claim) asks ``uncovered`` and names the
-gaps that its own argument survives. Any other gap stops it, also a kind that it has
-never heard of. A trainer is known by its exact class: a subclass may do anything.
+The theory assumes honest peers that take the gradient steps of ``LocalSteps`` in
+synchronous rounds and average entire models with a doubly stochastic matrix. Every
+analysis of training (a bound, a derivative, a light cone, a guarantee) calls
+``uncovered`` and lists the gaps that its own argument tolerates. Any other gap,
+including a kind unknown to it, rules it out. Trainers are identified by their exact
+class, since a subclass may behave arbitrarily.
 """
 
 from collections.abc import Collection, Iterator
@@ -21,13 +22,13 @@ from dfl_unlearn.topology.graph import TopologySchedule
 Gap = Literal[
     "trainer", "tracker", "noise", "steps", "updates", "lies", "weights", "averaging"
 ]
-"""What may set a training apart from D-SGD; see ``gaps``."""
+"""The ways in which training can deviate from D-SGD; see ``gaps``."""
 
 _RELATIVES: dict[type, Gap] = {GradientTracking: "tracker", DpGossip: "noise"}
 
 
 class Training(Protocol):
-    """A ``TrainedRun``, or the ``EngineSetup`` of one that is under way."""
+    """A ``TrainedRun``, or the ``EngineSetup`` of a run in progress."""
 
     @property
     def config(self) -> SimulationConfig: ...  # noqa: D102
@@ -40,14 +41,9 @@ class Training(Protocol):
 
 
 def uncovered(training: Training, *, despite: tuple[Gap, ...] = ()) -> str:
-    """Return why the theory of D-SGD does not cover a training.
+    """Return why D-SGD theory does not cover a run, ignoring the gaps in ``despite``.
 
-    Args:
-        training: A run.
-        despite: Gaps that do not matter to whoever asks.
-
-    Returns:
-        Words that follow "trained with"; "" where it is covered.
+    The result is a phrase that follows "trained with", or "" if the run is covered.
     """
     found = gaps(training.config, training.schedule, training.model)
     return " and ".join(why for gap, why in found.items() if gap not in despite)
@@ -58,16 +54,10 @@ def gaps(
     network: TopologySchedule | None = None,
     model: FlatModel | None = None,
 ) -> dict[Gap, str]:
-    """Return all that sets a training apart from D-SGD.
+    """Return all deviations from D-SGD, as gap -> phrase that follows "trained with".
 
-    Args:
-        config: How the network is trained.
-        network: The networks of the rounds, where they are known.
-        model: The model, where it is known.
-
-    Returns:
-        Gap -> words that follow "trained with". ``tracker`` is gradient tracking,
-        ``noise`` private gossip and ``trainer`` any other iteration.
+    ``tracker`` is gradient tracking, ``noise`` is private gossip and ``trainer`` is any
+    other algorithm. ``network`` and ``model`` are checked if they are given.
     """
     found: dict[Gap, str] = {}
     kind: type = type(config.trainer)
@@ -75,22 +65,22 @@ def gaps(
         name = trainers.find(config.trainer) or kind.__name__
         found[_RELATIVES.get(kind, "trainer")] = f"trainer {name}"
     if not config.local.known:
-        found["steps"] = "local steps that other code takes"
+        found["steps"] = "local steps run by external code"
     if config.peer_weighting not in ("uniform", "size"):
         found["updates"] = f"peer_weighting={config.peer_weighting!r}"
     if liars(config):
-        found["lies"] = "peers that lie"
+        found["lies"] = "Byzantine peers"
     if network is None and config.schedule is not None and config.schedule.n:
         network = config.schedule
     if network is not None and network.stochastic != "doubly":
         found["weights"] = f"weights that are {network.stochastic} stochastic only"
     if config.local_layers or (model is not None and model.mix_block is not None):
-        found["averaging"] = "a model that is averaged in a way of its own"
+        found["averaging"] = "a model with a custom averaging rule"
     return found
 
 
 def liars(config: SimulationConfig) -> list[int]:
-    """Return the peers that lie in training, ascending."""
+    """Return the Byzantine peers of a configuration, ascending."""
     lying = [one for one in config.faults.models if getattr(one, "lies", False)]
     return sorted({peer for one in lying for peer in one.peers_named()})
 
@@ -98,9 +88,10 @@ def liars(config: SimulationConfig) -> list[int]:
 def trust_in_liars(
     config: SimulationConfig, left: Collection[int]
 ) -> Iterator[Assumption]:
-    """Yield what every claim takes on trust while peers that lied are in the network.
+    """Yield the assumption that all guarantees need while Byzantine peers remain.
 
-    Forgetting a liar's rows does not make it honest: it still passes models on.
+    Forgetting a Byzantine peer's samples does not make it honest, and it still forwards
+    models.
     """
     staying = [peer for peer in liars(config) if peer not in left]
     if not staying:
@@ -111,6 +102,7 @@ def trust_in_liars(
         + (f", … ({len(staying)})" if len(staying) > 8 else ""),
         source="assumed",
         state="unknown",
-        note="their sums, their noise and what they pass on are taken as true, and "
-        "nothing that they held before the request is taken to come back from them",
+        note="their sums, their noise and what they forward are assumed to be "
+        "correct, and they are assumed not to reintroduce anything that they "
+        "held before the request",
     )

@@ -293,7 +293,7 @@ def test_self_moves_the_mean_and_symmetric_drop_keeps_it():
                     ScheduledChurn(events=((0, 1, "crash"),)),
                 )
             ),
-            "a crash must not go with delay",
+            "a crash must not be combined with delay",
         ),
     ],
 )

@@ -124,7 +124,7 @@ def test_networks_that_change_fail_as_they_are_in_the_round(policy):
         policy=policy,
     )
     np.testing.assert_allclose(run.state.params, expected, rtol=1e-10, atol=1e-12)
-    with pytest.raises(InvalidArgumentError, match="no delay with a schedule"):
+    with pytest.raises(InvalidArgumentError, match="no delay with a time-varying"):
         trained(config, LATE)
 
 
@@ -342,9 +342,13 @@ def test_gradient_tracking_keeps_the_trackers_mean_under_churn():
     slots = run.state.slots
     tracked, taken = slots["tracker"].mean(0), slots["gradient"].mean(0)
     assert torch.allclose(tracked, taken, rtol=0, atol=1e-12)
-    with pytest.raises(InvalidArgumentError, match="must keep the mean for gradient"):
+    with pytest.raises(
+        InvalidArgumentError, match="must preserve the mean for gradient"
+    ):
         trained(config, MessageLoss(p=0.2), policy="self")
-    with pytest.raises(InvalidArgumentError, match="must keep the mean for gradient"):
+    with pytest.raises(
+        InvalidArgumentError, match="must preserve the mean for gradient"
+    ):
         trained(config, LATE)
 
 

@@ -73,7 +73,7 @@ def test_the_mean_loss_in_the_log_is_that_of_real_batches(caplog):
         return caplog.messages[-1]
 
     assert told(2.5, np.nan) == "training: round 1 of 1, mean loss 2.5000"
-    assert told(np.nan, np.nan) == "training: round 1 of 1, no rows drawn"
+    assert told(np.nan, np.nan) == "training: round 1 of 1, no samples drawn"
 
 
 def test_a_folder_keeps_that_there_was_no_loss(tmp_path):

@@ -119,7 +119,9 @@ def test_a_split_is_waited_out():
 
 def test_patience_ends_with_the_names_of_those_that_are_down():
     transport = transport_of(churn((0, 2, "down"), (0, 3, "down")), patience=15)
-    with pytest.raises(RefusedError, match="no way to peers 2, 3; nothing was charged"):
+    with pytest.raises(
+        RefusedError, match="no path to peers 2, 3; no privacy budget was spent"
+    ):
         transport.all_reduce("gradient", 8)
 
 
@@ -173,7 +175,7 @@ def test_the_maker_of_a_model_has_it_on_disk():
 
 def test_waiting_for_who_is_gone_ends():
     transport = transport_of(churn((0, 2, "leave"), (0, 4, "down")), patience=12)
-    with pytest.raises(RefusedError, match="peer 2, a peer that left for good"):
+    with pytest.raises(RefusedError, match="peer 2, a peer that left permanently"):
         transport.wait_for(2)
     with pytest.raises(RefusedError, match="peer 4, one that was down for 12 rounds"):
         transport.wait_for(4)

@@ -129,7 +129,7 @@ def test_a_resumed_run_has_the_bits_of_a_whole_one(tmp_path):
 def test_a_peer_that_hears_nobody_is_named_and_the_remedy_holds(caplog):
     gone = replace(FAULTS, models=(ScheduledChurn(events=((0, 3, "down"),)),))
     pushed(rounds=8, faults=gone)
-    assert "peer 0 sends more than it hears" in caplog.text
+    assert "peer 0 sends more than it receives" in caplog.text
     safe = PushSum(least_mass=0.1)
     run = pushed(rounds=200, faults=gone, trainer=safe, dtype="float32")
     alone = np.linalg.solve(X[0].T @ X[0] / 3 + 0.1 * np.eye(2), X[0].T @ Y[0] / 3)

@@ -1,7 +1,7 @@
-/* Scaled dot-product attention, forth and back, for loops/attention.py.
+/* Scaled dot-product attention, forward and backward, for loops/attention.py.
 
-Queries are taken a strip at a time and lie along the lanes, so a softmax is a pass over
-whole vectors. The way back computes the strip's softmax again: nothing is kept. */
+Queries are processed a strip at a time, one per SIMD lane, so a softmax is a pass over
+full vectors. The backward pass recomputes the strip's softmax; nothing is saved. */
 
 /* Entry (b, h, i, j) is at[b row + h head + i down + j right]; `at` may be NULL. */
 typedef struct {
@@ -17,12 +17,12 @@ typedef struct {
 } Attention;
 
 typedef struct {
-    int64_t wide;                  /* a head's width in whole vectors */
+    int64_t wide;                  /* a head's width, rounded up to full vectors */
     REAL *turned, *lying;          /* a strip, (width, STRIP) and (STRIP, wide) */
     REAL *soft, *kept, *deltas;    /* (keys, STRIP) */
     REAL *of_keys, *of_values;     /* (keys, wide) */
     int64_t *counting, *of_strips; /* offsets for `mixes` */
-    int64_t *of_wide, *keys[2], *values[2]; /* the last two down and right */
+    int64_t *of_wide, *keys[2], *values[2]; /* the last two: {down, right} */
 } Strips;
 
 static Strips strips_of(const Attention *n, Memory *memory)
@@ -43,7 +43,7 @@ static Strips strips_of(const Attention *n, Memory *memory)
     return s;
 }
 
-/* Return the bytes of `memory`, which must be zeros. */
+/* Return the required bytes of `memory`, which must be zeroed. */
 int64_t attention_room(const Attention *n)
 {
     Memory memory = {0};
@@ -51,7 +51,7 @@ int64_t attention_room(const Attention *n)
     return memory.used + 64;
 }
 
-/* Some queries of one head of one row, and how many keys they see */
+/* A strip of queries of one head and sample, and the number of keys they attend to */
 typedef struct {
     int64_t row, head, first, count, seen;
 } Strip;
@@ -99,7 +99,7 @@ static void across(const Attention *n, const Strips *s, Strip t, const Heads *x,
           STRIP, STRIP, out, s->of_strips, 0);
 }
 
-/* Write their sums under weights, (seen, STRIP), into `turned`. */
+/* Write the sums of keys or values by `weights`, (seen, STRIP), to `turned`. */
 static void along(const Attention *n, const Strips *s, Strip t, const Heads *x,
                   int64_t *const *steps, const REAL *weights)
 {
@@ -107,7 +107,7 @@ static void along(const Attention *n, const Strips *s, Strip t, const Heads *x,
           STRIP, STRIP, s->turned, s->of_strips, 0);
 }
 
-/* Add weights, (seen, STRIP), times the strip's lines of x to a line for each key. */
+/* Add weights, (seen, STRIP), times the strip's rows of x to one row per key. */
 static void spread_to_keys(const Attention *n, const Strips *s, Strip t,
                            const REAL *weights, const Heads *x, REAL *out)
 {
@@ -120,7 +120,7 @@ static void spread_to_keys(const Attention *n, const Strips *s, Strip t,
           s->wide, n->width, out, s->of_wide, 1);
 }
 
-/* A query that may see no key gets zeros, as in torch. */
+/* A query whose keys are all masked gets zeros, as in torch. */
 APART void softmax_down(REAL *restrict z, int64_t keys)
 {
     REAL top[STRIP], sum[STRIP];
@@ -179,7 +179,7 @@ void attention_forth(const Attention *n, const Heads *out)
         }
 }
 
-/* Turn the deltas of a softmax into those of its scores. */
+/* Convert the deltas of a softmax's output to those of its scores. */
 APART void softmax_up(REAL *restrict deltas, const REAL *restrict soft, int64_t keys)
 {
     for (int64_t at = 0; at < STRIP; at += LANES) {
@@ -191,7 +191,7 @@ APART void softmax_up(REAL *restrict deltas, const REAL *restrict soft, int64_t 
     }
 }
 
-/* Write a head's deltas of keys or values, and begin the next head's sums. */
+/* Write a head's deltas of keys or values, and reset the sums for the next head. */
 APART void hand_over(const Attention *n, const Heads *x, Strip t, REAL *restrict sums,
                      int64_t wide, REAL factor)
 {

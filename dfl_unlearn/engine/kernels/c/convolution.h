@@ -1,4 +1,4 @@
-/* Convolutions, as products with patches that are read where they lie. */
+/* Convolutions as matrix products with patches that are read in place. */
 
 static void convolution_memory(Memory *memory, Layer *l)
 {
@@ -23,7 +23,7 @@ static void convolution_memory(Memory *memory, Layer *l)
     TAKE(l->places, pooled * IMAGES * l->size);
     p->listed = pooled && (l->source->learns || p->taps > FEW_TAPS);
     if (p->listed) {
-        TAKE(p->entries, IMAGES * l->size + op->width); /* rows are copied whole */
+        TAKE(p->entries, IMAGES * l->size + op->width); /* entire rows are copied */
         TAKE(p->sorted, LANES * IMAGES * l->pixels);
         TAKE(p->found, IMAGES * op->channels);
         take_gradient(memory, l, op->channels * down, p->run, across * depth);
@@ -48,7 +48,7 @@ static void convolution_memory(Memory *memory, Layer *l)
         p->vectors[at / LANES] = at / p->run * p->wide * depth + at % p->run;
 }
 
-/* Lay out a step's weights as the products read them. */
+/* Repack a step's weights into the layouts that the products read. */
 APART void convolution_weights(Layer *l, const REAL *theta)
 {
     const Patches *p = &l->patches;
@@ -61,14 +61,14 @@ APART void convolution_weights(Layer *l, const REAL *theta)
     }
 }
 
-/* Return where a row of the input begins among its zeros. */
+/* Return the offset of input row y in the zero-padded image. */
 INLINE int64_t framed(const Layer *l, int64_t y)
 {
     const Pair rim = l->op.padding;
     return ((y + rim.down) * l->patches.wide + rim.across) * l->source->op.channels;
 }
 
-/* Take the first largest of four sums, for every filter. */
+/* For every filter, take the first maximum of four sums. */
 INLINE void pool_pixel(const REAL *restrict up, const REAL *restrict low, int64_t right,
                        int64_t count, int32_t corner, int32_t wide, REAL *restrict out,
                        int32_t *restrict places)
@@ -132,7 +132,7 @@ APART void convolution_back(Layer *l, int64_t b)
         add(l->source->delta[b] + y * row, l->scratch + framed(l, y), row);
 }
 
-/* Add the gradient of images that went back together. */
+/* Add the gradient of the images of one backward pass. */
 APART void convolution_gradient(Layer *l, int64_t first, int64_t count, REAL *gradient)
 {
     const Patches *p = &l->patches;
@@ -160,7 +160,7 @@ APART void convolution_gradient(Layer *l, int64_t first, int64_t count, REAL *gr
     }
 }
 
-/* Move the weights; return their gradient's square. */
+/* Update the weights; return their squared gradient norm. */
 APART double convolution_step(Layer *l, const Motion *how)
 {
     const Patches *p = &l->patches;

@@ -1,17 +1,17 @@
-/* How parameters move against their gradient: SGD, with momentum or not, and Adam. */
+/* Parameter updates: SGD with or without momentum, and Adam. */
 
-/* As `_Rule` in compiled.py; clip is 0 for none, and `shrink` is AdamW's decay. */
+/* Mirrors `_Rule` in compiled.py; `clip` is 0 for none, `shrink` is AdamW's decay. */
 typedef struct {
     double l2, weight_decay, momentum, clip, beta1, beta2, eps, shrink;
 } Rule;
 
-/* One peer's step. Without momentum there is no velocity, without Adam no squares. */
+/* One peer's step; `velocity` is NULL for vanilla SGD, `squares` unless Adam. */
 typedef struct {
     const Rule *rule;
     double rate;
     REAL step, decay;
     REAL *theta, *velocity, *squares;
-    REAL corrected, root; /* Adam's rate and divisor, which undo its start at 0 */
+    REAL corrected, root; /* Adam's bias-corrected learning rate and divisor */
 } Motion;
 
 static void adam(const Motion *how, REAL *restrict theta, REAL *restrict means,
@@ -29,7 +29,8 @@ static void adam(const Motion *how, REAL *restrict theta, REAL *restrict means,
     }
 }
 
-/* Move `count` parameters from `at` on, none for -1; return their gradient's square. */
+/* Update `count` parameters from `at` (none if -1); return the squared gradient
+   norm. */
 APART double descend(const Motion *how, int64_t at, const REAL *restrict gradient,
                      int64_t count)
 {

@@ -1,11 +1,11 @@
-/* Activations and losses, each with its slope.
+/* Activations and losses with their derivatives.
 
-The C library takes one number at a time. For float, the exponential function of
-activations is therefore a polynomial that compilers turn into vectors. */
+The C library's exp is scalar. For float, activations therefore use a polynomial that
+compilers can vectorize. */
 
 #define SINGLE (sizeof(REAL) == sizeof(float))
 
-/* exp(x) - less for x <= 0, where `less` is 0 or 1; NaN stays */
+/* exp(x) - less for x <= 0, where `less` is 0 or 1; NaN propagates */
 INLINE REAL decayed(REAL x, const int less)
 {
     if (!SINGLE)
@@ -56,7 +56,7 @@ INLINE REAL normal(REAL x, REAL bell)
     return x >= 0 ? 1 - tail : tail;
 }
 
-/* For every x: a term t, the output y and the slope */
+/* For every x, compute an intermediate t, the output y and the derivative */
 #define EACH(term, output, derivative)                                                 \
     for (int64_t i = 0; i < count; i++) {                                              \
         const REAL x = in[i], t = term, y = output;                                    \
@@ -120,7 +120,7 @@ static void log_softmax_back(REAL *to, const REAL *delta, const REAL *out,
 
 enum { CROSS_ENTROPY, BINARY_LOGISTIC, SQUARED };
 
-/* Return a sample's loss; its outputs become their deltas, times `weight`. */
+/* Return a sample's loss; overwrite its outputs with their deltas times `weight`. */
 static double loss_and_delta(int64_t loss, int64_t outputs, REAL *z, double label,
                              REAL weight)
 {

@@ -1,9 +1,9 @@
-/* A layer, and the memory that it works in. */
+/* A layer and its workspace. */
 
-#define BLOCK 64 /* rows of a batch that linear layers take together */
-#define IMAGES 4 /* of them that go forth and back together, while they are in cache */
+#define BLOCK 64 /* samples of a batch that linear layers process together */
+#define IMAGES 4 /* images per forward and backward pass, so they stay in cache */
 
-/* As `Kind` and `Operation` in models/stacks/program.py, which explains the fields. */
+/* Mirrors `Kind` and `Operation` in models/stacks/program.py; see there. */
 enum {
     INPUT, LINEAR, CONVOLUTION, POOLED_CONVOLUTION, MAX_POOL, MEAN_POOL, NORM, ADD,
     TRANSPOSE, WIDEN, LOG_SOFTMAX, DROPOUT, RELU, LEAKY_RELU, CLAMP, SMELU, ELU, TANH,
@@ -22,33 +22,34 @@ typedef struct {
     double a, b;
 } Operation;
 
-/* A delta that is not 0, and the pixel at which its patch begins */
+/* A nonzero delta and the pixel at which its patch starts */
 typedef struct {
     REAL delta;
-    int32_t pixel; /* or in a linear layer the row's offset */
+    int32_t pixel; /* in a linear layer: the sample's offset */
 } Entry;
 
-/* A patch is what one output pixel reads. Each of its rows is a run of numbers. */
+/* A patch is the receptive field of one output pixel; each of its rows is a contiguous
+   run. Sizes "in vectors" are rounded up to a multiple of LANES. */
 typedef struct {
-    int64_t wide, image;   /* pixels of a row and numbers of an input, with its zeros */
-    int64_t across, count; /* patches in a row, and all */
-    int64_t taps, run;     /* numbers of a patch; of a run, in whole vectors */
-    int64_t filters;       /* in whole vectors */
-    int64_t *corners;      /* of patches in an input */
-    int64_t *inside;       /* of numbers in a patch, in the order of torch's weights */
-    int64_t *in_runs;      /* of the same numbers where the runs follow one another */
-    int64_t *vectors;      /* of the runs' vectors in a patch */
+    int64_t wide, image;   /* pixels per row and elements per input, with padding */
+    int64_t across, count; /* patches per row and in total */
+    int64_t taps, run;     /* elements per patch; per run, in vectors */
+    int64_t filters;       /* number of filters, in vectors */
+    int64_t *corners;      /* offsets of the patches in an input */
+    int64_t *inside;       /* offsets within a patch, in the order of torch's weights */
+    int64_t *in_runs;      /* the same offsets if the runs are packed contiguously */
+    int64_t *vectors;      /* offsets of the runs' vectors in a patch */
     int64_t *lines;        /* multiples of `filters` */
     REAL *by_tap;          /* weights, (filters / STRIP, taps, STRIP) */
     REAL *by_filter;       /* the same, (filters, window.down, run) */
     REAL *inputs, *sums;   /* (IMAGES, image), (count, filters) */
-    int64_t rounded;       /* products that are not fused, of a sum; see tiny.h */
-    int rounds_back;       /* whether none is, on the way back */
-    /* Behind pooling the deltas are either listed, */
+    int64_t rounded;       /* unfused products per sum; see tiny.h */
+    int rounds_back;       /* whether no product is fused in the backward pass */
+    /* With pooling, the nonzero deltas are either listed, */
     int listed;
     Entry *entries, *sorted;
-    int64_t *found; /* how many entries, (IMAGES, filters) */
-    /* or written among zeros, where the patches of all images are ordered by lane. */
+    int64_t *found; /* entry counts, (IMAGES, filters) */
+    /* or scattered into zeros, with the patches of all images ordered by lane. */
     int64_t before[LANES + 1]; /* patches of one image in earlier lanes */
     int64_t *ordered;          /* their corners */
     int32_t *ranks;            /* offset in `zeros`, (IMAGES, pixel of the corner) */
@@ -58,30 +59,31 @@ typedef struct {
 typedef struct Layer {
     Operation op;
     struct Layer *source, *other;
-    int64_t pixels, size; /* of one row's outputs */
-    int learns;           /* whether a parameter comes before its outputs */
+    int64_t pixels, size; /* of one sample's output */
+    int learns;           /* whether its output depends on a parameter */
     REAL *out[BLOCK], *delta[BLOCK];
-    REAL *kept[BLOCK]; /* for the way back: slopes, or normalized inputs */
-    int32_t *places;   /* where maxima came from, (IMAGES, size) */
+    REAL *kept[BLOCK]; /* for the backward pass: derivatives or normalized inputs */
+    int32_t *places;   /* argmax positions, (IMAGES, size) */
     REAL *scratch;
-    REAL **weights;                            /* rows of a linear layer */
-    Entry *listed;                             /* its deltas but 0, (size, BLOCK) */
-    int64_t *found;                            /* how many, for each output */
+    REAL **weights;                            /* weight rows of a linear layer */
+    Entry *listed;                             /* its nonzero deltas, (size, BLOCK) */
+    int64_t *found;                            /* their count per output */
     int64_t *counting, *of_delta, *of_scratch; /* offsets for `mixes` */
-    /* The gradient is `lines` lines of `wide` numbers, of which `used` count, and then
-       the bias's; `whole` in all. `single` is the same for one row. */
+    /* The gradient is `lines` rows of `wide` elements, `used` of them valid, followed
+       by the bias gradient: `whole` elements in all. `single` is the same for one
+       sample. */
     int64_t lines, wide, used, whole;
     REAL *gradient, *single;
     Patches patches;
 } Layer;
 
-/* Zeros that are handed out from `base` on, or with NULL only counted */
+/* A bump allocator of zeroed memory; if `base` is NULL it only counts bytes */
 typedef struct {
     char *base;
     int64_t used;
 } Memory;
 
-/* Vectors may read past the end of what is taken; such lanes never reach a result. */
+/* Vector loads may read past an allocation; those lanes never reach a result. */
 APART void *take(Memory *memory, int64_t bytes)
 {
     void *here = memory->base ? memory->base + memory->used : 0;
@@ -99,7 +101,7 @@ APART int64_t *multiples(Memory *memory, int64_t count, int64_t of)
     return found;
 }
 
-/* Let the rows of a block take turns in the memory of `held` of them. */
+/* Allocate buffers for `held` samples, which the samples of a block reuse in turn. */
 APART void take_rows(Memory *memory, REAL **rows, int64_t held, int64_t size)
 {
     REAL *all = TAKE(all, held * size);

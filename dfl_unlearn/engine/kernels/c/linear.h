@@ -1,12 +1,12 @@
-/* Linear layers. A plain step moves weights while their gradient is in registers. */
+/* Linear layers. Vanilla SGD updates weights while their gradient is in registers. */
 
-#define BAND 8 /* vectors of inputs that listed deltas are multiplied by at a time */
+#define BAND 8 /* input vectors multiplied by the listed deltas at a time */
 
-/* What is needed next. It is fetched bit by bit, between sums. */
+/* The data needed next, prefetched incrementally between sums. */
 typedef struct {
     const char *rows[BLOCK];
     int64_t count, bytes, row, at;
-    const char *theta, *end; /* what is left of the next peer's parameters */
+    const char *theta, *end; /* the remaining parameters of the next peer */
 } Coming;
 
 INLINE void fetch(Coming *next, int64_t lines)
@@ -64,7 +64,7 @@ static double wide_square(const REAL *x, int64_t count, double square)
     return square;
 }
 
-/* Return the square of one row's gradient, which is an outer product. */
+/* Return the squared norm of one sample's gradient, which is an outer product. */
 static double linear_square(const Layer *l, int64_t b)
 {
     REAL inputs, outputs;
@@ -76,8 +76,8 @@ static double linear_square(const Layer *l, int64_t b)
            wide_square(l->delta[b], l->size, 0);
 }
 
-/* Sum a tile of the gradient over a block, whose strip of inputs is in `scratch`. Keep
-   it, or with `how` move by it and add to the squares. */
+/* Sum a tile of the gradient over a block whose strip of inputs is in `scratch`. Store
+   it or, given `how`, apply the update and add to `squares`. */
 INLINE void gradient_tile(const int rows, const Layer *l, int64_t o, int64_t at,
                           int64_t count, int begun, const Motion *how, vec *squares)
 {
@@ -127,7 +127,7 @@ APART REAL gradient_strip(Layer *l, int64_t at, int64_t count, int begun,
         if (left >= STRIP) {
             const REAL *from = inputs[k] + at;
             AT(strip) = AT(from), AT(strip + LANES) = AT(from + LANES);
-        } else /* a row may be the last of the store */
+        } else /* do not read past the end of the store */
             memcpy(strip, inputs[k] + at, left * sizeof(REAL));
     vec squares = {0};
     for (int64_t o = 0, n; (n = tile_of(l->size - o)); o += n) {
@@ -138,7 +138,7 @@ APART REAL gradient_strip(Layer *l, int64_t at, int64_t count, int begun,
     return total(squares);
 }
 
-/* List a block's deltas that are not 0; tell whether they are few, as behind ReLU. */
+/* List a block's nonzero deltas if they are sparse, as after ReLU; else return 0. */
 APART int list_few(Layer *l, int64_t count)
 {
     int64_t all = 0;
@@ -151,14 +151,14 @@ APART int list_few(Layer *l, int64_t count)
         const REAL *delta = l->delta[0] + o;
         for (int64_t b = 0; b < count; b++, delta += l->size) {
             *end = (Entry){*delta, b * BAND * LANES};
-            end += *delta != 0; /* no branch, which could not be predicted */
+            end += *delta != 0; /* branchless: it would be unpredictable */
         }
         l->found[o] = end - begin;
     }
     return 1;
 }
 
-/* Do for a band of inputs what `gradient_strip` does, by the listed deltas. */
+/* Like `gradient_strip`, but for a band of inputs and using the listed deltas. */
 APART REAL gradient_band(Layer *l, int64_t at, int64_t count, int begun,
                          const Motion *how, Coming *next, int64_t lines)
 {
@@ -180,7 +180,7 @@ APART REAL gradient_band(Layer *l, int64_t at, int64_t count, int begun,
         const Entry *e = l->listed + o * count, *end = e + l->found[o];
         for (; e < end; e++) {
             const REAL *x = band + e->pixel;
-            __asm__("" : "+r"(x)); /* or each vector gets an address of its own */
+            __asm__("" : "+r"(x)); /* prevents one address register per vector */
             for (int v = 0; v < BAND; v++)
                 sum[v] += e->delta * AT(x + v * LANES);
         }
@@ -198,8 +198,8 @@ APART REAL gradient_band(Layer *l, int64_t at, int64_t count, int begun,
     return total(squares[0] + squares[1]);
 }
 
-/* Add a block to the gradient. With the last one comes `how`: take the step, and
-   return the gradient's square. */
+/* Add a block to the gradient. `how` is given with the last block: then take the step
+   and return the squared gradient norm. */
 APART double linear_gradient(Layer *l, int64_t count, int begun, const Motion *how,
                              Coming *next)
 {

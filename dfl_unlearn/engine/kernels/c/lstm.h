@@ -1,21 +1,22 @@
-/* One LSTM layer in one direction, forth and back, for loops/recurrent.py.
+/* One LSTM layer in one direction, forward and backward, for loops/recurrent.py.
 
-A time step reads a row's input, its last state and a 1, whose weight is the bias. Gates
-are in torch's order: input, forget, cell, output. Sequences are (steps, rows, ...). */
+A time step reads a sample's input, its previous hidden state and a constant 1, whose
+weight is the bias. Gates are in torch's order: input, forget, cell, output. Sequences
+have shape (steps, rows, ...). */
 
 typedef struct {
     int64_t steps, rows, inputs, hidden;
     const REAL *of_input, *of_state, *bias; /* weights; the last may be NULL */
-    char *memory;                           /* that the way back finds as it was left */
+    char *memory;                           /* preserved for the backward pass */
 } Lstm;
 
 typedef struct {
-    int64_t read, wide; /* numbers that a row reads; in whole strips */
-    int64_t apart;      /* rows of gates lie, which is no power of 2 */
-    int64_t held;       /* steps whose deltas reach the gradient together */
+    int64_t read, wide; /* elements read per sample; rounded up to full strips */
+    int64_t apart;      /* row stride of the gates; not a power of 2 */
+    int64_t held;       /* steps whose deltas are added to the gradient together */
     REAL *reads, *gates, *cells, *shown; /* of all steps; the last is the cells' tanh */
-    REAL *strips;                        /* of weights, as the products read them */
-    REAL *deltas, *below;                /* of gates; of what a step read */
+    REAL *strips;                        /* the weights, repacked for the products */
+    REAL *deltas, *below;                /* of the gates; of a step's inputs */
     int64_t *counting, *of_reads, *of_gates;
 } Unrolled;
 
@@ -44,7 +45,7 @@ int64_t lstm_room(const Lstm *n)
     return memory.used + 64;
 }
 
-/* Multiply by a matrix that lies strip after strip, each `a.wide` rows long. */
+/* Multiply by a matrix stored strip by strip, each with `a.wide` rows. */
 static void by_strips(Gathered a, const REAL *strips, int64_t size, REAL *out,
                       const int64_t *places)
 {
@@ -71,7 +72,7 @@ APART void open_gates(int64_t hidden, REAL *restrict i, REAL *restrict f,
     }
 }
 
-/* From the first `h` and `c`, write the states of all steps and the last cells. */
+/* From the initial `h` and `c`, write all hidden states and the last cell state. */
 void lstm_forth(const Lstm *n, const REAL *x, const REAL *h, const REAL *c, REAL *y,
                 REAL *last)
 {
@@ -105,7 +106,7 @@ void lstm_forth(const Lstm *n, const REAL *x, const REAL *h, const REAL *c, REAL
     copy(last, u.cells + n->steps * layer, layer);
 }
 
-/* Write a row's deltas of the gates, and take those of its cells one step back. */
+/* Write a sample's gate deltas, and propagate its cell deltas one step back. */
 APART void gates_back(int64_t hidden, const REAL *restrict gates,
                       const REAL *restrict old, const REAL *restrict shown,
                       const REAL *restrict of_y, const REAL *restrict of_h,
@@ -122,9 +123,9 @@ APART void gates_back(int64_t hidden, const REAL *restrict gates,
     }
 }
 
-/* From the deltas of `y` and of the last cells, which are in `of_c`, write those of all
-   that `lstm_forth` read; `of_x` may be NULL. Weights lie as a step reads them, in rows
-   of `lstm_wide` numbers. */
+/* From the deltas of `y` and of the last cell state (in `of_c`), write the gradients of
+   all inputs of `lstm_forth`; `of_x` may be NULL. Weight gradients are in the order
+   that a step reads, in rows of `lstm_wide` elements. */
 void lstm_back(const Lstm *n, const REAL *of_y, REAL *of_x, REAL *of_h, REAL *of_c,
                REAL *of_weights)
 {

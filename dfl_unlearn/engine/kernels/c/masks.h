@@ -1,11 +1,11 @@
-/* The masks of dropout that torch would draw, a vector at a time, for loops/masks.py.
+/* Vectorized dropout masks identical to torch's, for loops/masks.py.
 
 Source of the generator: Matsumoto and Nishimura (1998), Mersenne twister. */
 
 #define WORDS 624
 #define SHIFT 397
 
-/* How the bytes of torch's `get_rng_state` begin; `left` is one more than are left. */
+/* The leading bytes of torch's `get_rng_state`; `left` is the remaining words + 1. */
 typedef struct {
     uint64_t seed;
     int32_t left, seeded;
@@ -35,7 +35,8 @@ INLINE uint32_t tempered(uint32_t y)
     return y ^ y >> 18;
 }
 
-/* Write 1 / share where the last 53 bits of two words are below that share, else 0. */
+/* Write 1 / share if the low 53 bits of two words, as a fraction, are below `share`,
+   else 0. */
 void draw_mask(Twister *state, double share, REAL *restrict out, int64_t count)
 {
     const uint64_t bound = ceil(share * 0x1p53);

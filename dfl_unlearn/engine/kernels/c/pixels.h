@@ -1,4 +1,4 @@
-/* Layers that pool, normalize or move the numbers of one row. */
+/* Layers that pool, normalize or rearrange the activations of one sample. */
 
 INLINE void keep_largest(const REAL *restrict in, REAL *restrict out,
                          int32_t *restrict places, int32_t at, int64_t count)
@@ -17,7 +17,7 @@ INLINE void add_share(REAL *restrict to, const REAL *restrict from, REAL share,
         to[i] += share * from[i];
 }
 
-/* For every output pixel, whose channels begin at n: where its window begins */
+/* Loop over output pixels: n indexes the channels, corner the start of the window */
 #define WINDOWS                                                                        \
     for (int64_t y = 0, n = 0; y < op->height; y++)                                    \
         for (int64_t x = 0, corner = y * op->stride.down * row; x < op->width;         \
@@ -48,7 +48,7 @@ APART void max_pool_back(Layer *l, int64_t b)
             l->source->delta[b][places[n + c] + c] += l->delta[b][n + c];
 }
 
-/* Add the windows' means to `small`, or on the way back their shares to `large`. */
+/* Add the window means to `small` or, in the backward pass, the deltas to `large`. */
 APART void mean_pool(const Layer *l, REAL *large, REAL *small, int back)
 {
     const Operation *op = &l->op;
@@ -72,7 +72,7 @@ APART void transpose(REAL *restrict to, const REAL *restrict from, int64_t rows,
             to[j * rows + i] += from[i * columns + j];
 }
 
-/* Add to the first channels of `wide`, or on the way back these to `narrow`. */
+/* Add `narrow` to the first channels of `wide`; the reverse in the backward pass. */
 static void widen(const Layer *l, REAL *narrow, REAL *wide, int back)
 {
     const int64_t depth = l->source->op.channels;
@@ -80,11 +80,11 @@ static void widen(const Layer *l, REAL *narrow, REAL *wide, int back)
         add(back ? narrow : wide, back ? wide : narrow, depth);
 }
 
-/* ---- normalization of groups of channels ----
+/* ---- group normalization ----
 
-`kept` holds the normalized inputs, then three numbers per channel. */
+`kept` holds the normalized inputs, followed by three values per channel. */
 
-enum { INVERSE, WEIGHT, BIAS }; /* 1 / deviation; the two parts of the gradient */
+enum { INVERSE, WEIGHT, BIAS }; /* 1 / std; the weight and bias gradients */
 
 INLINE REAL *of_channels(const Layer *l, int64_t b, int which)
 {
@@ -104,7 +104,7 @@ APART void channel_sums(const Layer *l, const REAL *x, const REAL *y, REAL *sums
         add(sums, columns + at, depth);
 }
 
-/* Replace the channels' sums by the mean of their group's numbers. */
+/* Replace each channel's sum by the mean over the elements of its group. */
 APART void group_means(const Layer *l, REAL *sums)
 {
     const int64_t members = l->op.channels / l->op.groups;
@@ -117,14 +117,14 @@ APART void group_means(const Layer *l, REAL *sums)
     }
 }
 
-/* Write a norm's weights or biases, or what stands for them where it has none. */
+/* Write a normalization layer's weights or biases, or `none` if it has none. */
 APART void affine(const Layer *l, const REAL *theta, int64_t at, REAL none, REAL *out)
 {
     for (int64_t c = 0; c < l->op.channels; c++)
         out[c] = at < 0 ? none : theta[at + c];
 }
 
-/* For every number i of a row, whose channel is c */
+/* Loop over the elements i of a sample, with channel c */
 #define NUMBERS                                                                        \
     for (int64_t n = 0; n < l->size; n += depth)                                       \
         _Pragma("GCC ivdep") for (int64_t c = 0, i = n; c < depth; c++, i++)

@@ -1,11 +1,11 @@
-/* The way back through a convolution with max-pooling of 2 x 2.
+/* The backward pass of a convolution with 2 x 2 max-pooling.
 
-Three of four deltas are 0 there, and behind ReLU half of the rest, so the others are
-listed. Only a first layer with small patches is faster by products with all of them. */
+Three of four deltas are 0, and after ReLU so are half of the rest, so the nonzero ones
+are listed. Dense products are faster only in a first layer with small patches. */
 
 #define FEW_TAPS 80
 
-/* List an image's deltas that are not 0, for each filter in the order of pixels. */
+/* List an image's nonzero deltas for each filter, in pixel order. */
 APART void list_deltas(Layer *l, int64_t b)
 {
     const Patches *p = &l->patches;
@@ -21,7 +21,7 @@ APART void list_deltas(Layer *l, int64_t b)
             for (int64_t x = 0; x < width; x++, delta += filters, place += filters) {
                 const Entry e = {*delta, *place};
                 const int counts = e.delta != 0, above = counts & (e.pixel < border);
-                *end = *lower = e; /* no branch, which could not be predicted */
+                *end = *lower = e; /* branchless: it would be unpredictable */
                 end += above, lower += counts - above;
             }
             memcpy(end, p->sorted, width * sizeof(Entry));
@@ -71,8 +71,8 @@ APART void spread(Layer *l, int64_t b)
     }
 }
 
-/* Add some vectors of the patches that are listed, times their deltas. There are
-   `lists` partial sums, which are added as `total` adds lanes. */
+/* Add some vectors of the listed patches, times their deltas. The `lists` partial sums
+   are added in the order in which `total` adds lanes. */
 INLINE void collect_tile(const int vectors, const REAL *images, const int64_t *offsets,
                          int64_t lists, Entry **begins, Entry **ends, REAL *gradient)
 {
@@ -97,8 +97,8 @@ INLINE void collect_tile(const int vectors, const REAL *images, const int64_t *o
         AT(gradient + v * LANES) += all[v];
 }
 
-/* Add the weights' gradient from listed deltas, in the order of an inner product over
-   pixels with so many lanes, a power of 2. */
+/* Add the weight gradient from the listed deltas, in the summation order of an inner
+   product over pixels with `lanes` lanes (a power of 2). */
 APART void collect(Layer *l, int64_t count, int64_t slot, int64_t lanes, REAL *gradient)
 {
     const Patches *p = &l->patches;
@@ -142,7 +142,7 @@ static void order_by_lane(Memory *memory, Layer *l)
     }
 }
 
-/* Add what `collect` would, in its order, but by products. */
+/* Like `collect`, with the same summation order, but using dense products. */
 APART void collect_all(Layer *l, int64_t count, int64_t first, REAL *gradient)
 {
     const Patches *p = &l->patches;

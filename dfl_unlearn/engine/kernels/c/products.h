@@ -1,27 +1,28 @@
-/* Products of matrices whose rows lie anywhere. Tiles of them stay in registers. */
+/* Matrix products over non-contiguous rows, tiled to stay in registers. */
 
 #ifdef __AVX512F__
 #define BYTES 64
-#define DEEP 4 /* rows of a tile of inner products: there are twice the registers */
+#define DEEP 4 /* rows per tile of inner products; AVX-512 has twice the registers */
 #else
 #define BYTES 32
 #define DEEP 2
 #endif
 #define LANES ((int64_t)(BYTES / sizeof(REAL)))
 #define QUARTER ((int64_t)(16 / sizeof(REAL)))
-#define LINE ((int64_t)(64 / sizeof(REAL))) /* numbers in a cache line */
+#define LINE ((int64_t)(64 / sizeof(REAL))) /* elements per cache line */
 #define MOST 6                              /* rows of a tile */
 #define STRIP (2 * LANES)                   /* its columns */
 #define INLINE static inline __attribute__((always_inline))
-#define APART static __attribute__((noinline)) /* keeps its registers to itself */
+#define APART static __attribute__((noinline)) /* own register allocation */
 
 typedef REAL vec __attribute__((vector_size(BYTES), aligned(sizeof(REAL)), may_alias));
 typedef REAL quarter __attribute__((vector_size(16)));
 typedef REAL *const *Rows;
 #define AT(place) (*(vec *)(place))
 
-/* Hide where a vector came from. A product is then not fused with the next addition.
-   A lone running sum is, which compilers avoid for some processors. */
+/* Make a vector opaque to the optimizer. This keeps a product from being fused with the
+   next addition. It also makes a lone running sum use FMA, which compilers avoid on
+   some processors. */
 #ifdef __AVX2__
 #define OPAQUE(vector) __asm__("" : "+v"(vector))
 #else
@@ -32,7 +33,7 @@ INLINE int64_t larger(int64_t a, int64_t b) { return a > b ? a : b; }
 INLINE int64_t smaller(int64_t a, int64_t b) { return a < b ? a : b; }
 INLINE int64_t padded(int64_t n, int64_t unit) { return (n + unit - 1) / unit * unit; }
 
-/* Return the rows of the next tile; the last two share what is left. */
+/* Return the rows of the next tile; the last two tiles split the remainder. */
 INLINE int64_t tile_of(int64_t left)
 {
     return left <= MOST ? left : left < 2 * MOST ? left / 2 : MOST;
@@ -98,7 +99,7 @@ APART double squared(const REAL *x, int64_t count)
     double square = 0;
     int64_t i = 0;
     while (i + 4 * LANES <= count) {
-        vec sums[4] = {{0}}; /* several, so that none waits for itself */
+        vec sums[4] = {{0}}; /* independent sums hide the latency */
         for (int n = 0; n < 32 && i + 4 * LANES <= count; n++)
             for (int j = 0; j < 4; j++, i += LANES)
                 sums[j] += AT(x + i) * AT(x + i);
@@ -124,7 +125,7 @@ INLINE void dots_tile(const int rows, const int columns, Rows a, const REAL *b,
         for (int j = 0; j < columns; j++) {
             vec y = AT(b + j * size + f);
 #ifdef __AVX2__
-            __asm__("" : "+v"(y)); /* or it is read once for each product */
+            __asm__("" : "+v"(y)); /* prevents a reload for each product */
 #endif
             for (int i = 0; i < rows; i++)
                 sum[i][j] += x[i] * y;
@@ -145,7 +146,7 @@ INLINE void dots_tile(const int rows, const int columns, Rows a, const REAL *b,
     }
 }
 
-/* out[i][j] = <a[i], row j of b>; faster where b's rows begin with cache lines */
+/* out[i][j] = <a[i], row j of b>; faster if b's rows are aligned to cache lines */
 APART void dots(int64_t rows, int64_t columns, Rows a, const REAL *b, int64_t size,
                 Rows out)
 {
@@ -202,8 +203,8 @@ INLINE void mixes_tile(const int rows, const int vectors, Gathered a, const REAL
     }
 }
 
-/* Write or add row i of `a x` at out + places[i]. Rows of x lie `stride` apart and
-   have `size` numbers, which are rounded up to whole vectors in x and in out. */
+/* Write or add row i of `a x` at out + places[i]. Rows of x are `stride` apart and have
+   `size` elements, rounded up to full vectors in both x and out. */
 APART void mixes(Gathered a, const REAL *x, int64_t stride, int64_t size, REAL *out,
                  const int64_t *places, int adding)
 {
@@ -220,8 +221,8 @@ APART void mixes(Gathered a, const REAL *x, int64_t stride, int64_t size, REAL *
     }
 }
 
-/* Go on with the sums of out = a x, where x has less than a strip of columns. The
-   entry (i, k) of a is at a[i down + k right]. */
+/* Accumulate out += a x, where x has fewer than STRIP columns. Entry (i, k) of a is at
+   a[i down + k right]. */
 INLINE void mixes_narrow(int64_t rows, int64_t count, const REAL *a, int64_t down,
                          int64_t right, Rows x, int64_t size, REAL *out, int64_t stride)
 {

@@ -1,16 +1,17 @@
-/* Local steps of peers, for a model that is given as a list of layers.
+/* Local steps of peers, for a model given as a list of layers.
 
-compiler.py builds this file with REAL as float or double. Images are channels last. A
-delta is the slope of the loss in a layer's output.
+compiler.py builds this file with REAL as float or double. Images are channels-last. A
+delta is the gradient of the loss with respect to a layer's output.
 
-Every sum runs in one fixed order, on which the bits of stored runs depend: a faster
-loop must keep it. BLOCK may change; IMAGES and the lanes of inner products may not. */
+Every sum has a fixed order, on which bitwise reproduction of stored runs depends, so a
+faster loop must preserve it. BLOCK may change; IMAGES and the lanes of inner products
+may not. */
 
 #include <stdint.h>
 #include <string.h>
 #include <tgmath.h>
 
-#include "products.h" /* each needs those before it */
+#include "products.h" /* each depends on those before it */
 #include "layer.h"
 #include "descent.h"
 #include "functions.h"
@@ -24,7 +25,8 @@ loop must keep it. BLOCK may change; IMAGES and the lanes of inner products may 
 #include "tokens.h"
 #include "masks.h"
 
-/* Layers and all rows; an input has 8 `bytes`, 4, or in images 1, where 255 is 1. */
+/* The layers and all samples. An input element has 8 or 4 `bytes`, or 1 for images,
+   which are scaled so that 255 becomes 1. */
 typedef struct {
     int64_t size, loss, count, bytes;
     const Operation *operations;
@@ -32,8 +34,8 @@ typedef struct {
     const double *labels;
 } Model;
 
-/* A step's rows and what they count, (peers, slots); of the first peers only. Masks of
-   dropout are (peers, slots, masked), layer after layer. */
+/* A step's sample indices and weights, (peers, slots), for the first `peers` peers.
+   Dropout masks are (peers, slots, masked), concatenated over layers. */
 typedef struct {
     const int64_t *index;
     const double *weights;
@@ -41,7 +43,7 @@ typedef struct {
     int64_t peers, slots, masked;
 } Batch;
 
-/* A row for each peer, `stride` numbers apart; NULL for none */
+/* One row per peer, `stride` elements apart; NULL if absent */
 typedef struct {
     REAL *at;
     int64_t stride;
@@ -53,11 +55,11 @@ typedef struct {
     double *losses, *norms; /* of the first batch; summed over the steps */
 } Peers;
 
-/* What one thread works in. The first layer holds the inputs. */
+/* One thread's workspace. The first layer holds the inputs. */
 typedef struct {
     Layer *layers, *last;
-    int64_t together; /* rows that go through the layers at a time */
-    REAL *theta;      /* a peer's parameters, from a cache line's start */
+    int64_t together; /* samples that pass through the layers at a time */
+    REAL *theta;      /* a peer's parameters, aligned to a cache line */
     Coming next;
 } Work;
 
@@ -68,7 +70,7 @@ INLINE int convolves(const Layer *l)
     return l->op.kind == CONVOLUTION || l->op.kind == POOLED_CONVOLUTION;
 }
 
-/* Tell whether a layer's gradient is summed as rows go back, instead of by blocks. */
+/* Whether a layer's gradient accumulates during the backward pass, not per block. */
 INLINE int gathers(const Layer *l) { return l->op.weight >= 0 && l->op.kind != LINEAR; }
 
 /* ---- memory ---- */
@@ -124,7 +126,7 @@ int64_t arrange(const Model *m, Work *w, char *zeros)
     return all.used + 64;
 }
 
-/* ---- rows of a block, forth and back ---- */
+/* ---- forward and backward passes of a block ---- */
 
 static void forth(Layer *l, const REAL *theta, int64_t b)
 {
@@ -147,7 +149,7 @@ static void forth(Layer *l, const REAL *theta, int64_t b)
     }
 }
 
-/* Add to the deltas of what a layer read, and note what its own gradient needs. */
+/* Add to the deltas of a layer's inputs, and save what its own gradient needs. */
 static void back(Layer *l, const REAL *theta, int64_t b)
 {
     REAL *delta = l->delta[b], *below = l->source->delta[b];
@@ -210,7 +212,7 @@ static void gather(Layer *l, int64_t first, int64_t count, REAL *gradient)
                 l->op.bias < 0 ? l->used : l->whole);
 }
 
-/* Let a row add a gradient that is no longer than `most`. */
+/* Add one sample's gradient, clipped to norm `most`. */
 APART void clip(Work *w, int64_t b, double most)
 {
     double square = 0;
@@ -233,7 +235,7 @@ APART void clip(Work *w, int64_t b, double most)
 
 /* ---- one peer ---- */
 
-/* Return one peer's part of a batch, without the slots that only pad it. */
+/* Return one peer's part of a batch, without trailing padding. */
 static Batch of_peer(Batch all, int64_t peer)
 {
     if (peer >= all.peers)
@@ -246,7 +248,7 @@ static Batch of_peer(Batch all, int64_t peer)
     return all;
 }
 
-/* Find a block's rows, or convert them, and find their masks. */
+/* Locate or convert a block's samples, and locate their dropout masks. */
 APART void read_rows(const Model *m, Work *w, Batch batch, int64_t from, int64_t count)
 {
     const int64_t features = w->layers->size;
@@ -276,7 +278,7 @@ static void expect(const Model *m, Work *w, Batch batch, int64_t from)
         next->rows[b] = m->inputs + batch.index[from + b] * next->bytes;
 }
 
-/* Take a block forth and back; return `loss` with that of its rows added. */
+/* Run a block forward and backward; return `loss` plus the loss of its samples. */
 APART double pass(const Model *m, Work *w, const int64_t *index, const double *weights,
                   int64_t rows, double scale, double norm, double loss)
 {
@@ -333,7 +335,7 @@ INLINE REAL *row_of(Slot slot, int64_t i)
     return slot.at ? slot.at + i * slot.stride : 0;
 }
 
-/* Take all steps of every `threads`th peer from `thread` on, peer by peer. */
+/* Run all steps of peers `thread`, `thread + threads`, ..., one peer at a time. */
 void train(const Model *m, Work *w, const Rule *rule, const Peers *peers,
            const Batch *batches, int64_t count, int64_t thread, int64_t threads)
 {

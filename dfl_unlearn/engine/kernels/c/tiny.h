@@ -1,17 +1,18 @@
-/* Pooled convolutions of images with less than a strip of pixels.
+/* Pooled convolutions of images with fewer than STRIP pixels.
 
-Their stored runs have the bits of a plain loop over the terms of each sum. Compilers
-fuse only some products of such a loop with their additions, and which ones depends on
-the processor. So the loop is tried, and vectors round as it does. */
+Stored runs of this case are bitwise identical to a plain loop over the terms of each
+sum. Compilers fuse only some products of such a loop with their additions, and which
+ones depends on the processor. The loop is therefore probed, and the vector code
+reproduces its rounding. */
 
-/* Return how many products, from the first on, a plain loop rounds by themselves. Its
-   factors lie 1 or 2 apart, and it is another loop where that is known to be 1. */
+/* Return how many leading products a plain loop rounds separately (unfused). Its
+   factors have stride 1 or 2; a stride known to be 1 compiles to a different loop. */
 INLINE int64_t rounded_terms(int64_t count, int64_t right)
 {
     volatile REAL given = 1 + (SINGLE ? 0x1p-13 : 0x1p-30), square = given * given;
     volatile int64_t one = 1;
-    const REAL odd = given; /* whose square has too many bits */
-    const int64_t tried = smaller(count, BLOCK + count % BLOCK); /* ends as `count` */
+    const REAL odd = given; /* its square is not exactly representable */
+    const int64_t tried = smaller(count, BLOCK + count % BLOCK); /* same remainder */
     REAL a[4 * BLOCK], unit = 1, other = odd, sum, *x[2 * BLOCK];
     for (int64_t last = tried - 1; last > 0; last--) {
         memset(a, 0, sizeof a);

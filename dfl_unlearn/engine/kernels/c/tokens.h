@@ -1,6 +1,7 @@
 /* A linear layer over many rows, such as all tokens of a batch, for loops/tokens.py.
 
-Rows of outputs are whole vectors, as are those of inputs whose slope is wanted. */
+Output rows must be a multiple of the vector width, and so must input rows if their
+gradient is needed. */
 
 typedef struct {
     int64_t rows, inputs, outputs;
@@ -9,8 +10,8 @@ typedef struct {
 } Tokens;
 
 typedef struct {
-    REAL *strips; /* of the weights, as `by_strips` reads them */
-    REAL *turned; /* their slope, (inputs, outputs) */
+    REAL *strips; /* the weights, repacked for `by_strips` */
+    REAL *turned; /* their gradient, (inputs, outputs) */
     int64_t *counting, *of_inputs, *of_outputs;
 } Packed;
 

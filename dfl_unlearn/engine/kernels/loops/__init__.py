@@ -1,1 +1,1 @@
-"""The kernel ``loop`` with some of the calls that a module makes exchanged."""
+"""Variants of the ``loop`` kernel that replace selected torch calls."""

@@ -1,8 +1,8 @@
-"""The kernel ``loop`` with attention in machine code: ``c/attention.h``.
+"""The ``loop`` kernel with attention in compiled C (``c/attention.h``).
 
-Linear layers over tokens and the masks of dropout are in C too. Autograd does all that
-is around them, so the rest of the module may be anything. Outputs lie in memory as
-torch's do, since dropout draws in that order.
+Token-wise linear layers and dropout masks are also in C. Autograd handles everything
+else, so the rest of the module is unrestricted. Outputs have the same memory layout as
+torch's, because dropout draws in memory order.
 """
 
 import ctypes
@@ -42,13 +42,13 @@ class _Attention(ctypes.Structure):
 
 
 class AttentionGradient(ModuleGradient):
-    """The gradient of one peer's batch, by the module with another attention."""
+    """The gradient of one peer's batch, with attention computed in C."""
 
     gains = False
-    """Whether a call has met attention that C takes and that is trained."""
+    """Whether a call used attention that C supports and that requires a gradient."""
 
     def _outputs(self, x: Tensor) -> Tensor:
-        # Torch's layers never take their fast path in a mode, but ask a lot first.
+        # Torch never takes its fast path inside a mode, but checking for it is slow.
         allowed = mha.get_fastpath_enabled()
         mha.set_fastpath_enabled(False)
         try:
@@ -61,7 +61,7 @@ class AttentionGradient(ModuleGradient):
 
 
 class _OwnAttention(TorchFunctionMode):
-    """Takes attention, linear layers and dropout, for the arguments that C knows."""
+    """Intercepts attention, linear and dropout calls whose arguments C supports."""
 
     gains = False
 
@@ -78,11 +78,12 @@ class _OwnAttention(TorchFunctionMode):
 
 
 class _Task(NamedTuple):
-    """What a call asks for.
+    """The arguments of one attention call.
 
-    - scores: Rows, heads, queries and keys.
-    - lay: Where queries, keys and values lie in the given tensors, or in their slopes.
-    - lay_out: The same of the output.
+    Attributes:
+        scores: Numbers of samples, heads, queries and keys.
+        lay: Locates queries, keys and values in the inputs or in their gradients.
+        lay_out: Locates the heads in the output.
     """
 
     scores: tuple[int, int, int, int]
@@ -112,7 +113,7 @@ def _dot_product(
     scale: float | None = None,
     **others: Any,
 ) -> Tensor | None:
-    """Return ``scaled_dot_product_attention``, or None to leave it to torch."""
+    """Return ``scaled_dot_product_attention``, or None to fall back to torch."""
     mask = attn_mask
     if mask is not None and mask.dtype == torch.bool:
         mask = torch.zeros_like(mask, dtype=query.dtype).masked_fill_(~mask, -torch.inf)
@@ -146,7 +147,7 @@ def _multi_head(
     average_attn_weights: bool,
     **others: Any,
 ) -> tuple[Tensor, None] | None:
-    """Return ``multi_head_attention_forward``, or None to leave it to torch."""
+    """Return ``multi_head_attention_forward``, or None to fall back to torch."""
     query, key, value, size, heads, weight, bias, *rare, dropout, last, shift = given
     causal, padding = is_causal and key_padding_mask is None, key_padding_mask
     if (
@@ -170,7 +171,7 @@ def _multi_head(
         mask = mask.unflatten(0, (rows, heads))
     if padding is not None:
         mask = padding[:, None, None] if mask is None else padding[:, None, None] + mask
-    turned = not query.is_contiguous()  # rows lie first; turning back spares a copy
+    turned = not query.is_contiguous()  # batch first; transposing back avoids a copy
 
     def lay(parts: Sequence[Tensor]) -> list[_Heads]:
         starts = range(0, parts[0].shape[2], size)
@@ -208,7 +209,7 @@ def _fits(task: _Task, mask: Tensor | None) -> bool:
 
 
 class _Core(torch.autograd.Function):
-    """Attention, over tensors as they lie; ``new`` makes the output's memory."""
+    """Attention on strided tensors without copies; ``new`` allocates the output."""
 
     @staticmethod
     def forward(
@@ -234,7 +235,7 @@ class _Core(torch.autograd.Function):
 
 
 def _call(name: str, task: _Task, given: Sequence[Any], *more: _Heads) -> None:
-    """Take one pass in C."""
+    """Run the forward or backward pass in C."""
     mask, kept, *parts = given
     code = _declared(parts[0].dtype)
     scale = task.width**-0.5 if task.scale is None else task.scale
@@ -250,7 +251,7 @@ def _heads(x: Tensor | None) -> _Heads:
 
 
 def _side_by_side(x: Tensor, width: int, turned: bool = False, at: int = 0) -> _Heads:
-    """Return the heads of ``(steps, rows, F)``, or rows first, from a column on."""
+    """Describe the heads of (steps, rows, F), or batch first, from column ``at``."""
     down, row, right = x.stride()
     down, row = (row, down) if turned else (down, row)
     place = x.data_ptr() + at * right * x.element_size()
@@ -259,7 +260,7 @@ def _side_by_side(x: Tensor, width: int, turned: bool = False, at: int = 0) -> _
 
 @functools.cache
 def _declared(dtype: torch.dtype) -> ctypes.CDLL:
-    """Return the library, told what its functions take."""
+    """Load the library and declare its function signatures."""
     found = library(str(dtype).removeprefix("torch."))
     layer, heads = ctypes.POINTER(_Attention), ctypes.POINTER(_Heads)
     found.attention_room.argtypes = (layer,)

@@ -1,7 +1,7 @@
-"""The kernel ``loop`` with images whose channels lie last in memory.
+"""The ``loop`` kernel with images in channels-last memory format.
 
-Torch's max-pooling and grouped convolutions work on whole vectors only in that order.
-Its other layers keep the order that they are given.
+Torch vectorizes max-pooling and grouped convolutions only in this format. Its other
+layers preserve the format of their input.
 """
 
 from collections.abc import Callable
@@ -15,15 +15,15 @@ from torch.overrides import TorchFunctionMode
 from dfl_unlearn.engine.kernels.autograd import ModuleGradient
 
 _POOLS = {functional.max_pool2d, functional.max_pool2d_with_indices, torch.max_pool2d}
-# These draw in the order of memory.
+# These draw random numbers in memory order.
 _DRAWS = {functional.dropout, functional.alpha_dropout, torch.dropout}
 
 
 class ChannelsLastGradient(ModuleGradient):
-    """The gradient of one peer's batch, by the module with images in that order."""
+    """The gradient of one peer's batch, with images in channels-last format."""
 
     gains = False
-    """Whether a call has met a layer that is much faster for it."""
+    """Whether a call used a layer that is much faster in this format."""
 
     def _outputs(self, x: Tensor) -> Tensor:
         with _ChannelsLast() as mode:
@@ -33,7 +33,7 @@ class ChannelsLastGradient(ModuleGradient):
 
 
 class _ChannelsLast(TorchFunctionMode):
-    """Turns the images that convolutions read, and hides that from the module."""
+    """Converts convolution inputs to channels-last, transparently to the module."""
 
     gains = False
 
@@ -44,7 +44,7 @@ class _ChannelsLast(TorchFunctionMode):
         if isinstance(x, Tensor) and x.ndim == 4:
             if func is torch.conv2d:
                 self.gains |= args[6:] > (1,)
-                # Not ``contiguous``, which leaves the strides of one channel alone.
+                # Not ``contiguous``, which keeps the strides of single-channel images.
                 x = x.permute(0, 2, 3, 1)
                 x = x.reshape(-1).view(x.shape).permute(0, 3, 1, 2)
             elif func in _POOLS:

@@ -1,4 +1,4 @@
-"""The masks that torch's dropout would draw, in a tenth of its time: ``c/masks.h``."""
+"""Dropout masks identical to torch's, drawn ten times as fast (``c/masks.h``)."""
 
 import ctypes
 import functools
@@ -9,14 +9,13 @@ from torch import Tensor
 
 from dfl_unlearn.engine.kernels.compiler import library
 
-_FEW = 2048  # numbers, which torch draws in the time of handing its state over
+_FEW = 2048  # torch draws this many in the time it takes to transfer its RNG state
 
 
 def draw_mask(out: Tensor, share: float) -> Tensor:
-    """Write 0 or ``1 / share`` by torch's global generator, in the order of memory.
+    """Fill ``out`` with 0 or ``1 / share`` from torch's global RNG, in memory order.
 
-    - out: Without gaps in memory, on the CPU.
-    - share: Of the numbers that are kept, in (0, 1].
+    ``out`` is a dense CPU tensor, and ``share`` the keep probability, in (0, 1].
     """
     draw = _in_c(out.dtype) if out.numel() > _FEW else None
     if draw is None:
@@ -29,7 +28,7 @@ def draw_mask(out: Tensor, share: float) -> Tensor:
 def _in_c(
     dtype: torch.dtype,
 ) -> Callable[[torch.Generator, float, Tensor], None] | None:
-    """Return the function in C, unless torch draws in another way on this machine."""
+    """Return the C sampler, or None if it differs from torch on this machine."""
     ours, theirs = torch.Generator(), torch.Generator()
     if dtype not in (torch.float32, torch.float64) or len(ours.get_state()) != 5056:
         return None

@@ -1,6 +1,6 @@
-"""The kernel ``loop`` with LSTM layers in machine code: ``c/lstm.h``.
+"""The ``loop`` kernel with LSTM layers in compiled C (``c/lstm.h``).
 
-Autograd does all that is around them, so the rest of the module may be anything.
+Autograd handles everything else, so the rest of the module is unrestricted.
 """
 
 import ctypes
@@ -27,13 +27,13 @@ class _Lstm(ctypes.Structure):
 
 
 def lstm_layers(model: FlatModel) -> list[nn.LSTM]:
-    """Return the layers that the kernel is for: those without projections."""
+    """Return the supported LSTM layers: those without projections."""
     parts = (part for _, part in model.modules())
     return [part for part in parts if isinstance(part, nn.LSTM) and not part.proj_size]
 
 
 class RecurrentGradient(ModuleGradient):
-    """The gradient of one peer's batch, by the module with other LSTM layers."""
+    """The gradient of one peer's batch, with LSTM layers computed in C."""
 
     def _outputs(self, x: Tensor) -> Tensor:
         with _OwnLstm():
@@ -41,7 +41,7 @@ class RecurrentGradient(ModuleGradient):
 
 
 class _OwnLstm(TorchFunctionMode):
-    """Takes the call that ``nn.LSTM`` makes for sequences that are not packed."""
+    """Intercepts the call that ``nn.LSTM`` makes for unpacked sequences."""
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
@@ -71,7 +71,7 @@ class _OwnLstm(TorchFunctionMode):
 def _fits(
     x: Tensor, h: Tensor, c: Tensor, weights: Sequence[Tensor], directions: int
 ) -> bool:
-    """Tell whether all has the type and the shapes that C takes for granted."""
+    """Return whether the tensors have the dtype and shapes that the C code assumes."""
     states, rows, hidden = h.shape
     biases = [(4 * hidden,)] * (2 if len(weights) == 4 * states else 0)
     shapes = []
@@ -88,7 +88,7 @@ def _fits(
 
 
 class _Layer(torch.autograd.Function):
-    """One layer in one direction; it returns all states and the last cells."""
+    """One layer in one direction; returns all hidden states and the last cell state."""
 
     @staticmethod
     def forward(ctx: Any, *given: Any) -> tuple[Tensor, Tensor]:
@@ -125,7 +125,7 @@ def _places(*tensors: Tensor | None) -> list[int | None]:
 
 @functools.cache
 def _declared(dtype: torch.dtype) -> ctypes.CDLL:
-    """Return the library, told what its functions take."""
+    """Load the library and declare its function signatures."""
     found, layer = library(str(dtype).removeprefix("torch.")), ctypes.POINTER(_Lstm)
     for counts in (found.lstm_room, found.lstm_wide):
         counts.argtypes, counts.restype = (layer,), ctypes.c_int64

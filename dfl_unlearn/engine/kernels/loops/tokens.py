@@ -1,4 +1,4 @@
-"""Linear layers over all tokens of a batch in machine code: ``c/tokens.h``."""
+"""Linear layers over all tokens of a batch in compiled C (``c/tokens.h``)."""
 
 import ctypes
 import functools
@@ -11,9 +11,9 @@ from torch.nn import Parameter, functional
 
 from dfl_unlearn.engine.kernels.compiler import library
 
-_VECTOR = 16  # numbers of the widest one
-_FEW_ROWS = 64  # which do not pay for laying the weights out
-_LARGEST = 2**16  # weights; beyond the cache BLAS is the faster
+_VECTOR = 16  # elements of the widest SIMD vector
+_FEW_ROWS = 64  # too few rows to amortize repacking the weights
+_LARGEST = 2**16  # weights; BLAS is faster once they exceed the cache
 
 
 class _Tokens(ctypes.Structure):
@@ -24,7 +24,7 @@ class _Tokens(ctypes.Structure):
 
 
 def are_plain(*tensors: Tensor | None) -> bool:
-    """Tell whether those that are given are in memory, with one type that C knows."""
+    """Return whether the tensors are dense CPU tensors of one dtype supported in C."""
     kinds = {
         type(t) in (Tensor, Parameter)
         and t.is_cpu
@@ -39,7 +39,7 @@ def are_plain(*tensors: Tensor | None) -> bool:
 
 
 def linear(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
-    """Return torch's ``linear``, by C where that suits the shapes."""
+    """Compute torch's ``linear``, in C if the shapes are suitable."""
     if are_plain(input, weight, bias) and weight.ndim == 2:
         outputs, inputs = weight.shape
         if (
@@ -86,7 +86,7 @@ def _call(name: str, x: Tensor, weight: Tensor, *more: Tensor | None) -> None:
 
 @functools.cache
 def _declared(dtype: torch.dtype) -> ctypes.CDLL:
-    """Return the library, told what its functions take."""
+    """Load the library and declare its function signatures."""
     found, layer = library(str(dtype).removeprefix("torch.")), ctypes.POINTER(_Tokens)
     found.tokens_room.argtypes, found.tokens_room.restype = (layer,), ctypes.c_int64
     for passes, count in ((found.tokens_forth, 2), (found.tokens_back, 4)):

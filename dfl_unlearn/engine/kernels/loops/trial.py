@@ -1,4 +1,4 @@
-"""A step on made-up rows: does a kernel give a user's module the loop's gradient?"""
+"""A trial step on synthetic samples, comparing a kernel's gradient with ``loop``'s."""
 
 import torch
 from torch import Tensor
@@ -21,21 +21,23 @@ LOOPS: dict[str, type[ModuleGradient]] = {
     "attention": AttentionGradient,
     "channels-last": ChannelsLastGradient,
 }
-"""Kernels that are the loop with some of torch's calls exchanged."""
+"""Variants of the ``loop`` kernel that replace selected torch calls."""
 
-_ROUNDING = 1e-3  # of a gradient's norm; more is no rounding
+_ROUNDING = 1e-3  # relative to the gradient norm; more is not rounding error
 _ROWS = 2
 _CAUSES = {
     "channels-last": ", as with a module that writes into a view of an image",
-    "vmap": ", as with dropout on numbers that lie in another order for many peers",
+    "vmap": ", as with dropout on tensors whose memory order changes under vmap",
 }
 
 
 def tried(name: str, data: PeerData, model: FlatModel) -> bool:
-    """Tell whether a kernel met a layer that it is faster at.
+    """Run a trial step; return whether the kernel speeds up one of the model's layers.
 
-    - name: One of ``LOOPS``, or ``vmap``.
-    - raises UnsupportedModelError: If its step fails, or is not that of the loop.
+    ``name`` is one of ``LOOPS``, or ``vmap``.
+
+    Raises:
+        UnsupportedModelError: If the step fails or differs from that of ``loop``.
     """
     x = data.store.inputs[:1]
     x = as_features(x.new_zeros((_ROWS, *x.shape[1:])), torch.float32)
@@ -50,15 +52,15 @@ def tried(name: str, data: PeerData, model: FlatModel) -> bool:
             other, gains = _gradient(step, row, x, y), getattr(step, "gains", True)
         idle = name == "attention" and not gains
         usual = other if idle else _gradient(ModuleGradient(model, row), row, x, y)
-    except Exception as error:  # of the user's module, which may need real rows
+    except Exception as error:  # from the user's module, which may need real samples
         if name == "vmap" and "random operation" in str(error):
             raise UnsupportedModelError(
                 "kernel: must be another one for a model with random layers other than "
                 "nn.Dropout, got 'vmap'; use auto"
             ) from error
         raise UnsupportedModelError(
-            f"kernel: must pass a step on made-up rows, got {name!r}, with which the "
-            f"module raises {validate.show(error)}; use auto"
+            f"kernel: must pass a step on synthetic samples, got {name!r}, with which "
+            f"the module raises {validate.show(error)}; use auto"
         ) from error
     if idle:
         raise UnsupportedModelError(
@@ -82,7 +84,7 @@ def _gradient(step: ModuleGradient, row: Tensor, x: Tensor, y: Tensor) -> Tensor
 
 
 def _of_a_second_peer(model: FlatModel, row: Tensor, x: Tensor, y: Tensor) -> Tensor:
-    """Return what ``_gradient`` does, found together with another peer's."""
+    """Return the result of ``_gradient``, computed by vmap next to another peer."""
     rule = StepRule(l2=0.0, weight_decay=0.0, momentum=0.0, clip_norm=None)
     kernel = BatchedKernel(model, rule, inputs=x, labels=y, dtype=row.dtype)
     twice = (torch.stack([part, part]) for part in (row, x, y, row.new_ones(_ROWS)))

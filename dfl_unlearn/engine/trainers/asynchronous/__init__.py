@@ -1,1 +1,1 @@
-"""Trainers without common rounds: peers act when they wake or a message comes."""
+"""Asynchronous trainers: peers act when they wake up or receive a message."""

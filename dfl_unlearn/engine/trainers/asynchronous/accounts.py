@@ -1,8 +1,8 @@
-"""Token accounts: a peer saves its turns to send, and spends them when news comes.
+"""Token accounts: a peer saves sending opportunities and spends them on new models.
 
-A peer that wakes sends with probability ``proactive`` and else earns a token; one that
-is sent a model sends ``reactive`` messages, rounded at random, and pays a token for
-each. The paper's a, C and A are ``tokens``, ``capacity`` and ``reserve``.
+On waking, a peer sends with probability ``proactive`` and otherwise earns a token. On
+receiving a model, it sends ``reactive`` messages (randomly rounded) and pays one token
+for each. The paper's a, C and A are ``tokens``, ``capacity`` and ``reserve``.
 
 References:
     Danner and Jelasity (2018), Token account algorithms: the best of the proactive and
@@ -22,7 +22,7 @@ def proactive(account: Account, tokens: float, *, capacity: int, reserve: int) -
 
 
 def reactive(account: Account, tokens: float, *, reserve: int, useful: bool) -> float:
-    """Return the mean number of messages that a model sets off, at most ``tokens``."""
+    """Return the mean number of messages triggered by a model, at most ``tokens``."""
     if account == "randomized":
         return tokens / reserve if useful else 0.0
     if account == "generalized":

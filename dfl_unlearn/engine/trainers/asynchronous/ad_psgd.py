@@ -1,13 +1,14 @@
-r"""Asynchronous decentralized parallel SGD (AD-PSGD): nobody waits for a slow peer.
+r"""Asynchronous decentralized parallel SGD (AD-PSGD): no peer waits for another.
 
-Peer i reads its model :math:`\hat x`, and works on it at its own speed while others may
-average with it. Then it averages with a random neighbour j and adds its stale change:
+Peer i reads its model :math:`\hat x` and trains on it at its own speed, while others
+may average with it. It then averages with a random neighbour j and adds its stale
+update:
 
 .. math:: x_i, x_j \leftarrow \tfrac12 (x_i + x_j), \qquad
           x_i \leftarrow x_i + L_i(\hat x) - \hat x.
 
-Averaging is atomic, as the paper assumes, so the network need not be bipartite. A fast
-peer takes more steps, and its rows count for more.
+Averaging is atomic, as the paper assumes, so the topology need not be bipartite. A fast
+peer takes more steps, so its data have more weight.
 
 References:
     Lian, Zhang, Zhang and Liu (2018), Asynchronous decentralized parallel stochastic
@@ -27,14 +28,19 @@ from dfl_unlearn.engine.trainers.asynchronous.contract import (
 @trainers.register("ad-psgd")
 @dataclass(frozen=True, kw_only=True)
 class AdPsgd(EventTrainer):
-    """AD-PSGD: stale gradients at each peer's own speed, and pairwise averages.
+    """AD-PSGD: stale gradients at each peer's own speed, with pairwise averaging.
 
-    Speeds are those of ``SimulationConfig.clock``; ``period_s`` only cuts the time into
+    Speeds come from ``SimulationConfig.clock``; ``period_s`` only divides time into
     rounds.
+
+    Example:
+        >>> from dfl_unlearn import AdPsgd, NetworkClock, SimulationConfig
+        >>> clock = NetworkClock(speed_spread=0.5)
+        >>> config = SimulationConfig(trainer=AdPsgd(), clock=clock)
     """
 
     def begin(self, network: Network, *, first: bool) -> None:
-        """Let peers start at random moments of their first turn."""
+        """Start each peer at a random time within its first turn."""
         for peer in network.members if first else ():
             network.sleep(peer, network.uniform() * network.pace(peer))
 

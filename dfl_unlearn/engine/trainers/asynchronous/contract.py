@@ -1,9 +1,9 @@
-"""What an event-driven trainer is: what a peer does when it wakes or is sent something.
+"""The interface of event-driven trainers: handlers for wake-ups and messages.
 
-A trainer never sees parameters. It says what is to be done with models, which it knows
-by handles, and the engine computes that later, many peers at once. So who sends what to
-whom, and when, follows from the seed and the settings alone. Time is counted in
-periods of the simulated clock, and a round of the run is one period.
+A trainer never sees parameters. It requests operations on model handles, and the engine
+executes them later, batched over peers. The communication pattern and its timing
+therefore depend only on the seed and the settings. Time is counted in periods of the
+simulated clock; one round of the run is one period.
 """
 
 from abc import ABC, abstractmethod
@@ -19,16 +19,16 @@ if TYPE_CHECKING:
     from dfl_unlearn.engine.config import SimulationConfig
 
 WHOLE = -1
-"""In place of the number of a part: all parameters."""
+"""Part index that denotes all parameters."""
 
 
 @dataclass(eq=False, slots=True)
 class Model:
-    """A handle on a peer's model, or on a copy that travels or waits.
+    """A handle to a peer's model, or to a copy that is in flight or waiting.
 
     Attributes:
-        row: Where the engine keeps it in this round.
-        ages: Gradient steps behind each of its parts; training adds to them.
+        row: The row in which the engine stores it in this round.
+        ages: Number of gradient steps applied to each part; training increases them.
     """
 
     row: int
@@ -36,15 +36,21 @@ class Model:
 
 
 class Event(NamedTuple):
-    """A peer wakes, or a message reaches it.
+    """An event of asynchronous training: a peer wakes up or receives a message.
 
     Attributes:
-        peer: Where it happens.
-        sender: Who sent the message; the peer itself where it wakes.
-        tag: A number of the trainer's choice.
-        part: Which part of the model it is about, or ``WHOLE``.
-        model: What came with it, the peer's to change. One that waited with a peer is
-            None after a crash.
+        peer: The peer at which the event occurs.
+        sender: The sender of the message; the peer itself for a wake-up.
+        tag: An integer for the trainer's use.
+        part: Index of the model part concerned, or ``WHOLE``.
+        model: The attached model, which the peer may modify. A model that was waiting
+            at a peer is None after a crash.
+
+    Example:
+        >>> from dfl_unlearn import Event
+        >>> event = Event(peer=1, sender=0)
+        >>> event.sender == event.peer  # true only for a wake-up
+        False
     """
 
     peer: int
@@ -55,16 +61,16 @@ class Event(NamedTuple):
 
 
 class Network(Protocol):
-    """What a trainer may ask and do at one moment.
+    """The queries and operations available to a trainer while it handles an event.
 
     Attributes:
         members: The peers.
-        up: Whether each peer takes part in this round.
-        models: Every peer's own model.
-        notes: One number per peer for the trainer to keep; 0 at the start.
-        sizes: Stored rows of every peer.
+        up: Whether each peer is up in this round.
+        models: Every peer's local model.
+        notes: One number per peer for the trainer's use; initially 0.
+        sizes: Number of stored samples per peer.
         traits: A standard normal number per peer, the same in every round.
-        slowdown: Factor on the time of every peer's work; above 1 for stragglers.
+        slowdown: Factor on each peer's compute time; above 1 for stragglers.
     """
 
     members: Sequence[int]
@@ -76,46 +82,46 @@ class Network(Protocol):
     slowdown: Sequence[float]
 
     def uniform(self) -> float:
-        """Return the round's next keyed draw from [0, 1)."""
+        """Return the round's next seeded random number in [0, 1)."""
         ...
 
     def neighbours(self, peer: int) -> Sequence[int]:
-        """Return whom a peer can send to in this round; both ends are up."""
+        """Return the peers that a peer can send to in this round; both ends are up."""
         ...
 
     def partner(self, peer: int, *, weighted: bool = False) -> int | None:
-        """Draw a neighbour, evenly or by the mixing weights; None for the peer."""
+        """Sample a neighbour uniformly or by mixing weight; None means the peer."""
         ...
 
     def pace(self, peer: int) -> float:
-        """Return the periods that a peer needs for its local steps and one message."""
+        """Return the duration in periods of a peer's local steps plus one message."""
         ...
 
     def copy(self, model: Model, into: Model | None = None) -> Model:
-        """Copy a model with its ages, over another one or to a new place."""
+        """Copy a model and its ages, into an existing model or a new one."""
         ...
 
     def blend(
         self, model: Model, other: Model, *, keep: float, take: float, part: int = WHOLE
     ) -> None:
-        """Make a model ``keep * model + take * other``; its ages stay."""
+        """Set a model to ``keep * model + take * other``; its ages are unchanged."""
         ...
 
     def train(
         self, peer: int, model: Model, *, by_age: bool = False, may_skip: bool = False
     ) -> None:
-        """Take a peer's local steps on a model, after the work that it has begun.
+        """Run a peer's local steps on a model, after its pending work.
 
         Args:
-            peer: Whose rows and optimizer.
-            model: Its own or a copy.
+            peer: The peer whose samples and optimizer state are used.
+            model: The peer's local model or a copy.
             by_age: Whether each part's gradient is divided by that part's age.
-            may_skip: Whether nothing is done at a peer that is over a period behind.
+            may_skip: Whether to skip the steps if the peer is over a period behind.
         """
         ...
 
     def sleep(self, peer: int, periods: float, *, model: Model | None = None) -> None:
-        """Wake a peer later, with a model; whole periods later while it is down."""
+        """Wake a peer later, with a model; postponed by full periods while down."""
         ...
 
     def send(
@@ -129,26 +135,38 @@ class Network(Protocol):
         """Send a message to a neighbour as soon as the sender's work is done.
 
         Args:
-            message: A peer's own model in it is copied; a copy is given away.
-            whole: Whether all parameters travel, and not only the message's part.
-            later: Periods that it takes beyond its way.
-            insist: Whether the sender of a lost message wakes with its model, after
-                the fault plan's ``token_timeout``.
+            message: The message. A peer's local model in it is copied; a copy is handed
+                over.
+            whole: Whether to send all parameters instead of only the message's part.
+            later: Additional delay in periods beyond the transit time.
+            insist: Whether, if the message is lost, the sender wakes up with its model
+                after the fault plan's ``token_timeout``.
         """
         ...
 
     def average(self, peer: int, other: int) -> None:
-        """Give two neighbours their mean at once, unless one of two messages fails."""
+        """Average two neighbours' models atomically, unless either message fails."""
         ...
 
 
 @dataclass(frozen=True, kw_only=True)
 class EventTrainer(ABC):
-    """A training iteration as reactions to events; register it in ``trainers``.
+    """Base class of asynchronous, event-driven trainers; register in ``trainers``.
 
     Attributes:
-        period_s: Simulated seconds of one round. None is what a median peer of
+        period_s: Simulated seconds per round. None uses the time that a median peer of
             ``SimulationConfig.clock`` needs for the mean local steps and one message.
+
+    Example:
+        >>> from dfl_unlearn import EventTrainer, SimulationConfig
+        >>> class TrainAlone(EventTrainer):
+        ...     def begin(self, network, *, first):
+        ...         for peer in network.members:
+        ...             network.sleep(peer, 0.0)
+        ...
+        ...     def react(self, network, event):
+        ...         network.train(event.peer, network.models[event.peer])
+        >>> config = SimulationConfig(trainer=TrainAlone())
     """
 
     period_s: float | None = None
@@ -158,45 +176,45 @@ class EventTrainer(ABC):
     mixed: ClassVar[tuple[str, ...]] = ("params",)
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the settings."""
         if self.period_s is not None:
             validate.number(period_s=self.period_s, at_least=1e-9, at_most=1e9)
 
     @property
     def model_parts(self) -> int:
-        """Into how many parts a model is cut; parameter k is in part k modulo it."""
+        """Number of parts of a model; parameter k is in part k modulo this number."""
         return 1
 
     @property
     def answers(self) -> bool:
-        """Whether messages go back along a link, which a directed one forbids."""
+        """Whether peers reply to messages, which requires an undirected topology."""
         return True
 
     @abstractmethod
     def begin(self, network: Network, *, first: bool) -> None:
-        """Open a round; ``first`` says that no peer has a time to wake yet."""
+        """Start a round; ``first`` means that no wake-up is scheduled yet."""
 
     @abstractmethod
     def react(self, network: Network, event: Event) -> None:
-        """Do what a peer does when it wakes or a message reaches it."""
+        """Handle a peer's wake-up or the arrival of a message."""
 
     def check(self, config: "SimulationConfig") -> None:  # noqa: B027
-        """Raise where the iteration does not go with the other settings."""
+        """Raise if the trainer is incompatible with the other settings."""
 
     def start(self, rows: Rows, work: ChunkWork, t: int) -> NoReturn:
-        """Refuse to be run in common rounds."""
+        """Raise, since synchronous rounds are not supported."""
         self._refuse()
 
     def before(self, rows: Rows, work: ChunkWork, t: int) -> NoReturn:
-        """Refuse to be run in common rounds."""
+        """Raise, since synchronous rounds are not supported."""
         self._refuse()
 
     def after(self, old: Rows, new: Rows, work: ChunkWork, t: int) -> NoReturn:
-        """Refuse to be run in common rounds."""
+        """Raise, since synchronous rounds are not supported."""
         self._refuse()
 
     def _refuse(self) -> NoReturn:
         raise UnsupportedRequestError(
-            "trainer: must work in rounds that all peers share for this, got the "
-            f"event-driven {type(self).__name__}; train with d-sgd"
+            "trainer: must use synchronous rounds for this, got the event-driven "
+            f"{type(self).__name__}; train with d-sgd"
         )

@@ -1,7 +1,7 @@
-"""Gossip learning: peers wake at their own times and send to one random neighbour.
+"""Gossip learning: peers wake up independently and send to one random neighbour.
 
-Nobody waits. A model is merged when it arrives, however old it is by then, so the
-peers' mean is not kept, and a peer that is sent more trains more.
+No peer waits. A model is merged on arrival regardless of its staleness, so the peers'
+mean is not preserved, and a peer that receives more messages trains more.
 
 References:
     Ormándi, Hegedűs and Jelasity (2013), Gossip learning with linear models on fully
@@ -29,7 +29,7 @@ from dfl_unlearn.engine.trainers.asynchronous.contract import (
 )
 from dfl_unlearn.errors import InvalidArgumentError
 
-_TELLS, _ASKS = 0, 1  # tags: whether a message wants an answer
+_TELLS, _ASKS = 0, 1  # tags: whether a message requests a reply
 
 
 @trainers.register("async-gossip")
@@ -38,32 +38,32 @@ class AsyncGossip(EventTrainer):
     """Asynchronous gossip learning: push or pull, merge on arrival, token accounts.
 
     Attributes:
-        exchange: ``push`` sends the own model, ``pull`` asks for the neighbour's,
-            ``push-pull`` does both. An answer is the model from before the merge.
-        merge: Weights of the own and the received model: ``average`` is a half each,
-            ``age`` by their gradient steps, ``size`` by the two peers' stored rows;
-            ``replace`` takes the received one.
-        update: What local steps are taken on: the ``merged`` model; the ``received``
-            one or ``both``, before the merge; or the own one on ``waking``.
-        parts: Into how many parts the model is cut; a message is about a random one.
-            Only that part travels, unless the receiver trains what it received.
+        exchange: ``push`` sends the local model, ``pull`` requests the neighbour's, and
+            ``push-pull`` does both. A reply holds the model from before the merge.
+        merge: Weights of the local and the received model: ``average`` uses one half
+            each, ``age`` their numbers of gradient steps and ``size`` the two peers'
+            numbers of stored samples; ``replace`` takes the received model.
+        update: The model that local steps train: the ``merged`` one; the ``received``
+            one or ``both``, before the merge; or the local one on ``waking``.
+        parts: Number of parts of the model; each message concerns a random one. Only
+            that part is sent, unless the receiver trains the received model.
         account: Token account: ``none``, ``simple``, ``generalized``, ``randomized``.
-        capacity: Tokens at which a peer that wakes always sends, C >= 1.
-        reserve: A in 1..C: a model sets off about one message for so many tokens; of
-            the generalized and the randomized account.
-        useful: Which models these two accounts react to in full: ``all``, or those
-            that are ``older`` than the own one or as old.
-        waking: ``periodic`` from a random moment on, ``together`` from moment 0 on, or
-            ``poisson``, after exponential waits.
+        capacity: Token count at which a waking peer always sends, C >= 1.
+        reserve: A in 1..C; a received model triggers about one message per A tokens.
+            For the generalized and randomized accounts.
+        useful: The models to which these two accounts react fully: ``all``, or those
+            that are ``older`` than the local model or equally old.
+        waking: ``periodic`` with a random phase, ``together`` from time 0, or
+            ``poisson`` with exponential waiting times.
         period_spread: A peer's own period is ``exp(period_spread * z)`` rounds, with a
             standard normal z; in [0, 1].
-        jitter: A message takes up to so many periods longer, drawn evenly; in [0, 64].
+        jitter: Maximum additional message delay in periods, uniform; in [0, 64].
         rate_by_age: Whether the gradient of a part's k-th step is divided by k;
             ``weight_decay`` is not.
         train_first: Whether every peer takes its local steps once at the start.
 
     Example:
-        >>> from dfl_unlearn import PeerData, SimulationConfig, simulate
+        >>> from dfl_unlearn import AsyncGossip, PeerData, SimulationConfig, simulate
         >>> data = PeerData.load("gaussian-classes", peers=4, seed=0)
         >>> config = SimulationConfig(rounds=5, trainer=AsyncGossip(merge="age"))
         >>> simulate("ring", data, "logistic", config).traffic().messages.tolist()
@@ -85,7 +85,7 @@ class AsyncGossip(EventTrainer):
     train_first: bool = False
 
     def __post_init__(self) -> None:
-        """Check the fields.
+        """Validate the settings.
 
         Raises:
             InvalidArgumentError: If the reserve is above the capacity.
@@ -114,16 +114,16 @@ class AsyncGossip(EventTrainer):
 
     @property
     def model_parts(self) -> int:
-        """Into how many parts a model is cut."""
+        """Number of parts of a model."""
         return self.parts
 
     @property
     def answers(self) -> bool:
-        """Whether a neighbour is asked for its model."""
+        """Whether peers request their neighbours' models."""
         return self.exchange != "push"
 
     def check(self, config: SimulationConfig) -> None:
-        """Refuse rates by age for steps that are not the gradient times a rate.
+        """Reject ``rate_by_age`` unless the local steps are vanilla SGD.
 
         Raises:
             InvalidArgumentError: With momentum or another optimizer.
@@ -137,7 +137,7 @@ class AsyncGossip(EventTrainer):
             )
 
     def begin(self, network: Network, *, first: bool) -> None:
-        """Give every peer its first time to wake."""
+        """Schedule every peer's first wake-up."""
         for peer in network.members if first else ():
             if self.train_first and network.up[peer]:
                 self._train(network, peer, network.models[peer])
@@ -147,7 +147,7 @@ class AsyncGossip(EventTrainer):
             network.sleep(peer, wait)
 
     def react(self, network: Network, event: Event) -> None:
-        """Send on waking; answer, merge and spend tokens on a message."""
+        """Send on waking; on a message, reply, merge and spend tokens."""
         peer = event.peer
         if event.sender == peer:
             self._wake(network, peer)

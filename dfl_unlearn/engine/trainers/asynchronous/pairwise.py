@@ -1,10 +1,10 @@
-r"""Randomized pairwise gossip: a random link wakes, its two ends train and average.
+r"""Randomized pairwise gossip: the two ends of a random edge train and average.
 
-Every link has a Poisson clock of the same rate, so that a meeting multiplies by
-:math:`W = I - \frac12 (e_i - e_j)(e_i - e_j)^\top`, whose mean is
-:math:`I - L / (2 |E|)` with the Laplacian L. A period has N / 2 meetings on average:
-local steps and a message once per peer. As in the paper's model a meeting takes no
-time. A peer trains as often as it meets, so its rows count by its degree.
+Every edge has a Poisson clock of the same rate, so a meeting multiplies the models by
+:math:`W = I - \frac12 (e_i - e_j)(e_i - e_j)^\top`, whose mean is :math:`I - L / (2
+|E|)` for the Laplacian L. A period has N / 2 meetings on average, which is one turn of
+local steps and one message per peer. As in the paper's model, a meeting takes no time.
+A peer trains whenever it meets, so its data are weighted by its degree.
 
 References:
     Boyd, Ghosh, Prabhakar and Shah (2006), Randomized gossip algorithms.
@@ -24,15 +24,19 @@ from dfl_unlearn.engine.trainers.asynchronous.contract import (
 @trainers.register("pairwise-gossip")
 @dataclass(frozen=True, kw_only=True)
 class PairwiseGossip(EventTrainer):
-    """Randomized pairwise gossip: the ends of a random link train, then average.
+    """Randomized pairwise gossip: the ends of a random edge train, then average.
 
-    A straggler trains in one of ``slowdown`` meetings, drawn at random.
+    A straggler trains in a meeting with probability 1 / ``slowdown``.
+
+    Example:
+        >>> from dfl_unlearn import PairwiseGossip, SimulationConfig
+        >>> config = SimulationConfig(rounds=50, trainer=PairwiseGossip())
     """
 
     def begin(self, network: Network, *, first: bool) -> None:
-        """Draw the round's meetings; Poisson clocks have no memory."""
+        """Sample the round's meetings; Poisson clocks are memoryless."""
         degrees = {
-            peer: max(len(network.neighbours(peer)), 1)  # who is alone still trains
+            peer: max(len(network.neighbours(peer)), 1)  # isolated peers still train
             for peer in network.members
             if network.up[peer]
         }

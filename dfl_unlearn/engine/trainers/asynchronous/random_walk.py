@@ -1,7 +1,7 @@
-"""Random-walk SGD: a model learns from each peer on its way, and nothing is averaged.
+"""Random-walk SGD: a model is trained at each peer it visits, without averaging.
 
-A peer's own model is the last one that it passed on. A lost one is sent again by its
-last holder, which takes its steps once more, after the fault plan's ``token_timeout``.
+A peer's local model is the last one that it forwarded. After the fault plan's
+``token_timeout``, a lost model is resent by its last holder, which trains it again.
 
 References:
     Johansson, Rabi and Johansson (2009), A randomized incremental subgradient method
@@ -23,29 +23,38 @@ from dfl_unlearn.engine.trainers.asynchronous.contract import (
 @trainers.register("random-walk")
 @dataclass(frozen=True, kw_only=True)
 class RandomWalk(EventTrainer):
-    """Random-walk SGD: models travel from peer to peer and learn at each.
+    """Random-walk SGD: models move from peer to peer and are trained at each.
 
-    Without a ``period_s`` a model makes about one hop in a round.
+    With the default ``period_s`` a model makes about one hop per round.
 
     Attributes:
-        walkers: Models that travel, each by itself; they start at evenly spaced peers.
-        hop: ``weights`` draws the next holder, which may be the same, by the mixing
-            weights: doubly stochastic ones visit all peers equally often. ``uniform``
-            draws any neighbour, and visits peers by their degrees.
+        walkers: Number of independent walks; they start at evenly spaced peers.
+        hop: ``weights`` samples the next holder, possibly the same peer, by the mixing
+            weights; doubly stochastic weights visit all peers equally often.
+            ``uniform`` samples a neighbour uniformly, which visits peers in proportion
+            to their degree.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, RandomWalk, SimulationConfig, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> config = SimulationConfig(rounds=2, trainer=RandomWalk(walkers=2))
+        >>> run = simulate("ring", data, "logistic", config)
+        >>> run.state.round
+        2
     """
 
     walkers: int = 1
     hop: Literal["weights", "uniform"] = "weights"
 
     def __post_init__(self) -> None:
-        """Check the fields."""
+        """Validate the settings."""
         super().__post_init__()
         validate.integer(walkers=self.walkers, at_least=1, at_most=10_000)
         validate.one_of(("weights", "uniform"), hop=self.hop)
 
     @property
     def answers(self) -> bool:
-        """False: a walk only goes forwards."""
+        """False: a walk sends no replies."""
         return False
 
     def begin(self, network: Network, *, first: bool) -> None:
@@ -59,7 +68,7 @@ class RandomWalk(EventTrainer):
             network.sleep(peer, network.uniform() * min(network.pace(peer), 1))
 
     def react(self, network: Network, event: Event) -> None:
-        """Train the model that came, keep a copy and pass it on."""
+        """Train the received model, keep a copy and forward it."""
         peer, own = event.peer, network.models[event.peer]
         model = event.model or network.copy(own)
         network.train(peer, model)
