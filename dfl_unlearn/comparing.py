@@ -1,4 +1,4 @@
-"""``compare``: several protocols on one request, in one table."""
+"""``compare``: run several unlearning protocols on one request and tabulate them."""
 
 import math
 from collections import Counter
@@ -50,14 +50,22 @@ _PREPARATION = ("gradients", "bytes", "simulated-seconds")
 
 @dataclass(frozen=True, kw_only=True, eq=False, repr=False)
 class ProtocolComparison(ResultsView):
-    """What ``compare`` returns. Print it, or take a frame, a figure or a page of it.
+    """The result of ``compare``: print it, or export a frame, figure or HTML report.
 
-    ``comparison["rr-du"]`` is that protocol's outcome, with models and certificate.
+    ``comparison["rr-du"]`` is that protocol's outcome, with its models and certificate.
 
     Attributes:
         run: The trained run, unchanged.
-        outcomes: One per protocol that carried out the request, in their order.
-        refusals: The protocols that did not, each with its reason.
+        outcomes: One per protocol that executed the request, in the order given.
+        refusals: The protocols that rejected the request, each with its reason.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, PeerData, compare, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> result = compare(run, ForgetRequest.whole_peer(1), ["retrain"])
+        >>> result["retrain"].certificate.status
+        'exact'
     """
 
     refusals: tuple[Refusal, ...] = ()
@@ -68,12 +76,12 @@ class ProtocolComparison(ResultsView):
 
     @property
     def headline(self) -> str:
-        """What was forgotten and what came of it, in one sentence."""
+        """One sentence on what was forgotten and with what effect."""
         return self._side.headline
 
     @property
     def notes(self) -> tuple[str, ...]:
-        """What is printed below the table, such as that training had not converged."""
+        """The notes below the table, e.g. that training had not converged."""
         return self._side.notes
 
     def __getitem__(self, name: str) -> Outcome:
@@ -89,16 +97,17 @@ class ProtocolComparison(ResultsView):
         )
 
     def to_frame(self) -> "pd.DataFrame":
-        """Return the table with one row each for before, retrained and the protocols.
+        """Return the table with rows ``before``, ``retrained`` and one per protocol.
 
         Returns:
-            A new frame with the index ``protocol``. Scores are means over the peers
-            under their metrics' names, shares as fractions. Then come ``gradients``,
-            ``messages``, ``bytes``, ``seconds``, ``simulated-seconds``,
-            ``computing-peers``, ``claim``, ``epsilon``, ``delta``, ``scope`` and
-            ``status``; NaN or "" where a row has none. ``preparation-gradients``,
-            ``preparation-bytes`` and ``preparation-simulated-seconds`` follow if a
-            protocol has a preparation, which its other costs do not include.
+            A new frame indexed by ``protocol``. Each metric has a column of its name,
+            with the mean over the peers (accuracies as fractions). Then come
+            ``gradients``, ``messages``, ``bytes``, ``seconds``, ``simulated-seconds``,
+            ``computing-peers``, ``claim`` (the certificate's status), ``epsilon``,
+            ``delta``, ``scope`` and ``status``; NaN or "" where they do not apply.
+            ``preparation-gradients``, ``preparation-bytes`` and
+            ``preparation-simulated-seconds`` follow if a protocol needs precomputation,
+            which its other costs exclude.
         """
         import pandas as pd
 
@@ -117,8 +126,8 @@ class ProtocolComparison(ResultsView):
         """Draw the table as a figure.
 
         Args:
-            path: A ``.pdf``, ``.svg`` or ``.png`` file to save it in, or None.
-            **options: Those of ``plot``, e.g. ``size="column"``.
+            path: A ``.pdf``, ``.svg`` or ``.png`` file to save it to, or None.
+            **options: Passed to ``plot``, e.g. ``size="column"``.
 
         Returns:
             The figure.
@@ -131,7 +140,7 @@ class ProtocolComparison(ResultsView):
         return figure
 
     def write_report(self, path: str | Path) -> Path:
-        """Write the page with table, influence and certificates; return its path."""
+        """Write an HTML report with table, influence and certificates to ``path``."""
         from dfl_unlearn.report import write_report
 
         return write_report(self, path)
@@ -141,7 +150,7 @@ class ProtocolComparison(ResultsView):
         return "\n".join(table_lines(self._side))
 
     def _repr_html_(self) -> str:
-        """Return the same for notebooks."""
+        """Return headline, table and notes as HTML for notebooks."""
         head, *rows = table_cells(self._side)
         table = h.table(self.headline, head, rows, range(1, len(head) - 1))
         return str(h.join(table, h.items(self.notes)))
@@ -156,31 +165,33 @@ def compare(
     reference: bool = True,
     execution: ExecutionConfig | None = None,
 ) -> ProtocolComparison:
-    """Carry out one request by several protocols and put them side by side.
+    """Apply several unlearning protocols to one forget request and compare them.
 
-    Every protocol starts from the same run, which stays as it is, and nothing is
-    written. A protocol that refuses the request is named below the table; if all do,
-    the first refusal is raised.
+    Every protocol starts from the same run, which is not modified, and no file is
+    written. A protocol that rejects the request is listed below the table; if all
+    reject it, the first error is raised.
 
     Args:
-        run: The trained network.
-        request: What to forget.
-        protocols: Registered names, or protocols with settings of your own.
-        metrics: Registered metrics to show beside the usual scores.
-        reference: Whether the network is retrained once without the data, as the row
-            ``retrained``.
-        execution: What changes the speed of retraining and the display only. None
-            tells on standard error how far the work is once it takes some seconds.
+        run: The trained run.
+        request: The data to forget.
+        protocols: Registered names, or protocol instances with custom settings.
+        metrics: Registered metrics to show in addition to the default ones.
+        reference: Whether to retrain once without the forget set, for the row
+            ``retrained``. If the ``retrain`` protocol gives the same result, only its
+            row is displayed; ``to_frame`` has both.
+        execution: Execution settings; they affect only the speed of retraining and the
+            progress display. None prints progress to standard error once the work takes
+            more than a few seconds.
 
     Returns:
         The comparison.
 
     Raises:
         InvalidArgumentError: If there are several requests, no protocol, or the same
-            one twice.
+            protocol twice.
 
     Example:
-        >>> from dfl_unlearn import ForgetRequest, PeerData, simulate
+        >>> from dfl_unlearn import ForgetRequest, PeerData, compare, simulate
         >>> data = PeerData.load("gaussian-classes", peers=4)
         >>> run = simulate("ring", data, "logistic", rounds=20)
         >>> result = compare(run, ForgetRequest.whole_peer(1), ["newton-fisher"])
@@ -222,7 +233,7 @@ def compare(
         shown_metrics=more,
         remarks=(
             *meanings(asked[0], run.topology.labels),
-            *(f"{r.protocol} refused: {r.error}" for r in refusals),
+            *(f"{r.protocol} rejected the request: {r.error}" for r in refusals),
         ),
     )
 

@@ -1,7 +1,6 @@
-"""Write one self-contained page about finished work: a run and its outcomes, a sweep.
+"""Self-contained HTML reports of a run and its outcomes, or of a sweep.
 
-What stands on it is in ``pages``: ``pages.run`` and ``pages.sweep`` have the order, one
-module a section.
+``pages.run`` and ``pages.sweep`` assemble the content, from one module per section.
 """
 
 from collections.abc import Iterable, Sequence
@@ -38,21 +37,28 @@ Source = (
 def write_report(
     source: Source, path: str | Path, *, also: Iterable[Example] = ()
 ) -> Path:
-    """Write one HTML page with interactive figures inside, whole or not at all.
+    """Write a self-contained HTML report with interactive figures.
 
-    The page is read from disk and asks nothing of the network. Equal work gives equal
-    pages, byte for byte.
+    The file is written atomically and needs no internet access. Equal results give
+    byte-identical reports.
 
     Args:
-        source: An outcome, several outcomes of one run, a run alone, a view, or the
-            folder of a run with all that was tried on it; or a sweep, complete or not,
-            as a view or its folder; or likewise a Flower app's run.
-        path: The file, e.g. ``"report.html"``; its folder is made. The page of a sweep
-            links to the cases that lie below that folder.
-        also: Further runs for the page of a run, each as title, text, code and view.
+        source: An outcome, several outcomes of one run, a run, a view, or a run folder
+            with all its outcomes; a sweep, complete or not, as a view or a folder; or
+            the view or folder of a Flower app's run.
+        path: The file, e.g. ``"report.html"``; its folder is created. A sweep's report
+            links to the cases stored below that folder.
+        also: Additional runs for a run's report, each as (title, text, code, view).
 
     Returns:
         The path.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, simulate, write_report
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> write_report(run, "report.html").name
+        'report.html'
     """
     path = Path(path)
     page = report_page(source, folder=path.parent, also=also)
@@ -63,16 +69,16 @@ def write_report(
 
 
 def write_verification(report: VerificationReport, folder: str | Path) -> Path:
-    """Write what a verification of a graph network found: data, pictures and a page.
+    """Write the verification of a graph neural network as JSON, figures and HTML.
 
     Args:
-        report: Of ``graph.verify.Verifier``.
-        folder: Gets ``verification.json``, a PNG per picture and
-            ``verification.html``, which has the pictures inside and no script; made if
-            it is not there.
+        report: The result of ``graph.verify.Verifier``.
+        folder: Receives ``verification.json``, one PNG per figure and
+            ``verification.html``, which embeds the figures and has no script. Created
+            if missing.
 
     Returns:
-        The page.
+        The path of the HTML report.
     """
     place = report.save(folder).parent
     pictures = {}
@@ -88,15 +94,15 @@ def write_verification(report: VerificationReport, folder: str | Path) -> Path:
 def report_page(
     source: Source, *, folder: Path | None = None, also: Iterable[Example] = ()
 ) -> str:
-    """Return the page as text.
+    """Return the HTML report as a string.
 
     Args:
-        source: What to report on, as for ``write_report``.
-        folder: Where the page will lie, for its links; None is without links.
+        source: As for ``write_report``.
+        folder: Where the report will be stored, for relative links; None omits links.
         also: As for ``write_report``.
 
     Returns:
-        A whole HTML document.
+        A complete HTML document.
     """
     view = view_of(source)
     if isinstance(view, SweepView):

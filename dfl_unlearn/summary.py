@@ -1,4 +1,4 @@
-"""The result of a run as lines of text, for a terminal."""
+"""Plain-text summaries of a run and its outcomes for the terminal."""
 
 import textwrap
 from collections.abc import Sequence
@@ -19,7 +19,7 @@ _ROUNDS = (1, 2, 4, 8, 16, 64)
 
 
 def training_lines(trained: TrainedRun) -> list[str]:
-    """Return how training went, in one line, and another for sampled scores."""
+    """Return a line on the training result, and a second if test data were sampled."""
     history = trained.history
     assert history is not None
     last, peers = history.accuracy[-1], len(trained.topology.members)
@@ -28,12 +28,16 @@ def training_lines(trained: TrainedRun) -> list[str]:
         f"TRAINED  {peers} peers, {trained.state.round} rounds, "
         f"{trained.info['seconds']:.2f} s: {trained.rising_score} {last.mean():.4f} "
         f"(worst peer {last.min():.4f})",
-        *([f"         {part}; evaluate_rows='all' takes all"] if part else []),
+        *(
+            [f"         {part}; evaluate_rows='all' uses the whole test set"]
+            if part
+            else []
+        ),
     ]
 
 
 def influence_lines(trained: TrainedRun, source: int) -> list[str]:
-    """Return a peer's influence by hop and round; nothing without a record."""
+    """Return a table of a peer's influence by hop and round; [] without a record."""
     if trained.record is None:
         return []
     trace = best_influence(trained, source)
@@ -44,7 +48,8 @@ def influence_lines(trained: TrainedRun, source: int) -> list[str]:
     who = called(trained.topology.labels, source)
     width = max(11, len(f" round {rounds}"))
     lines = [
-        f"INFLUENCE  of {who}, mean share per peer by hop ({how})",
+        f"INFLUENCE  of {who}'s data on the models, as a fraction of the total ({how})",
+        f"  Each row is the mean over the peers at that number of hops from {who}.",
         "  hop " + "".join(f"{f'round {r}':>{width}}" for r in chosen),
     ]
     for hop in range(shares.shape[1]):
@@ -57,52 +62,46 @@ def influence_lines(trained: TrainedRun, source: int) -> list[str]:
 def comparison_lines(
     outcomes: Sequence[Outcome], tables: Sequence[ResultsTable]
 ) -> list[str]:
-    """Return the protocols side by side, before and retrained first.
-
-    Args:
-        outcomes: Of one request.
-        tables: One table of metrics per outcome.
-
-    Returns:
-        The lines of ``table_lines``.
-    """
+    """Return the comparison table for outcomes of one request and their metrics."""
     return table_lines(side_by_side(ResultsView.of(outcomes, tables))[0])
 
 
 def table_lines(side: SideBySide) -> list[str]:
-    """Return headline, table, what its columns mean, and notes."""
-    cells = table_cells(side)
+    """Return the headline, table, legend and notes of a comparison."""
+    head, *rows = table_cells(side)
+    cells = [*_stack_header(head, rows), *rows]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     gap = "  " if sum(widths) + 2 * len(widths) <= WIDTH else " "
     lines = [*wrapped(side.headline), ""]
     for name, *numbers, claim in cells:
         right = (c.rjust(w) for c, w in zip(numbers, widths[1:], strict=False))
         lines.append("  " + gap.join([name.ljust(widths[0]), *right, claim]).rstrip())
-    for text in (_legend(side), *(f"Note: {note}" for note in side.notes)):
-        lines += wrapped(text, first="  ", later="    ")
+    lines += ["", *_legend(side)]
+    for note in side.notes:
+        lines += wrapped(f"Note: {note}", first="  ", later="    ")
     return lines
 
 
 def claim_lines(outcomes: Sequence[Outcome]) -> list[str]:
-    """Return the summaries of certificates; a limit that all share is said once."""
+    """Return the certificate summaries; a limitation common to all appears once."""
     claims = [o.certificate.summary for o in outcomes if o.certificate is not None]
     shared = len(claims) > 1 and len({limit for _, _, limit in claims}) == 1
     lines = []
     for head, amount, limit in claims:
-        lines += wrapped(
-            f"{head}: {amount.strip().removeprefix('by how much: ')}", later="  "
-        )
-        lines += [] if shared else wrapped(limit, later="  ")
+        lines += [*wrapped(head, later="  "), *wrapped(amount, later="    ")]
+        lines += [] if shared else wrapped(limit, later="    ")
     if shared:
-        lines += wrapped(claims[0][2].replace("  not covered:", "None of them covers"))
+        lines += wrapped(
+            claims[0][2].replace("  not covered:", "None of these certificates covers")
+        )
     return lines
 
 
 def table_cells(side: SideBySide) -> list[list[str]]:
-    """Return the head and one list of clean cells per row; the last is the claim."""
-    scores = [column.short for column in side.columns]
-    cells = [["", *scores, *COSTS, "claim"]]
-    for row in side.rows:
+    """Return the header and the sanitized cells of each row, the guarantee last."""
+    scores = [column.title for column in side.columns]
+    cells = [["", *scores, *COSTS, "guarantee"]]
+    for row in side.displayed_rows:
         scores = [c.shown(row.scores.get(c.metric)) for c in side.columns]
         name = f"({row.name})" if row.outcome is None else row.name
         cells.append([name, *scores, *row.costs, row.claim])
@@ -110,7 +109,7 @@ def table_cells(side: SideBySide) -> list[list[str]]:
 
 
 def wrapped(text: str, *, first: str = "", later: str = "") -> list[str]:
-    """Return a sentence as clean lines; names stay whole, and a number with its %."""
+    """Sanitize and wrap text, without splitting names or a number from its %."""
     lines = textwrap.wrap(
         validate.clean(text).replace(" %", "\0%"),
         WIDTH,
@@ -122,12 +121,25 @@ def wrapped(text: str, *, first: str = "", later: str = "") -> list[str]:
     return [line.replace("\0", " ") for line in lines]
 
 
-def _legend(side: SideBySide) -> str:
-    """Return what the columns mean; one score on several sets is explained once."""
-    names: dict[str, list[str]] = {}
-    for column in side.columns:
-        meaning = column.meaning.replace(f"the {column.short} rows", "these rows")
-        names.setdefault(meaning, []).append(column.short)
-    parts = (f"{', '.join(short)}: {meaning}" for meaning, short in names.items())
-    costs = (f"{name}: {meaning}" for name, meaning in COSTS.items())
-    return "; ".join(["Means over the peers", *parts, *costs]) + "."
+def _stack_header(head: Sequence[str], rows: Sequence[list[str]]) -> list[list[str]]:
+    """Wrap each column title to the width of its column; align at the last line."""
+    titles = []
+    for title, *cells in zip(head, *rows, strict=True):
+        words = title.replace("-", "- ").split()
+        width = max(1, *map(len, (*words, *cells)))
+        titles.append(textwrap.wrap(title, width, break_long_words=False))
+    height = max(map(len, titles))
+    padded = ([""] * (height - len(lines)) + lines for lines in titles)
+    return [list(line) for line in zip(*padded, strict=True)]
+
+
+def _legend(side: SideBySide) -> list[str]:
+    """Return one legend entry per column, and those that explain rows."""
+    terms = {column.title: column.meaning for column in side.columns}
+    terms |= COSTS | side.row_legend
+    width = max(map(len, terms))
+    lines = ["  Metrics are means over the peers."]
+    for term, meaning in terms.items():
+        first = f"  {validate.clean(term):<{width}}  "
+        lines += wrapped(meaning, first=first, later=" " * len(first))
+    return lines

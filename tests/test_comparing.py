@@ -13,6 +13,7 @@ from dfl_unlearn import (
     ForgetRequest,
     NewtonFisher,
     PeerData,
+    Retrain,
     SimulationConfig,
     load_run,
     simulate,
@@ -28,6 +29,7 @@ from dfl_unlearn.errors import (
     ResidualExceedsCapError,
     UnknownNameError,
 )
+from dfl_unlearn.report import report_page
 from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.kept.store import load_outcomes
 
@@ -103,9 +105,9 @@ def test_terminal_frame_and_report_show_the_four_costs(result, tmp_path):
         simulated_seconds=8.9,
     )
     shown = with_changed(result, "fine-tune", cost=cost)
-    assert re.search("gradients +bytes +peers +time +claim", str(shown))
+    assert re.search("gradients +bytes +peers +time +guarantee", str(shown))
     assert cost_cells(shown, tmp_path, "fine-tune") == (
-        "1,234 5.67 MB 3 8.9 s no claim",
+        "1,234 5.67 MB 3 8.9 s no certificate",
         ["1,234", "5.67 MB", "3", "8.9 s"],
     )
     columns = ["gradients", "bytes", "computing-peers", "simulated-seconds"]
@@ -134,11 +136,45 @@ def test_a_preparation_is_shown_apart_from_the_cost_of_the_request(result, tmp_p
     figure = " ".join(text.get_text() for text in shown.plot().axes[0].texts)
     for text in (str(shown), page, figure):
         assert "4,321 gradients, 25 MB, 7.5 s of simulated" in " ".join(text.split())
-    assert "preparation" not in str(result)
+    assert "precomputation" not in str(result)
     frame, before = shown.to_frame(), result.to_frame()
     assert frame[before.columns].equals(before)
     assert list(frame.filter(like="preparation").loc["fine-tune"]) == [4321, 25e6, 7.5]
     assert frame.filter(like="preparation").loc["retrain"].isna().all()
+
+
+@pytest.mark.parametrize(
+    ("protocol", "expected"),
+    [
+        ("retrain", ["before", "retrain"]),
+        ("fine-tune", ["before", "retrained", "fine-tune"]),
+        (Retrain(coupled=False, seed_offset=1), ["before", "retrained", "retrain"]),
+    ],
+)
+def test_the_retrained_model_is_displayed_once(run, protocol, expected):
+    found = compare(run, PEER, protocol)
+    in_terminal = re.findall(r"^  \(?([a-z-]+)\)? +[\d.]+ %", str(found), re.M)
+    in_report = re.findall(
+        r'<span (?:class="yardstick"|data-claim="[^"]*")>([^<]+)<', report_page(found)
+    )
+    figure = found.plot()
+    names = {"retrained", *expected}
+    in_figure = [t.get_text() for t in figure.axes[0].texts if t.get_text() in names]
+    assert in_terminal == in_report == in_figure == expected
+    ticks = [line for line in figure.axes[0].lines if len(set(line.get_xdata())) == 1]
+    assert len(ticks) == 2 * len(expected)  # the reference's value in both columns
+    rows = ["before", "retrained", expected[-1]]
+    assert list(found.to_frame().index) == list(figure.frame()["name"]) == rows
+
+
+def test_columns_are_named_by_their_metric_and_rr_du_is_spelled_out(run):
+    found = compare(run, PEER, "rr-du", reference=False)
+    assert re.search(
+        r"forget +test +retain\n +accuracy +accuracy +accuracy", str(found)
+    )
+    for text in (str(found), report_page(found)):
+        assert "randomized-restart decentralized unlearning (RR-DU)" in text
+        assert all(f"{part} accuracy" in text for part in ("forget", "test", "retain"))
 
 
 def test_the_network_is_retrained_once(run, monkeypatch):
@@ -166,7 +202,7 @@ def test_a_refusal_is_told_and_the_others_go_on():
     run = simulate("ring", DIGITS, "logistic", rounds=5)
     found = compare(run, PEER, [REFUSING, "fine-tune"], reference=False)
     assert found.labels == ("fine-tune",)
-    assert "newton-fisher refused" in str(found)
+    assert "newton-fisher rejected the request" in str(found)
     with pytest.raises(ResidualExceedsCapError):
         found["newton-fisher"]
     with pytest.raises(UnknownNameError, match="'fine-tune', got 'x'"):
@@ -211,7 +247,7 @@ def test_peers_that_disagree_have_not_converged():
 def test_the_headline_of_a_class_is_about_its_test_rows(run):
     headline = compare(run, ForgetRequest.class_(3), "newton-fisher").headline
     assert headline.startswith("Forgetting class 3")
-    assert headline.endswith("; 0 % after newton-fisher; 0 % if retrained.")
+    assert headline.endswith("; 0 % after newton-fisher; 0 % after retraining.")
 
 
 @pytest.mark.parametrize("which", [{"fraction": 0.5, "seed": 2}, {"rows": [0, 2]}])
@@ -228,9 +264,9 @@ def test_a_folder_plants_its_trigger_again_and_is_left_alone(tmp_path, which):
 def test_the_headline_is_about_a_trigger_only_where_its_rows_go():
     data, _ = backdoored(DIGITS, trigger=CORNER, target=0, peer=1, fraction=0.5)
     run = simulate("ring", data, "logistic", rounds=20)
-    assert "trigger" in compare(run, PEER, "retrain").headline
+    assert "backdoor" in compare(run, PEER, "retrain").headline
     assert (
-        "trigger" not in compare(run, ForgetRequest.whole_peer(2), "retrain").headline
+        "backdoor" not in compare(run, ForgetRequest.whole_peer(2), "retrain").headline
     )
 
 

@@ -71,12 +71,12 @@ def page():
 
 def test_the_sections_come_in_the_order_of_a_readers_questions(page):
     assert page.headings == [
-        "Where the influence went",
+        "Spread of influence",
         "Accuracy and consensus",
-        "Distance to retraining, and cost",
-        "What is guaranteed",
+        "Gap to retraining and cost",
+        "Guarantees",
         "What this does not prove",
-        "What was asked",
+        "Forget request",
         "All measurements",
         "Settings",
     ]
@@ -165,18 +165,18 @@ def test_the_page_says_whether_a_peer_has_left(departure):
 
 def test_words_are_explained_where_they_are_used_and_only_there(page):
     assert "zrf Zero-retrain forgetting" in page.text
-    assert "What training left undone" not in page.text
+    assert "The optimization error left by training" not in page.text
     outcome = replace(made_outcome(made_run(n=3)), notes=("kappa tau, residual cap",))
     words = Page(report_page(outcome)).text
-    assert "kappa tau What training left undone" in words
-    assert "residual cap How far the model may be" in words
+    assert "kappa tau The optimization error left by training" in words
+    assert "residual cap A public bound on the distance" in words
 
 
 def test_the_certificate_is_told_with_constants_exposure_and_ledger(page):
     for words in (
-        "2 of the 6 held there (33.3 %)",
+        "2 of the 6 stored there (33.3 %)",
         "strong convexity 0.01 proven held the l2 term",
-        "standard deviation 0.00377, for a shift of at most 0.00101 (simulated)",
+        "standard deviation 0.00377, for a sensitivity of at most 0.00101 (simulated)",
         "before/after: model released at round 30",
         "peer:1 - peer:0, peer:2 30 0 1 0.4345",
         "0.4345",  # epsilon of mu = 0.125 at 1e-5 is 0.43442: rounded up
@@ -199,8 +199,8 @@ def test_a_heuristic_result_has_its_own_mark_and_no_guarantee():
     assert 'class="badge certified"' not in text
     words = Page(text).text
     assert "Nominal only ε = 1, δ = 1e-05; not a guarantee" in words
-    assert "for a nominal shift of 0.00101" in words
-    assert "heuristic Nothing is guaranteed. Why not higher" in words
+    assert "for a nominal sensitivity of 0.00101" in words
+    assert "heuristic Nothing is guaranteed. Reason for this status" in words
     assert "Privacy ε" not in words
 
 
@@ -225,7 +225,7 @@ def test_every_text_is_escaped():
 def test_a_run_alone_and_a_run_without_history_make_shorter_pages():
     alone = Page(report_page(ResultsView.of(made_run(n=4))))
     assert alone.headings == [
-        "Where the influence went",
+        "Spread of influence",
         "Accuracy and consensus",
         "Settings",
     ]
@@ -265,7 +265,7 @@ def test_the_page_says_what_went_wrong_in_the_network():
     assert "row-stochastic only" in text
     assert f"lost {run.info['faults']['totals']['lost']}" in run._repr_html_()
     plain = simulate("ring", blobs([6] * 5), "logistic", SimulationConfig(rounds=6))
-    assert "Faults of the network" not in report_page(ResultsView.of(plain))
+    assert "Network faults" not in report_page(ResultsView.of(plain))
 
 
 def test_a_run_s_folder_gives_the_page_of_all_that_was_tried_on_it(tmp_path):
@@ -290,7 +290,7 @@ def test_a_request_to_several_peers_names_them_and_not_one_of_them():
     owners = len(request.resolve(run.data).peers)
     assert owners > 1
     assert f"class 1 at {owners} peers" in page.text
-    assert f"{owners} of 4 peers; figures of influence begin with peer" in page.text
+    assert f"{owners} of 4 peers; influence figures start with peer" in page.text
 
 
 def test_consensus_has_ticks_that_do_not_depend_on_its_height():

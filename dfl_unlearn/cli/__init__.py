@@ -1,7 +1,7 @@
-"""The command line ``dfl-unlearn``: a file per command.
+"""The ``dfl-unlearn`` command line, with one module per command.
 
-Heavy libraries are imported inside the commands, so that help is fast. Errors are
-printed without a traceback and end with the exit code of their class.
+Heavy libraries are imported inside the commands to keep ``--help`` fast. Errors are
+printed without a traceback, and the process exits with the code of their class.
 """
 
 import errno
@@ -35,8 +35,8 @@ __all__ = ["app", "main"]
 
 app = typer.Typer(
     name="dfl-unlearn",
-    help="Simulate decentralized learning, forget a peer's data, and see what it "
-    "proves and costs. Start with: dfl-unlearn demo",
+    help="Simulate decentralized federated learning, unlearn a peer's data, and "
+    "compare guarantees and costs. Start with: dfl-unlearn demo",
     no_args_is_help=True,
     add_completion=False,
     rich_markup_mode="rich",
@@ -58,12 +58,9 @@ app.command()(ledger.ledger)
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
-    """Run the command line; the console entry ``dfl-unlearn``.
-
-    - arguments: Words after the program's name; None is the process's own.
-    """
-    if arguments is None:  # the process is ours
-        # Looking for garbage among what libraries define slows the start.
+    """Run the command line on ``arguments``, by default ``sys.argv[1:]``."""
+    if arguments is None:  # running as a program, not called from other code
+        # Frequent garbage collection during imports slows start-up.
         gc.set_threshold(20_000)
     try:
         _refuse_controls(sys.argv[1:] if arguments is None else arguments)
@@ -78,7 +75,7 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
         complain(clean_lines(str(stop)))
         sys.exit(stop.exit_code)
     except KeyboardInterrupt:
-        complain("interrupted; nothing that was finished is lost")
+        complain("interrupted; completed work is not lost")
         sys.exit(130)
     except Exception as error:
         if common.debug:
@@ -86,14 +83,14 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
         if _out_of_memory(error):
             complain(
                 "ResourceError: out of memory "
-                f"({clean_lines(str(error)) or 'no more could be had'}); use fewer "
+                f"({clean_lines(str(error)) or 'allocation failed'}); use fewer "
                 "peers, a smaller model or smaller block_peers"
             )
             sys.exit(ResourceError.exit_code)
         if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
             complain(
-                "ResourceError: no space left on a disk that is written to; free some "
-                "and repeat"
+                "ResourceError: no space left on the disk; free some space and try "
+                "again"
             )
             sys.exit(ResourceError.exit_code)
         import platform
@@ -109,11 +106,7 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
 
 
 def _refuse_controls(arguments: Sequence[str]) -> None:
-    """Refuse words that would write to the terminal when an error repeats them.
-
-    - raises InvalidArgumentError: If a word has control characters; a line end may be
-      part of a value.
-    """
+    """Reject control characters, which an error would echo; tab and newline pass."""
     for word in arguments:
         if any((ord(c) < 32 and c not in "\t\n") or 127 <= ord(c) < 160 for c in word):
             raise InvalidArgumentError(
@@ -123,7 +116,7 @@ def _refuse_controls(arguments: Sequence[str]) -> None:
 
 
 def _out_of_memory(error: Exception) -> bool:
-    """Tell whether NumPy or torch was refused memory by the system."""
+    """Return whether NumPy or torch failed to allocate memory."""
     return isinstance(error, MemoryError) or (
         isinstance(error, RuntimeError) and "can't allocate memory" in str(error)
     )

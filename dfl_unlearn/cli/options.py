@@ -1,4 +1,4 @@
-"""Options that several commands have."""
+"""Options shared by several commands."""
 
 from pathlib import Path
 from typing import Annotated
@@ -20,7 +20,7 @@ Quiet = Annotated[bool, typer.Option("--quiet", help="Print results only.")]
 Debug = Annotated[bool, typer.Option("--debug", help="Show tracebacks.")]
 Large = Annotated[
     bool,
-    typer.Option("--allow-large", help="Start although memory may not suffice."),
+    typer.Option("--allow-large", help="Run even if there may not be enough memory."),
 ]
 MaxGraph = Annotated[
     int | None,
@@ -29,39 +29,39 @@ MaxGraph = Annotated[
         metavar="N",
         min=1,
         max=16384,
-        help="Largest graph file that is read  [default: 256]",
+        help="Size limit for graph files, in MB  [default: 256]",
     ),
 ]
 Engine = Annotated[
     str | None,
     typer.Option(
         metavar="inline|ray|auto",
-        help="Where training runs; the results are the same  [default: inline]",
+        help="Where training runs; does not affect the results  [default: inline]",
     ),
 ]
 Workers = Annotated[
-    int | None, typer.Option(help="Ray workers  [default: one per core with auto]")
+    int | None,
+    typer.Option(help="Number of Ray workers  [default: one per core with auto]"),
 ]
 RayAddress = Annotated[
     str | None,
     typer.Option(
         metavar="HOST:PORT",
-        help="Running Ray cluster to join  [default: start Ray here, on loopback]",
+        help="Address of a running Ray cluster  [default: start Ray locally, on "
+        "loopback]",
     ),
 ]
 RayAllowRemote = Annotated[
     bool,
     typer.Option(
         "--ray-allow-remote",
-        help="Let other machines take part: they can run code as you.",
+        help="Allow other machines to join. They can then run code as your user.",
     ),
 ]
-RunName = Annotated[
-    str, typer.Argument(metavar="RUN", help="A run's name, or the path of its folder.")
-]
+RunName = Annotated[str, typer.Argument(metavar="RUN", help="Name or folder of a run.")]
 
 
 def set_common(runs: Path | None, as_json: bool, quiet: bool, debug: bool) -> None:
-    """Note what was asked for, for all that is printed."""
+    """Store the shared options, which control all output."""
     common.runs, common.as_json = runs, as_json
     common.quiet, common.debug = quiet or as_json, debug

@@ -1,4 +1,4 @@
-"""What the command line says, and how: stories, JSON documents, logs and complaints."""
+"""Command-line output: messages, JSON documents, logs and errors."""
 
 import json
 import logging
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class Common:
-    """Options of every command."""
+    """Options shared by all commands."""
 
     runs: Path | None = None
     as_json: bool = False
@@ -33,10 +33,10 @@ common = Common()
 
 
 class CleanFormatter(logging.Formatter):
-    """Log lines without control characters, whatever a name in them holds."""
+    """Log formatter that removes control characters, e.g. from peer names."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the line."""
+        """Return the formatted, sanitized record."""
         return clean_lines(super().format(record))
 
 
@@ -70,7 +70,7 @@ def quiet_libraries() -> Iterator[None]:
 
 
 def tell_outcome(outcome: "Outcome", table: "ResultsTable") -> None:
-    """Print an outcome beside its run, its notes and its certificate."""
+    """Print an outcome's comparison table, notes and certificate."""
     from dfl_unlearn.summary import comparison_lines
 
     if common.as_json:
@@ -80,13 +80,13 @@ def tell_outcome(outcome: "Outcome", table: "ResultsTable") -> None:
         say(f"  {note}")
     say("")
     if outcome.certificate is None:
-        put(f"{outcome.label} makes no claim: no certificate")
+        put(f"{outcome.label} has no certificate and gives no guarantee")
     else:
         put(str(outcome.certificate))
 
 
 def outcome_json(outcome: "Outcome", table: "ResultsTable") -> dict[str, Any]:
-    """Return what a JSON document says of an outcome."""
+    """Return an outcome and its metrics as JSON values."""
     from dataclasses import asdict
 
     certificate = outcome.certificate
@@ -106,7 +106,7 @@ def outcome_json(outcome: "Outcome", table: "ResultsTable") -> dict[str, Any]:
 
 
 def shown(path: Path) -> str:
-    """Return a path relative to the working directory where it lies below it."""
+    """Return the path relative to the working directory if it is inside it."""
     try:
         return str(path.relative_to(Path.cwd()))
     except ValueError:
@@ -121,7 +121,7 @@ def json_text(value: Mapping[str, Any] | dict[str, Any]) -> str:
 
 
 def _finite(value: Any) -> Any:
-    """Return JSON values with null for numbers that are not finite."""
+    """Replace non-finite numbers in JSON values by None."""
     if isinstance(value, dict):
         return {key: _finite(item) for key, item in value.items()}
     if isinstance(value, list):
@@ -132,28 +132,28 @@ def _finite(value: Any) -> Any:
 
 
 def tell_block(lines: Sequence[str]) -> None:
-    """Print a block of the story below an empty line."""
+    """Print lines after a blank line, unless ``--quiet`` is set."""
     for line in ("", *lines) if lines else ():
         say(line)
 
 
 def tell_place(folder: Path, *, page: bool = False) -> None:
-    """Print a command's last line: where its results are."""
+    """Print a command's last line, the location of its results."""
     more = f"; open {shown(folder / 'report.html')}" if page else ""
     say(f"Results are in {shown(folder)}{more}")
 
 
 def say(line: str) -> None:
-    """Print a line of the story, unless it was asked to be quiet."""
+    """Print a line unless ``--quiet`` is set."""
     if not common.quiet:
         put(line)
 
 
 def put(text: str) -> None:
-    """Print text, whatever was asked for."""
+    """Print text to standard output, even with ``--quiet``."""
     if sys.stdout is not None:  # it may have been closed
         sys.stdout.write(clean_lines(text) + "\n")
-        sys.stdout.flush()  # in a file that both streams go to, lines keep their order
+        sys.stdout.flush()  # preserves order if both streams go to one file
 
 
 def complain(text: str) -> None:

@@ -1,4 +1,4 @@
-"""What several commands do: find a run, carry out an experiment."""
+"""Helpers shared by commands: locating a run and running an experiment."""
 
 import sys
 from collections.abc import Callable, Sequence
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 
 class Remote(NamedTuple):
-    """What the options say about other machines; a file never gives permission."""
+    """Ray cluster options. Only the command line, never a file, can allow remotes."""
 
     address: str | None
     allowed: bool
@@ -45,7 +45,7 @@ def executed(
     *,
     allow_large: bool = False,
 ) -> "Experiment":
-    """Return an experiment with what the options say about its execution."""
+    """Return the experiment with the command-line execution options applied."""
     execution = execution_from_options(
         experiment.execution, engine, workers, remote, allow_large=allow_large
     )
@@ -60,7 +60,7 @@ def execution_from_options(
     *,
     allow_large: bool = False,
 ) -> "ExecutionConfig":
-    """Return an execution with what the options say."""
+    """Return the execution settings with the command-line options applied."""
     changes: dict[str, Any] = {"allow_large": True} if allow_large else {}
     changes |= {"ray_allow_remote": remote.allowed}
     if remote.address is not None:
@@ -80,9 +80,9 @@ def conduct(
     max_graph_mb: int | None = None,
     finale: Callable[[], None] | None = None,
 ) -> None:
-    """Carry out an experiment and tell what came of it; ends with 4 after a refusal.
+    """Run an experiment and print its results; exit with 4 if a request is rejected.
 
-    - finale: Prints a further result, just before the line that names the folder.
+    ``finale`` prints an additional result just before the line that names the folder.
     """
     from dfl_unlearn.experiment import run_experiment
 
@@ -136,7 +136,7 @@ def conduct(
 def _tell_results(
     run: "TrainedRun", outcomes: "Sequence[Outcome]", tables: "Sequence[ResultsTable]"
 ) -> None:
-    """Print training, influence and claims; tables come last and stay in view."""
+    """Print training, influence and certificates, then the tables, to stay visible."""
     from dfl_unlearn.results.side_by_side import side_by_side
     from dfl_unlearn.results.view import ResultsView
     from dfl_unlearn.summary import (
@@ -159,10 +159,10 @@ def _tell_results(
 
 
 def _tell_next(run: "TrainedRun", outcomes: "Sequence[Outcome]") -> None:
-    """Print what to try next."""
+    """Print suggestions for the next command."""
     assert run.folder is not None
     folder = shown(run.folder)
-    # Names are looked up in the usual runs folder only.
+    # A bare name is looked up in the default runs folder only.
     name = quote(folder if common.runs else run.folder.name)
     say("")
     other = run.data.retained.nonzero()[0][:6][-1]
@@ -176,7 +176,7 @@ def _tell_next(run: "TrainedRun", outcomes: "Sequence[Outcome]") -> None:
 
 
 def with_fields(kind: Any, fields: Sequence[str] | None, name: str) -> Any:
-    """Return a protocol or method with the fields that were typed."""
+    """Build a protocol or method from ``field=value`` arguments."""
     from dfl_unlearn._base.strict import read_strict
     from dfl_unlearn._files.config_file import parse_override
     from dfl_unlearn.experiment import override
@@ -189,18 +189,15 @@ def with_fields(kind: Any, fields: Sequence[str] | None, name: str) -> Any:
 
 
 def end_refused(refusals: "Sequence[Refusal]") -> None:
-    """End with the code of a refusal, if there was one; the rest was done."""
+    """Print the rejected requests, if any, and exit with the first one's code."""
     for refused in refusals:
-        complain(f"refused: {refused}")
+        complain(f"rejected: {refused}")
     if refusals:
         sys.exit(refusals[0].error.exit_code)
 
 
 def find_run_folder(name: str, *, apps: bool = False) -> Path:
-    """Return a run's folder: a name below the runs folder, or a path.
-
-    - apps: Whether that of a Flower app will do.
-    """
+    """Resolve a run's name or path; ``apps`` also accepts a Flower app's folder."""
     from dfl_unlearn._files.files import cause
     from dfl_unlearn.store.folder import runs_root
 
@@ -210,13 +207,13 @@ def find_run_folder(name: str, *, apps: bool = False) -> Path:
         refused = not apps and (folder / "app.json").is_file()
     except OSError as error:
         raise InputFileError(
-            f"{show(name)}: must be a run's name or folder, got {cause(error)}; list "
-            "those under the runs folder"
+            f"{show(name)}: must be a run's name or folder, got {cause(error)}; see "
+            "the runs folder for names"
         ) from error
     if refused:
         raise InputFileError(
-            f"{show(name)}: must be a run of this engine, got one of a Flower app, "
-            "which only 'report' opens; to forget a peer there, run 'dfl-unlearn "
-            "flower APP --forget-peer PEER'"
+            f"{show(name)}: must be a simulator run, got a Flower app's run, which "
+            "only 'report' opens; to forget a peer there, run 'dfl-unlearn flower "
+            "APP --forget-peer PEER'"
         )
     return folder

@@ -1,1 +1,1 @@
-"""Parts of HTML pages: the document around them, and interactive figures."""
+"""Building blocks of the HTML reports: the document and its interactive figures."""

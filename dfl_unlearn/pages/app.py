@@ -1,4 +1,4 @@
-"""The page of a Flower app among peers: its own metrics, and influence by hop."""
+"""HTML report of a decentralized Flower app: its metrics, and influence by hop."""
 
 from importlib.resources import files
 
@@ -16,19 +16,19 @@ from dfl_unlearn.pages.wording import sentence
 from dfl_unlearn.results.app import AppView
 from dfl_unlearn.results.figures.series import Series, evenly_spaced, hops_apart
 
-_MOST_METRICS = 6  # of a phase
+_MOST_METRICS = 6  # per phase
 _MOST_POINTS = 600
 _PHASES = {"evaluate": "Evaluation", "train": "Training"}
 _NO_CERTIFICATE = (
-    "This is a measurement and no certificate. The second training never called the "
-    "app at {who}, but it had the first model and the server's orders of the first "
-    "training. What those took from {who}'s data, and what the app shares between "
-    "clients by itself, is still there."
+    "This is a measurement, not a certificate. Retraining never called the app at "
+    "{who}, but it reused the initial model and the server's instructions from the "
+    "original training. Any information these contain about {who}'s data remains, as "
+    "does anything the app itself shares between clients."
 )
 
 
 def app_page(view: AppView) -> str:
-    """Return the page."""
+    """Return the HTML report of a Flower app's run."""
     caption, (head, *rows) = view.final_table()
     notes = list(view.notes)
     if view.measured:
@@ -46,7 +46,9 @@ def app_page(view: AppView) -> str:
         else Html(),
         *(h.tag("p", note, class_="soft small") for note in notes),
         _influence(view),
-        h.section("What the app measured", abreast(*curves)) if curves else Html(),
+        h.section("Metrics reported by the app", abreast(*curves))
+        if curves
+        else Html(),
         h.section("Settings", h.facts((("seed", view.seed), *view.config.items()))),
         h.tag("footer", f"Written by dfl_unlearn {__version__}."),
         between="\n",
@@ -60,13 +62,13 @@ def _finding(view: AppView) -> str:
     who, hops = view.called(view.source_peer), view.by_hop()
     if not view.measured:
         return (
-            f"The influence of {who} below is an estimate from the network alone. "
-            "--forget-peer measures it, by training again without that peer's data."
+            f"The influence of {who} below is estimated from the topology alone. Use "
+            "--forget-peer to measure it by retraining without that peer's data."
         )
     if not view.trace.norms.any():
         return f"The data of {who} changed no model."
     return (
-        f"The data of {who} had moved its own model by {hops[0].norm:.3g}, and a model "
+        f"The data of {who} changed its own model by {hops[0].norm:.3g}, and a model "
         f"{hops_apart(hops[-1].hops)} away by {hops[-1].norm:.3g}."
     )
 
@@ -77,7 +79,7 @@ def _influence(view: AppView) -> Html:
         return Html()
     shares = influence.by_hop(view, trace)
     return h.section(
-        "Where the influence went",
+        "Spread of influence",
         h.tag("p", sentence(str(trace.reach()))),
         h.tag("p", MEASURES[trace.mode], class_="soft small"),
         abreast(_moved(view), shares) if view.measured else chart(shares),
@@ -97,16 +99,16 @@ def _moved(view: AppView) -> Chart:
     marks["customdata"] = [plot_text(view.called(peer)) for peer in peers]
     return Chart(
         name="moved",
-        title=f"How far {who}'s data moved each model",
+        title=f"Change in each model caused by {who}'s data",
         alt=_finding(view),
         data=[bars | {"type": "bar", "opacity": 0.7}, marks],
         layout={
             "xaxis": axis(f"hops from {who}", dtick=len(hops) // 12 + 1),
-            "yaxis": axis("distance of the parameters", rangemode="tozero"),
+            "yaxis": axis("parameter distance", rangemode="tozero"),
         },
         height=380,
-        caption=f"After round {trace.rounds[-1]}: the Euclidean distance between a "
-        "peer's models with and without those data.",
+        caption="Euclidean distance between a peer's models trained with and without "
+        f"these data, after round {trace.rounds[-1]}.",
     )
 
 
@@ -127,7 +129,7 @@ def _metric(view: AppView, phase: str, name: str, place: str) -> Chart:
     return Chart(
         name=place,
         title=f"{_PHASES[phase]}: {name}",
-        alt=f"{name} over the rounds. In the end: {', '.join(ends) or 'no number'}.",
+        alt=f"{name} by round. Final value: {', '.join(ends) or 'none'}.",
         data=data,
         layout={"xaxis": axis("round", **ticks), "yaxis": axis(f"mean of {whose}")},
         height=320,

@@ -1,4 +1,4 @@
-"""One HTML document: style, script, sortable tables and interactive figures inside."""
+"""Self-contained HTML documents with sortable tables and interactive figures."""
 
 import base64
 import hashlib
@@ -28,27 +28,27 @@ _SECTION = re.compile(r'<section id="([^"]+)"><h2>([^<]*)</h2>')
 class Chart:
     """An interactive figure.
 
-    A string ``"var(--name)"`` anywhere in ``data`` or ``layout`` stands for a colour of
+    A string ``"var(--name)"`` anywhere in ``data`` or ``layout`` refers to a colour of
     the style sheet (``ink``, ``soft``, ``line``, ``paper``, ``certified``,
-    ``conditional``, ``exact``, ``heuristic``, ``bad``, ``good``, ``orange``, ``plum``),
-    so that it follows the theme. Texts of users go through ``plot_text``.
+    ``conditional``, ``exact``, ``heuristic``, ``bad``, ``good``, ``orange``, ``plum``)
+    and follows the theme. User-supplied strings must be escaped with ``plot_text``.
 
     Attributes:
-        name: Identifier on the page, unique there, ``[a-z][a-z0-9-]*``.
-        title: One line above.
-        alt: What the figure says, in a sentence or two, for who does not see it. It
-            stands in the figure's place where no script runs.
+        name: Element id, unique in the document, ``[a-z][a-z0-9-]*``.
+        title: One line above the figure.
+        alt: Alternative text of one or two sentences, also shown in place of the figure
+            if scripts are disabled.
         data: plotly traces, as JSON values.
-        layout: plotly layout; colours of paper, ink and grid are left to the page,
-            which has a light and a dark theme.
+        layout: plotly layout. Background, text and grid colours come from the
+            document's light or dark theme.
         height: In pixels.
         caption: Text below, or "".
-        hook: Name of a function of the page's script, ``page.hooks[name]``, that is
-            called once before the first drawing, with its place, this figure's data and
-            layout, and a function that draws them again: for interactions beyond
-            plotly's own. A hook changes the data and the layout, never the drawing;
-            what it returns is called when that is there. "" is none.
-        extra: Further JSON values for the hook, beside ``data`` and ``layout``.
+        hook: Name of a JavaScript function ``page.hooks[name]`` that adds custom
+            interaction, or "". It is called once before the first drawing with the
+            figure's element, its data and layout, and a redraw function. It may change
+            the data and layout, but never the drawing itself. If it returns a function,
+            that is called after the first drawing.
+        extra: Additional JSON values for the hook.
         controls: Markup between title and figure, for the hook.
         below: Markup between figure and caption, for the hook.
     """
@@ -67,10 +67,7 @@ class Chart:
 
 
 def chart(figure: Chart) -> Html:
-    """Return a figure's place on the page, with its data.
-
-    - returns: The markup; ``document`` adds what draws it.
-    """
+    """Return a figure's element and data; ``document`` adds the drawing script."""
     body = {"data": figure.data, "layout": figure.layout, "extra": figure.extra}
     place = h.tag(
         "div",
@@ -94,25 +91,25 @@ def chart(figure: Chart) -> Html:
 
 
 def abreast(*figures: Chart) -> Html:
-    """Return figures two in a row, where the window is wide enough."""
+    """Lay out figures two per row if the window is wide enough."""
     return h.tag("div", *map(chart, figures), class_="abreast")
 
 
 def data_script(name: str, value: object) -> Html:
-    """Return JSON values for a script of the page to read; nothing in it runs."""
+    """Embed JSON values in a non-executable script element."""
     text = json.dumps(value, separators=(",", ":"), allow_nan=False)
-    # Only ASCII comes from json.dumps; a "<" could end the element.
+    # json.dumps emits only ASCII, but a "<" could close the element.
     text = text.replace("<", "\\u003c")
     return Html(f'<script type="application/json" id="{name}">{text}</script>')
 
 
 def plot_text(text: object) -> str:
-    """Return a text for a figure as it is: plotly would read ``<b>`` and ``%{x}``."""
+    """Escape text for plotly, which would interpret ``<b>`` and ``%{x}``."""
     return html.escape(validate.clean(str(text)), quote=False).replace("%{", "%&#123;")
 
 
 def numbers(values: ArrayLike, digits: int = 5) -> list[float | None]:
-    """Return numbers for a figure's data, short ones; None where one is not finite."""
+    """Round values for a figure's data; non-finite values become None."""
     flat = np.asarray(values, dtype=np.float64).tolist()
     return [float(f"{v:.{digits}g}") if math.isfinite(v) else None for v in flat]
 
@@ -131,21 +128,16 @@ def log_axis(low: float, high: float) -> dict[str, Any]:
 
 
 def still_document(title: str, body: Html) -> str:
-    """Return a whole page without any script, for pictures and tables.
-
-    - title: Of the window; escaped.
-    """
+    """Return a complete HTML document without scripts; ``title`` is escaped."""
     return _filled(title, body, ())
 
 
 def document(title: str, body: Html, *, scripts: Sequence[str] = ()) -> str:
-    """Return a whole page that asks nothing of the network.
+    """Return a complete HTML document that makes no network requests.
 
-    Its policy lets only its own scripts run, each named by its hash. Equal arguments
-    give equal text.
-
-    - title: Of the window; escaped.
-    - returns: The document; plotly's script is in it once if a figure is.
+    Its content security policy allows only its own scripts, identified by hash. plotly
+    is embedded once if there is a figure, and ``title`` is escaped. Equal arguments
+    give equal strings.
     """
     drawn = _CHART in body
     plotly = [_plotly()] if drawn else []
@@ -171,7 +163,7 @@ def _filled(title: str, body: Html, sources: Sequence[str]) -> str:
 
 
 def _contents(body: Html) -> Html:
-    """Return links to the top and to every section; nothing without sections."""
+    """Return the table of contents; empty if there are no sections."""
     links = [
         h.tag("a", Html(title), href=f"#{address}")
         for address, title in _SECTION.findall(body)
@@ -182,8 +174,8 @@ def _contents(body: Html) -> Html:
 
 
 _NO_SCRIPT = (
-    "This browser runs no scripts: what each figure says stands in its place, and "
-    "tables keep their order."
+    "Scripts are disabled in this browser: figures are replaced by their "
+    "descriptions, and tables cannot be sorted."
 )
 
 
@@ -195,8 +187,8 @@ def _part(name: str) -> str:
 def _plotly() -> str:
     """Return plotly's script with its two outermost functions as ``(function ...)``.
 
-    Browsers compile those at once. As arrow functions they are skimmed first and parsed
-    again when called, which delays the first figure by a third.
+    Browsers compile that form immediately. Arrow functions are pre-parsed and then
+    parsed again when called, which delays the first figure by a third.
     """
     source = _part("plotly/plotly-cartesian.min.js").replace("\r\n", "\n")
     for arrow, plain in (
@@ -204,7 +196,7 @@ def _plotly() -> str:
         ("var Plotly=(()=>{", "var Plotly=(function(){"),
         ("return Plotly;\n}", "return Plotly;\n})"),
     ):
-        assert source.count(arrow) == 1, "plotly's script has another frame"
+        assert source.count(arrow) == 1, "plotly's script has an unexpected wrapper"
         source = source.replace(arrow, plain)
     return source
 

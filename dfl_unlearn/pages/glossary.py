@@ -1,4 +1,4 @@
-"""What the words of certificates and metrics mean, said where they stand."""
+"""Glossary of the terms in certificates and metrics, shown where they are used."""
 
 import re
 
@@ -7,110 +7,132 @@ from dfl_unlearn._base.html import Html
 from dfl_unlearn.evaluation.metrics import metrics
 
 PRIVACY = (
-    "ε and δ bound how well the result can be told from one made without the data: no "
-    "observation is more than exp(ε) times as likely with them as without, plus δ. "
-    "Smaller is stronger."
+    "ε and δ bound how well the unlearned model can be distinguished from one "
+    "trained without the forget set: any observation is at most exp(ε) times as "
+    "likely with these data as without them, plus δ. Smaller values are stronger."
 )
 
-# A word, the pattern by which a text uses it, and its meaning.
+# Each entry: the term, a pattern that detects its use, and its definition.
 _TERMS = (
     (
-        "residual cap",
-        r"(residual|distance)[ _]cap|Delta_(max|0)",
-        "How far the model may be from one without the data when the noise is added. "
-        "It is fixed in advance, and the noise is made large enough to hide it.",
+        "RR-DU",
+        r"rr-du|RR-DU",
+        "Randomized-restart decentralized unlearning: a noisy random walk over the "
+        "peers that corrects the model.",
     ),
     (
-        "shift, sensitivity",
+        "residual cap",
+        "(residual|distance)[ _](cap|bound)|Delta_(max|0)",
+        "A public bound on the distance, before noise is added, to a model trained "
+        "without the forget set. It is fixed in advance, and the noise is calibrated "
+        "to hide it.",
+    ),
+    (
+        "sensitivity (shift)",
         r"shift of|sensitivity",
-        "The most by which the forgotten data can move what is released.",
+        "The maximum change that the forget set can cause in a released value.",
     ),
     (
         "exact minimizer",
         r"exact minimizer",
-        "The model with the lowest loss on the rows that stay.",
+        "The model with the lowest loss on the retain set.",
     ),
     (
         "strong convexity, lambda",
         r"strong convexity|lambda",
-        "The least curvature of the loss. The length of a gradient divided by it "
-        "bounds the distance to the model with the lowest loss.",
+        "The minimum curvature of the loss. The gradient norm divided by it bounds "
+        "the distance to the minimizer.",
     ),
-    ("|grad F-|", r"grad F-", "The length of the gradient on the rows that stay."),
+    ("|grad F-|", r"grad F-", "The gradient norm on the retain set."),
     (
         "kappa tau",
         r"kappa tau",
-        "What training left undone: tau is the length of the gradient when it ended, "
-        "kappa the factor by which the rows that stay gain weight.",
+        "The optimization error left by training: tau is the final gradient norm, "
+        "and kappa the factor by which the weight of the retained samples grows.",
     ),
     (
         "Delta_pri",
         r"Delta_pri",
-        "The error of a Newton step in the worst case, from constants alone: gmax "
-        "bounds the gradient, M the change of the curvature, L one row's gradient and "
-        "B one row's length.",
+        "The worst-case error of a Newton step, from constants alone: gmax bounds "
+        "the gradient, M the change in curvature, L the gradient of one sample and B "
+        "the norm of one sample.",
     ),
-    ("smoothness, beta", r"smoothness|beta =", "The largest curvature of the loss."),
+    ("smoothness, beta", r"smoothness|beta =", "The maximum curvature of the loss."),
     (
         "Fisher",
         r"Fisher",
-        "A stand-in for the curvature of the loss, made of gradients.",
+        "An approximation of the curvature of the loss, computed from gradients.",
     ),
     (
         "spectral gap",
         r"spectral gap",
-        "How fast gossip mixes a network: 0 is never, 1 at once.",
+        "How fast gossip mixes on a topology: 0 is never, 1 is in one round.",
     ),
     (
         "front time",
         r"[Ff]ront time",
-        "The first round in which peers hold half of an even share "
-        "of the requester's influence.",
+        "The first round in which a peer holds at least half of the uniform fraction "
+        "1/N of the requester's influence.",
     ),
-    ("vacuous", r"vacuous", "True, but too large to say anything."),
-    ("ulp", r"ulp", "The gap between two neighbouring floating-point numbers."),
-    ("release", r"releases?", "A value that is given to others, with its noise."),
+    ("vacuous", r"vacuous", "Valid, but too large to be informative."),
+    (
+        "ulp",
+        r"ulp",
+        "Unit in the last place: the gap between adjacent floating-point numbers.",
+    ),
+    (
+        "release",
+        r"releases?",
+        "A value that is disclosed to others, including its noise.",
+    ),
     (
         "recovery rounds",
         r"recovery rounds",
-        "Ordinary training on the rows that stay, after the correction.",
+        "Ordinary training on the retain set after the correction.",
     ),
     (
         "post-processing",
         r"post-processing",
-        "Work on a release without the forgotten data; it cannot weaken a guarantee.",
+        "Computation on a release that does not use the forget set; it cannot weaken "
+        "a guarantee.",
     ),
     (
-        "both worlds",
-        r"both worlds",
-        "The network with the forgotten data, and the one that never had them.",
+        "neighbouring datasets",
+        "both worlds|neighbouring datasets",
+        "The training data with the forget set, and without it.",
     ),
     (
-        "walk, token",
+        "random walk, token",
         r"walk|the token",
-        "One model is handed from peer to peer, and each one trains it a little.",
+        "One model (the token) is passed from peer to peer, and each peer updates it.",
     ),
-    ("accountant", r"Accountant", "The formula that turns noise and shift into ε."),
+    (
+        "accountant",
+        r"Accountant",
+        "The formula that converts noise and sensitivity into ε.",
+    ),
     (
         "screening",
         r"screening",
-        "A check for requests that are so large or frequent that they could do harm.",
+        "A check for requests that are large or frequent enough to do harm.",
     ),
 )
 
-# Where the first line of a metric's docstring takes the field's words for granted.
+# Metrics whose docstring summary assumes knowledge of the field.
 _METRICS = {
-    "zrf": "Zero-retrain forgetting: how much predictions on forgotten rows resemble "
-    "an untrained network's (1 is alike). Good is near the retrained value.",
-    "mia-loss-auc": "Membership attack: how well a low loss tells forgotten rows from "
-    "unseen ones (0.5 is guessing).",
-    "mia-tpr-at-1": "Membership attack: forgotten rows found at 1 % false alarms.",
-    "epsilon-spent": "The ε of the certificate, where one is claimed.",
+    "zrf": "Zero-retrain forgetting: similarity of the predictions on the forget set "
+    "to those of an untrained model (1 is identical). A good value is close to the "
+    "retrained model's.",
+    "mia-loss-auc": "Membership inference: how well a low loss separates the forget "
+    "set from non-members (0.5 is chance).",
+    "mia-tpr-at-1": "Membership inference: true positive rate on the forget set at a "
+    "false positive rate of 1 %.",
+    "epsilon-spent": "The ε of the certificate, if it gives a guarantee.",
 }
 
 
 def words_in(text: str) -> Html:
-    """Return the meanings of the terms that a text uses; nothing without any."""
+    """Return a glossary of the terms that occur in a text; empty if there are none."""
     used = [
         (word, meaning)
         for word, pattern, meaning in _TERMS
@@ -118,10 +140,10 @@ def words_in(text: str) -> Html:
     ]
     if not used:
         return Html()
-    title = h.tag("p", h.tag("strong", "Words used here"))
+    title = h.tag("p", h.tag("strong", "Terms used here"))
     return h.tag("aside", title, h.facts(used), class_="words")
 
 
 def metric_meaning(name: str) -> str:
-    """Return what a metric measures; "" for one that is not registered here."""
+    """Return a metric's description; "" if it is not registered."""
     return _METRICS.get(name) or (metrics.help(name) if name in metrics else "")

@@ -1,6 +1,6 @@
 "use strict";
-// The network: a slider over rounds, and for a chosen peer whom it reached and who
-// reached it. Shares are bytes on a logarithmic scale: 0 is nothing, else low ... 1.
+// Topology figure: a round slider, and the outgoing and incoming influence of a peer.
+// Fractions are bytes on a logarithmic scale: 0 is exactly zero, else low ... 1.
 
 page.shareScale = ({ low, levels, band }) => ({
   share: (byte) => (byte === 0 ? 0 : Math.exp(Math.log(low) * (1 - (byte - 1) / levels))),
@@ -39,7 +39,7 @@ page.hooks.network = function (place, spec, redraw) {
 
   const { share, height, percent } = page.shareScale(known);
   const isOwn = (source) => source === known.source;
-  // The requester's own trace is the most exact one; lists compare all peers alike.
+  // The requester's trace is the most accurate; lists use one measure for all peers.
   const held = (source, peer) =>
     share(
       isOwn(source) && state.way === "out"
@@ -85,7 +85,7 @@ page.hooks.network = function (place, spec, redraw) {
         ? `${Name(state.peer)} has reached ${reached.length} of ${n - 1} others`
         : `${Name(state.peer)} has been reached by ${reached.length} of ${n - 1} others`;
     const head = table.createTHead().insertRow();
-    for (const text of [way === "out" ? "holder" : "source", "share", "reached in round"]) {
+    for (const text of [way === "out" ? "peer" : "source", "fraction", "reached in round"]) {
       const cell = document.createElement("th");
       cell.scope = "col";
       cell.textContent = text;
@@ -108,8 +108,9 @@ page.hooks.network = function (place, spec, redraw) {
       const measured = isOwn(state.peer) ? known.ownMeasured : known.pairsMeasured;
       const same = measured === known.pairsMeasured;
       words.textContent =
-        `The largest parts of ${name(state.peer)}'s influence, by ${measured}; then the ` +
-        `parts of others' that it holds` + (same ? "." : `, by another measure: ${known.pairsMeasured}.`);
+        `First table: the peers most influenced by ${name(state.peer)}, based on ${measured}. ` +
+        `Second table: the peers that influence it most` +
+        (same ? "." : `, based on a different measure: ${known.pairsMeasured}.`);
       box.replaceChildren(table("out"), table("in"), words);
       return;
     }
@@ -147,8 +148,8 @@ page.hooks.network = function (place, spec, redraw) {
     ring.y = [peers.y[marked]];
     const where =
       state.way === "out"
-        ? `${name(centre)}'s influence is on ${effective(values).toFixed(1)} of ${n} peers`
-        : `${name(centre)} holds influence of ${values.filter((v) => v > 0).length} of ${n} peers`;
+        ? `${name(centre)}'s influence is spread over ${effective(values).toFixed(1)} of ${n} peers`
+        : `${name(centre)} is influenced by ${values.filter((v) => v > 0).length} of ${n} peers`;
     const text = `round ${rounds[state.frame]}: ${where}`;
     find("now").textContent = text;
     find("round").value = state.frame;

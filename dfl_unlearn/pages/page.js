@@ -1,11 +1,11 @@
 "use strict";
-// What every page does: draw its figures in the colours of its theme, sort its tables.
+// Shared by all reports: draws figures in the theme's colours and makes tables sortable.
 //
 // A figure is `<div class="chart" data-hook="...">` followed by its specification as
-// JSON. A string "var(--name)" anywhere in it stands for a colour of the style sheet.
-// A hook gets the place, the specification and a function that draws it again; it
-// changes the specification, never the drawing, so that a change of theme keeps it. It
-// is called before the first drawing; what it returns is called after that.
+// JSON. A string "var(--name)" anywhere in it refers to a colour of the style sheet.
+// A hook receives the element, the specification and a redraw function. It changes the
+// specification, never the drawing, so its changes survive a change of theme. It is
+// called before the first drawing; a function that it returns is called afterwards.
 
 const page = { hooks: {}, charts: new Map() };
 
@@ -24,7 +24,7 @@ page.resolve = function (value) {
   );
 };
 
-// plotly reads a few tags in texts.
+// plotly interprets some HTML tags in strings.
 page.escape = (text) =>
   text.replaceAll("&", "&amp;").replaceAll("<", "&lt;").replaceAll(">", "&gt;");
 
@@ -69,7 +69,7 @@ page.draw = (place, spec) =>
     responsive: true,
   });
 
-// Moves traces that ask for it some pixels sideways, so that no bar hides another.
+// Shifts traces with `meta.aside` sideways by a few pixels so error bars do not overlap.
 page.standAside = function (place) {
   for (const { uid, meta } of place.data) {
     const drawn = meta && place.querySelector(`.scatterlayer .trace${uid}`);
@@ -93,7 +93,7 @@ page.start = async function () {
     place.on("plotly_afterplot", () => page.standAside(place));
     then?.();
     performance.mark(place.id); // read by benchmarks/page.py
-    await new Promise((resolve) => setTimeout(resolve)); // lets the page answer between
+    await new Promise((resolve) => setTimeout(resolve)); // keeps the page responsive
   }
   document.documentElement.dataset.drawn = "yes";
 };
@@ -111,7 +111,7 @@ page.addThemeButton = function () {
   const button = document.createElement("button");
   button.className = "button theme";
   button.type = "button";
-  const name = () => (button.textContent = page.dark() ? "Light colours" : "Dark colours");
+  const name = () => (button.textContent = page.dark() ? "Light theme" : "Dark theme");
   button.addEventListener("click", () => {
     document.documentElement.dataset.theme = page.dark() ? "light" : "dark";
     name();
@@ -128,7 +128,7 @@ page.addThemeButton = function () {
 page.fitToPaper = function (printing) {
   const width = 660; // pixels of an A4 or letter page between its margins
   const theme = document.documentElement.dataset.theme;
-  // Paper cannot be unfolded. Evidence stays as it is: it must not leave its owner.
+  // Expand collapsed parts for printing, except evidence, which is private to its owner.
   if (printing) page.folded = document.querySelectorAll(".claim:not([open]), .printed:not([open])");
   page.folded?.forEach((part) => (part.open = printing));
   if (printing) {

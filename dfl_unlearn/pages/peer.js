@@ -1,6 +1,6 @@
 "use strict";
-// The chosen peer. The page holds, for every peer, the figures and sentences that speak
-// of it, as deflated JSON; a choice puts them in the place of those that are shown.
+// Peer selector. The report embeds the figures and text of every peer as deflated JSON;
+// selecting a peer swaps them in.
 
 page.bytes = function (text) {
   const letters = atob(text);
@@ -32,7 +32,7 @@ page.bytes = function (text) {
   page.choosePeer = async function (peer) {
     choice.value = String(peer);
     const [{ words, figures }] = await Promise.all([unpack(peer), page.started]);
-    if (choice.value !== String(peer)) return; // a later choice has overtaken this one
+    if (choice.value !== String(peer)) return; // superseded by a later selection
     for (const [id, text] of Object.entries(words)) element(id).textContent = text;
     await Promise.all(figures.map(replace));
     document.documentElement.dataset.peer = peer;

@@ -1,4 +1,4 @@
-"""The page of a run: its sections, in the order of a reader's questions."""
+"""HTML report of a run, assembled from its sections."""
 
 from collections.abc import Iterable
 from importlib.resources import files
@@ -20,12 +20,10 @@ from dfl_unlearn.results.view import ResultsView
 
 
 def run_page(view: ResultsView, also: Iterable[comparison.Example] = ()) -> str:
-    """Return the page of a run as text; equal runs give equal pages.
+    """Return the HTML report of a run; equal runs give equal reports.
 
-    Sections without content are left out.
-
-    - also: Further runs as title, text, code and view; each gets a short section.
-      A ``Lead`` among them comes first.
+    Empty sections are omitted. Each additional run in ``also`` gets a short section; a
+    ``Lead`` among them opens the report.
     """
     also = list(also)
     lead = next((one for one in also if isinstance(one, comparison.Lead)), None)

@@ -1,6 +1,6 @@
 "use strict";
-// What a sweep's figures do beyond plotly's own: choices of what is drawn. And a box
-// above long tables that keeps the rows with some words.
+// Interaction in a sweep's report: menus that select what a figure shows, and a search
+// box that filters long tables.
 
 {
   const element = (id) => document.getElementById(id);
@@ -10,7 +10,7 @@
   const written = (value, unit) =>
     unit === "fraction" ? `${(100 * value).toFixed(1)} %` : short(value);
 
-  // A long name on several lines: a small screen shows 36 letters.
+  // Wrap long names: a small screen fits 36 characters.
   const legendName = function (name) {
     const lines = [""];
     for (const word of name.split(" ")) {
@@ -28,7 +28,7 @@
     redraw();
   };
 
-  // --- one figure in several variants, all computed before -------------------------
+  // --- one figure in several variants, all precomputed -----------------------------
 
   page.hooks.variants = function (place, spec, redraw) {
     const choice = element(`${place.id}-choice`);
@@ -75,7 +75,7 @@
     return { type: log ? "log" : "linear", title: { text: escape(title) }, ...(log ? { dtick: "D2", tickformat: Math.min(...values) >= 1 ? "~s" : "~g" } : {}) };
   };
 
-  // Marks side by side are scaled like bars, from 0, unless their range is given.
+  // plotly scales grouped markers like bars, from 0, unless a range is given.
   const around = function (points) {
     const low = Math.min(...points.map((point) => point.mean - point.spread));
     const high = Math.max(...points.map((point) => point.mean + point.spread));
@@ -88,11 +88,11 @@
       typeof a === "number" && typeof b === "number" ? a - b : 0,
     );
 
-  // The worlds in which a metric has values, after the request first.
+  // The models (after, before, retrained, in this order) for which a metric has values.
   const worldsOf = (metric) =>
     [1, 0, 2].filter((world) => read().values.some((v) => v[0] === metric && v[1] === world));
 
-  // A metric that has no values in the chosen world is shown in one where it has.
+  // If a metric has no values for the selected model, switch to one that has.
   const settle = function (figure) {
     const metric = chosen(figure, "metric");
     const worlds = worldsOf(metric);
@@ -101,7 +101,7 @@
     if (!worlds.includes(Number(choice.value))) choice.value = worlds[0];
   };
 
-  // What stands across: protocol, epsilon, an axis, or another metric.
+  // The horizontal axis: protocol, epsilon, an axis, or another metric.
   const across = function (number) {
     const { axes, metrics } = read();
     if (number === 0) return { name: "protocol", of: (point) => point.protocol };
@@ -204,7 +204,7 @@
           ...numericAxis(points.map((point) => point.mean), unit && unit !== "fraction" ? `${name}, ${unit}` : name),
           ...(unit === "fraction" ? { type: "linear", tickformat: ".1~%", dtick: null } : {}),
         },
-        ...(numeric ? {} : { scattermode: "group", scattergap: 0.5 }), // no bar over bar
+        ...(numeric ? {} : { scattermode: "group", scattergap: 0.5 }), // avoids overlapping bars
         showlegend: data.length > 1,
         legend: { orientation: "h", y: 1.02, yanchor: "bottom" },
         hovermode: "closest",
@@ -212,7 +212,7 @@
       if (!numeric && points.length && layout.yaxis.type === "linear") layout.yaxis.range = around(points);
       const words =
         points.length === 0
-          ? `${title} has no values against ${x.name}; choose another metric, world or axis.`
+          ? `${title} has no values against ${x.name}; choose another metric, model or axis.`
           : `${rangeWords(title, points, unit)} ${meaning}`.trim();
       element("explorer-words").textContent = words;
       show(place, spec, redraw, data, layout, words);
@@ -276,18 +276,18 @@
     draw();
   };
 
-  // --- tables: keep the rows that have all the words, and show the first ones ---------
+  // --- tables: filter rows by search words, and show the first matches ----------------
 
   const MOST_ROWS = 200; // laid out at once; more make sorting slow
-  const FEW_ROWS = 8; // are found without a box
+  const FEW_ROWS = 8; // tables this short need no search box
 
   const addFilter = function (frame) {
     const table = frame.querySelector("table");
     if (table.tBodies[0].rows.length <= FEW_ROWS) return;
     const make = (tag, properties) => Object.assign(document.createElement(tag), properties);
     const box = make("input", { type: "search", id: `${frame.id}-filter` });
-    const label = make("label", { htmlFor: box.id, textContent: "Keep rows with" });
-    const told = make("p", { className: "note" }); // printed, as the box is not
+    const label = make("label", { htmlFor: box.id, textContent: "Filter rows" });
+    const told = make("p", { className: "note" }); // printed, unlike the box
     told.setAttribute("role", "status");
     const all = make("button", { type: "button", className: "button", textContent: "Show all" });
     const bar = make("div", { className: "controls" });

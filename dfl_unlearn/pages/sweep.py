@@ -1,9 +1,9 @@
-"""The page of a sweep: what came out, how sure it is, and how to get it again.
+"""HTML report of a sweep: results, their variation, and how to reproduce them.
 
-One file with everything inside, for a colleague who has nothing else. The order: the
-result, figures, what was asked, how far it has come, tables, limits. Every number is
-the sweep's summary over seeds (``SweepView.summary``); what a certificate claims stands
-beside it, and what claims nothing never looks as if it did.
+The file is self-contained. It shows the result, figures, configuration, progress,
+tables and limitations, in this order. Every number is a summary over seeds
+(``SweepView.summary``) and is shown with its certificate's status. A result without a
+guarantee never looks like a certified one.
 """
 
 from collections import Counter
@@ -39,23 +39,21 @@ from dfl_unlearn.results.sweep import SweepView, shown
 from dfl_unlearn.results.sweep_join import unique_names
 
 MOST_BYTES = 3_000_000
-"""Of a page beside plotly's script, which is 1.5 MB: together below 5 MB."""
-_MOST_VALUES = 40  # of an axis, in words
+"""Size limit of the report without plotly (1.5 MB); the total stays below 5 MB."""
+_MOST_VALUES = 40  # listed per axis
 _LIMITS = (
-    "the best of many: whoever picks a setting by its test accuracy has looked at the "
-    "test data, and the accuracy of what was picked is too high",
-    "spreads are over the seeds of this program's draws (data split, training, "
-    "request, noise), not over other data sets",
-    "a heuristic result is no guarantee, however small its nominal epsilon",
+    "selection bias: choosing a setting by its test accuracy uses the test data, so "
+    "the accuracy of the chosen setting is overestimated",
+    "standard deviations are over random seeds (data partition, training, request, "
+    "noise), not over other datasets",
+    "a heuristic result is not a guarantee, however small its nominal epsilon",
 )
 
 
 def sweep_page(view: SweepView, *, folder: Path | None = None) -> str:
-    """Return the page of a sweep as text.
+    """Return the HTML report of a sweep, which may be incomplete.
 
-    - view: The sweep; complete or not.
-    - folder: Where the page will lie, so that it can link to cases below; None links
-      none.
+    ``folder`` is where the report will be stored; cases below it are linked.
     """
     sweep = SweepLines(view)
     panels, networks = privacy_panels(sweep), gap_panels(sweep)
@@ -76,7 +74,7 @@ def sweep_page(view: SweepView, *, folder: Path | None = None) -> str:
     cases = h.section("Cases", cases_table(sweep, folder))
     meanings = _meanings(sweep)
     room = MOST_BYTES - len(before) - len(cases) - len(meanings)
-    numbers = h.section("All numbers", summary_table(sweep, room=room), meanings)
+    numbers = h.section("All results", summary_table(sweep, room=room), meanings)
     body = h.join(before, numbers, cases, _limits(sweep), between="\n")
     script = files("dfl_unlearn.pages").joinpath("sweep.js").read_text("utf-8")
     return document(f"dfl_unlearn: sweep {view.name}", body, scripts=(script,))
@@ -94,11 +92,11 @@ def _result(sweep: SweepLines, words: Sequence[str]) -> Html:
         h.tag("p", " ".join(words[1:]), class_="small") if words[1:] else Html(),
         h.tag(
             "p",
-            f"{progress} Each point was asked for with {counted}"
+            f"{progress} Each point was configured with {counted}"
             + (
-                ", which says nothing on how results vary."
+                ", which says nothing about the variation of the results."
                 if seeds == 1
-                else "; every figure says how many are behind it."
+                else "; every figure states how many it is based on."
             ),
             class_="soft small",
         ),
@@ -118,11 +116,11 @@ def _question(sweep: SweepLines) -> Html:
         if len(plans) > 1:
             parts.append(h.tag("h3", name))
         parts += [h.facts(facts), _again(plan)]
-    return h.section("What was asked", *parts)
+    return h.section("Configuration", *parts)
 
 
 def _varied(sweep: SweepLines, axes: Mapping[str, Any]) -> Html:
-    """Return the axes with their values, and their keys in the file."""
+    """List the axes with their values and their keys in the configuration file."""
     return h.items(
         h.join(
             f"{sweep.axis_name(axis)}: {_values(values)} ",
@@ -133,7 +131,7 @@ def _varied(sweep: SweepLines, axes: Mapping[str, Any]) -> Html:
 
 
 def _values(values: Any) -> str:
-    """Return an axis's values, or its range."""
+    """Format an axis's values or range."""
     if isinstance(values, Mapping):
         scale = " on a logarithmic scale" if values.get("log") else ""
         return f"from {values['low']} to {values['high']}{scale}"
@@ -144,14 +142,14 @@ def _values(values: Any) -> str:
 
 def _mode(plan: Mapping[str, Any]) -> str:
     if plan["mode"] == "random":
-        return f"{plan.get('samples')} random draws, each with every seed"
+        return f"{plan.get('samples')} random points, each with every seed"
     if plan["mode"] == "zip":
         return "the k-th values of all axes together, each with every seed"
     return "every combination, each with every seed"
 
 
 def _protocols(sweep: SweepLines, name: str) -> str:
-    """Return the protocols with what their certificates say, over all points."""
+    """List the protocols with their certificate statuses over all points."""
     found: dict[str, list[str]] = {}
     for case in sweep.view.cases:
         if case.sweep == name:
@@ -168,7 +166,7 @@ def _protocols(sweep: SweepLines, name: str) -> str:
 
 
 def _again(plan: Mapping[str, Any]) -> Html:
-    """Return the file and the command that make the sweep again."""
+    """Return the configuration file and the command that reproduce the sweep."""
     if "base" not in plan:
         return Html()
     asked = {
@@ -180,12 +178,12 @@ def _again(plan: Mapping[str, Any]) -> Html:
     lines = [
         *to_toml({**plan["base"], "name": name, "sweep": asked}).splitlines(),
         "",
-        "[sweep.axes]",  # in their order, which tables of a table would not keep
+        "[sweep.axes]",  # written by hand to preserve their order
         *(f"{toml_value(axis)} = {toml_value(v)}" for axis, v in plan["axes"].items()),
     ]
     command = f"dfl-unlearn sweep {name}.toml --name {name}"
     return h.folded(
-        "The whole configuration, and how to run it again",
+        "Full configuration, and how to run it again",
         h.tag("p", f"Save this as {name}.toml, then: ", h.tag("code", command)),
         h.text_block("\n".join(lines)),
     )
@@ -195,18 +193,16 @@ def _progress(sweep: SweepLines) -> Html:
     parts = [failures(sweep), refusals(sweep)]
     unfinished = [c for c in sweep.view.cases if c.status in ("partial", "missing")]
     if unfinished:
-        words = (
-            "The same command goes on where it stopped, and repeats no complete case."
-        )
+        words = "Repeat the command to resume; completed cases are not run again."
         parts.insert(0, h.tag("p", words))
     known = [c.seconds for c in sweep.view.cases if c.status == "done" and c.seconds]
     if known:
         took = (
-            f"A complete case took {sum(known) / len(known):.2f} s on average, "
-            f"{max(known):.2f} s at most, {sum(known):,.0f} s all together."
+            f"A completed case took {sum(known) / len(known):.2f} s on average and "
+            f"{max(known):.2f} s at most; the total was {sum(known):,.0f} s."
         )
         parts.insert(0, h.tag("p", took))
-    return h.section("How far it has come", h.tag("p", progress_words(sweep)), *parts)
+    return h.section("Progress", h.tag("p", progress_words(sweep)), *parts)
 
 
 def _explore(explorer: Explorer | None) -> Html:
@@ -215,8 +211,8 @@ def _explore(explorer: Explorer | None) -> Html:
     left = (
         h.tag(
             "p",
-            f"Left out of these two: {explorer.left_out} metrics that would make the "
-            "page too large. table.csv has them.",
+            f"These two figures omit {explorer.left_out} metrics to keep the report "
+            "small; see table.csv.",
         )
         if explorer.left_out
         else Html()
@@ -227,7 +223,7 @@ def _explore(explorer: Explorer | None) -> Html:
 def _meanings(sweep: SweepLines) -> Html:
     names = sorted({line.metric for line in sweep.lines})
     known = [(name, meaning) for name in names if (meaning := metric_meaning(name))]
-    return h.folded("What the metrics mean", h.facts(known)) if known else Html()
+    return h.folded("Metric definitions", h.facts(known)) if known else Html()
 
 
 def _limits(sweep: SweepLines) -> Html:
@@ -243,6 +239,6 @@ def _limits(sweep: SweepLines) -> Html:
         h.tag(
             "footer",
             f"Written by dfl_unlearn {dfl_unlearn.__version__}. Equal sweep folders "
-            "give equal pages.",
+            "give equal reports.",
         ),
     )

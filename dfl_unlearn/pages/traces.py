@@ -1,4 +1,4 @@
-"""Curves, ranges and claims as plotly's traces and marks."""
+"""Conversion of curves, ranges and certificate statuses to plotly traces."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -8,7 +8,7 @@ from dfl_unlearn.results.figures.series import Integers, PeerRange, Series
 
 Trace = dict[str, Any]
 
-_LETTERS = 28  # more would leave no room for the figure on a telephone
+_LETTERS = 28  # longer labels leave no room for the figure on a phone
 _SHAPES = ("circle", "square", "diamond", "triangle-up", "star", "hexagon")
 
 
@@ -20,7 +20,7 @@ def axis(title: str, **more: Any) -> dict[str, Any]:
 def curve(
     series: Series, colour: str, digits: str, rows: Integers | None = None
 ) -> Trace:
-    """Return a line over the rounds, or some ``rows`` of it; ``digits`` is a format."""
+    """Return a line over rounds, or only its ``rows``; ``digits`` is a d3 format."""
     x, y = (series.x, series.y) if rows is None else (series.x[rows], series.y[rows])
     name = plot_text(series.name)
     return {
@@ -35,7 +35,7 @@ def curve(
 
 
 def dots(series: Series, marker: dict[str, Any], hover: str) -> Trace:
-    """Return marks without a line; ``hover`` is a template of plotly's."""
+    """Return markers without a line; ``hover`` is a plotly template."""
     return {
         "type": "scatter",
         "mode": "markers",
@@ -48,7 +48,7 @@ def dots(series: Series, marker: dict[str, Any], hover: str) -> Trace:
 
 
 def guide(series: Series, colour: str, digits: str, dash: str = "dash") -> Trace:
-    """Return a thin broken line to compare the others with."""
+    """Return a thin dashed reference line."""
     return curve(series, colour, digits) | {
         "mode": "lines",
         "line": {"color": colour, "width": 1.3, "dash": dash},
@@ -57,7 +57,7 @@ def guide(series: Series, colour: str, digits: str, dash: str = "dash") -> Trace
 
 
 def whiskers(value: PeerRange, along: str, *, at: int, place: int, hover: str) -> Trace:
-    """Return a mean with its range ``along`` x or y, ``at`` a value of the other."""
+    """Return a mean and its range ``along`` x or y, ``at`` a value of the other."""
     marker = mark(value.claim, place)
     return {
         "type": "scatter",
@@ -79,7 +79,7 @@ def whiskers(value: PeerRange, along: str, *, at: int, place: int, hover: str) -
 
 
 def named_rows(names: Sequence[str]) -> dict[str, Any]:
-    """Return an axis with a row per name, from above; settings get a second line."""
+    """Return an axis with one row per name, top down; settings go on a second line."""
     texts = []
     for name in names:
         lines = [line for line in name.partition(" ")[::2] if line]
@@ -95,7 +95,7 @@ def named_rows(names: Sequence[str]) -> dict[str, Any]:
 
 
 def mark(status: str, place: int) -> dict[str, Any]:
-    """Return the mark of an outcome: only what is certified is full and blue."""
+    """Return an outcome's marker; only certified and exact ones are filled."""
     if not status:
         return {"color": "var(--ink)", "symbol": "line-ns-open", "size": 14}
     colour = {

@@ -1,6 +1,6 @@
-"""The page of a verification: what was asked, whether it happened, what that rests on.
+"""HTML report of the verification of graph unlearning.
 
-It has no script and no links: pictures are inside, and it can be printed or sent.
+It embeds its figures and has no scripts or links, so it can be printed or emailed.
 """
 
 import base64
@@ -15,53 +15,50 @@ from dfl_unlearn.graph.verify import VerificationReport
 from dfl_unlearn.pages.document import still_document
 
 _SENTENCES = {
-    "forgotten": "The network has forgotten: it cannot be told from networks that "
-    "never saw the data.",
-    "partial": "The network has forgotten in part: it moved towards networks that "
-    "never saw the data, and can still be told from them.",
-    "residual": "The network has not forgotten: it still says what it said before.",
-    "diverged": "The network changed, but away from networks that never saw the data.",
-    "inconclusive": "Nothing can be said: the network was like one that never saw the "
-    "data before it forgot anything.",
+    "forgotten": "The model has forgotten: it cannot be distinguished from models "
+    "that never saw the data.",
+    "partial": "The model has partly forgotten: it moved towards models that never "
+    "saw the data, but can still be distinguished from them.",
+    "residual": "The model has not forgotten: it still behaves as before.",
+    "diverged": "The model changed, but away from models that never saw the data.",
+    "inconclusive": "Inconclusive: even before unlearning, the model resembled one "
+    "that never saw the data.",
 }
 
 _FLAGS = {
-    "over_erased": "Over-erased: forgotten nodes stand out by a confidence that is "
-    "lower than in networks that never saw them.",
-    "utility_loss": "It finds fewer classes right than retrained networks do.",
-    "attack_conflict": "A membership attack still finds the forgotten nodes more often "
-    "than in retrained networks.",
-    "weights_unchanged": "The parameters are those from before: whoever has them has "
-    "what was to be forgotten.",
-    "no_attribution": "A network attributes its loss to no feature at all.",
+    "over_erased": "Over-erased: the forgotten nodes stand out because their "
+    "confidence is lower than in models that never saw them.",
+    "utility_loss": "Its accuracy is lower than that of retrained models.",
+    "attack_conflict": "Membership inference still detects the forgotten nodes more "
+    "often than in retrained models.",
+    "weights_unchanged": "The parameters are unchanged: anyone who has them still has "
+    "the information that was to be forgotten.",
+    "no_attribution": "One of the models attributes its loss to no feature at all.",
 }
 
 _LIMITS = (
-    "Explanations are evidence, not proof: two networks may explain themselves alike "
-    "and still differ in what they hold.",
-    "Every network was asked about the graph as it was. Asked about the graph without "
-    "the nodes, any network attributes nothing to them, whatever it remembers.",
-    "What was sent to others before the request is not looked at.",
+    "Explanations are evidence, not proof: two models can have similar explanations "
+    "and still contain different information.",
+    "Every model was evaluated on the original graph. On the graph without the "
+    "forgotten nodes, any model attributes nothing to them, whatever it remembers.",
+    "Information sent to others before the request is not examined.",
 )
 
 PICTURES = {
-    "distances": "How far the network is from retrained ones. The shaded band is how "
-    "far those are from each other; a grey row alone would prove nothing.",
-    "attribution": "Each dot is a node. Where the network never saw the data, the red "
-    "ones lie around the line like all others.",
-    "neighbourhood": "The graph around the node that stood out most; blue rings: what "
-    "was to be forgotten. The middle picture should look like the right one.",
-    "explanations": "The edges that neighbours' predictions rest on, where they "
-    "changed most; red nodes are part of the request.",
+    "distances": "Distance from retrained models. The shaded band is the distance "
+    "between retrained models; a grey row alone is not informative.",
+    "attribution": "Each dot is a node. If the model never saw the data, the red dots "
+    "lie around the diagonal like all others.",
+    "neighbourhood": "The graph around the node that stood out most; blue rings mark "
+    "the forget set. The middle panel should look like the right one.",
+    "explanations": "The edges that explain neighbours' predictions, for the "
+    "explanations that changed most; red nodes are part of the request.",
 }
-"""Pictures of the page, by name, with what they say."""
+"""Names and captions of the report's figures."""
 
 
 def verification_page(report: VerificationReport, pictures: dict[str, bytes]) -> str:
-    """Return the page.
-
-    - pictures: PNG files by the names of ``PICTURES``; some may be absent.
-    """
+    """Return the report; ``pictures`` holds PNGs for some names in ``PICTURES``."""
     request = report.request
     asked = (
         f"{request['nodes']} nodes ({request['trained']} trained on) and "
@@ -72,11 +69,11 @@ def verification_page(report: VerificationReport, pictures: dict[str, bytes]) ->
         h.tag("p", _SENTENCES[report.label], class_="lead"),
         h.items(_FLAGS[flag] for flag in report.flags) if report.flags else Html(),
         h.section(
-            "What was to be forgotten",
+            "Forget request",
             h.facts(
                 (
                     ("graph", report.dataset),
-                    ("network", report.backbone),
+                    ("model", report.backbone),
                     ("request", asked),
                     ("method", report.method),
                     ("certificate", report.certificate),
@@ -84,24 +81,24 @@ def verification_page(report: VerificationReport, pictures: dict[str, bytes]) ->
             ),
         ),
         h.section(
-            "What was measured",
+            "Measurements",
             h.table(
-                "Distances to retrained networks; 1 in the last column is as near as "
-                "one of them, 0 is as before.",
-                ("measure", "what it says", "before", "after", "retrained", "progress"),
+                "Distances to retrained models. A progress of 1 is as close as "
+                "another retrained model; 0 is no closer than before.",
+                ("measure", "description", "before", "after", "retrained", "progress"),
                 [_row(name, found) for name, found in report.measures.items()],
                 (2, 3, 4, 5),
             ),
             h.items(report.reasons),
         ),
-        h.section("Pictures", *(_picture(name, pictures) for name in PICTURES)),
-        h.section("Beside the explanations", _beside(report)),
+        h.section("Figures", *(_picture(name, pictures) for name in PICTURES)),
+        h.section("Other metrics", _beside(report)),
         h.section("What this does not prove", h.items((*_LIMITS, *report.conflicts))),
         h.section(
             "Technical appendix",
             h.facts(
                 (
-                    ("retrained networks", report.references),
+                    ("retrained models", report.references),
                     ("seconds", f"{report.seconds:.1f}"),
                 )
             ),
@@ -112,7 +109,7 @@ def verification_page(report: VerificationReport, pictures: dict[str, bytes]) ->
 
 
 def _row(name: str, found: Measured) -> tuple[object, ...]:
-    progress = "cannot tell" if found.progress is None else f"{found.progress:.2f}"
+    progress = "undetermined" if found.progress is None else f"{found.progress:.2f}"
     numbers = (f"{value:.3g}" for value in (found.before, found.after, found.floor))
     return name.replace("-", " "), MEASURES[name], *numbers, progress
 
@@ -128,7 +125,7 @@ def _picture(name: str, pictures: dict[str, bytes]) -> Html:
 
 
 def _beside(report: VerificationReport) -> Html:
-    """Return accuracy, membership and attribution in one table."""
+    """Return a table of accuracy, membership inference and attribution."""
 
     def attacked(attack: Attack | None) -> str:
         return "-" if attack is None else f"{attack.auc:.3f} ± {attack.doubt:.3f}"
@@ -141,7 +138,7 @@ def _beside(report: VerificationReport) -> Html:
         return f"{min(values):.3f} to {max(values):.3f}" if values else "-"
 
     probe, deployed = report.probe, report.deployed
-    readable = "" if probe.fidelity >= READABLE else "; too weak to read"
+    readable = "" if probe.fidelity >= READABLE else "; too low to interpret"
     return h.table(
         "",
         ("", "before", "after", "retrained"),
@@ -153,21 +150,21 @@ def _beside(report: VerificationReport) -> Html:
                 usual(report.accuracy_references),
             ),
             (
-                "membership attack on forgotten nodes, AUC",
+                "membership inference on forgotten nodes, AUC",
                 attacked(report.attack_before),
                 attacked(report.attack_after),
                 usual(tuple(each.auc for each in report.attack_references)),
             ),
             *(
                 (
-                    f"attribution on what was forgotten, {where}",
+                    f"attribution to the forget set, {where}",
                     f"{100 * view.residual_before:.2f} %",
                     f"{100 * view.residual_after:.2f} %",
                     f"{100 * view.residual_references:.2f} %",
                 )
                 for where, view in (
-                    ("graph as it was", probe),
-                    ("graph as it is (decides nothing)", deployed),
+                    ("original graph", probe),
+                    ("current graph (not used for the verdict)", deployed),
                 )
             ),
             (

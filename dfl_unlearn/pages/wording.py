@@ -1,4 +1,4 @@
-"""The words that every section of a page uses."""
+"""Formatting helpers shared by all report sections."""
 
 from collections.abc import Sequence
 
@@ -12,23 +12,23 @@ from dfl_unlearn.results.view import ResultsView
 from dfl_unlearn.unlearning.contracts import Outcome
 
 SCOPES: dict[str, str] = dict(SEES.items())
-"""Whom a claim guards against, by its scope."""
+"""The adversary that a guarantee holds against, by scope."""
 
 
 def badge(status: str) -> Html:
-    """Return the mark of a claim; heuristic never looks like certified."""
+    """Return the badge of a certificate's status; heuristic never looks certified."""
     return h.tag("span", CLAIM_WORDS[status], class_=f"badge {status}")
 
 
 def privacy(certificate: Certificate) -> str:
-    """Return epsilon and delta, never rounded down; "" where none is claimed."""
+    """Format epsilon and delta, never rounded down; "" without a guarantee."""
     if certificate.epsilon is None or certificate.delta is None:
         return ""
     return f"ε = {round_up(certificate.epsilon):g}, δ = {round_up(certificate.delta):g}"
 
 
 def number(value: float | None, unit: str) -> str:
-    """Return a value as the page shows it: fractions in percent, counts in full."""
+    """Format a value: fractions as percentages, counts in full."""
     if value is None:
         return "-"
     if unit == "fraction":
@@ -39,14 +39,14 @@ def number(value: float | None, unit: str) -> str:
 
 
 def difference(value: float, unit: str) -> str:
-    """Return a signed difference, of fractions in percentage points."""
+    """Format a signed difference, of fractions in percentage points."""
     if unit == "fraction":
         return f"{100 * value:+.2f} points"
     return f"{value:+.4g}"
 
 
 def owners(outcome: Outcome) -> str:
-    """Return whose data go: one peer by number and name, else how many."""
+    """Describe the forget set's owners: one peer by name, several by their count."""
     peers = outcome.request.peers
     if not peers:
         return "no peer"
@@ -56,31 +56,31 @@ def owners(outcome: Outcome) -> str:
 
 
 def what_goes(outcome: Outcome) -> str:
-    """Return what was to be forgotten, in a few words."""
+    """Describe the forget set in a few words."""
     request = outcome.request
     if request.kind == "class":
         return f"class {request.class_id} at {owners(outcome)}"
     return (
-        f"everything of {owners(outcome)}"
+        f"all data of {owners(outcome)}"
         if request.kind == "peer"
-        else (f"chosen records of {owners(outcome)}")
+        else (f"selected samples of {owners(outcome)}")
     )
 
 
 def several(names: Sequence[str]) -> str:
-    """Return names in a row; of more than three the first, the last, the count."""
+    """Join names; more than three are abbreviated to first, last and count."""
     if len(names) <= 3:
         return ", ".join(names)
     return f"{names[0]} … {names[-1]} ({len(names)})"
 
 
 def sentence(words: str) -> str:
-    """Return words with a capital letter first and a full stop last."""
+    """Capitalize the text and end it with a full stop."""
     return f"{words[:1].upper()}{words[1:].removesuffix('.')}."
 
 
 def heading(text: str) -> Html:
-    """Return a heading inside a claim, below the page's own."""
+    """Return a subheading for use inside a certificate."""
     return h.tag("p", h.tag("strong", text))
 
 

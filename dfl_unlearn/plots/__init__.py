@@ -1,7 +1,7 @@
-"""Figures of results: each entry draws one from a view, and nothing else.
+"""Matplotlib figures of runs, outcomes and sweeps.
 
-An entry is a function ``(view, figure) -> None`` that fills an empty figure and may
-set its size. It raises ``MissingInputError`` where the view lacks what it shows.
+A registered plot is a function ``(view, figure) -> None`` that fills an empty figure
+and may set its size. It raises ``MissingInputError`` if the view lacks its data.
 """
 
 import io
@@ -30,7 +30,7 @@ Width = Literal["column", "page"] | float
 Size = Width | tuple[Width, float]
 Format = Literal["png", "svg", "pdf"]
 FORMATS: tuple[Format, ...] = ("png", "svg", "pdf")
-# No dates and no programs: equal figures give equal bytes.
+# Omit dates and program names so that equal figures give identical files.
 _STAMPS: dict[Format, dict[str, None]] = {
     "png": {"Software": None},
     "svg": {"Date": None},
@@ -39,7 +39,7 @@ _STAMPS: dict[Format, dict[str, None]] = {
 
 
 class Plot(Protocol):
-    """Draws one figure; a registered function has this signature."""
+    """Signature of a registered plot function."""
 
     def __call__(self, view: "ResultsView", figure: "Figure") -> None:
         """Fill the empty ``figure`` from ``view``."""
@@ -61,36 +61,40 @@ def plot(
     positions: "Positions | None" = None,
     **options: Any,
 ) -> "PaperFigure":
-    """Draw a figure of a run or a sweep, at the size in which it will be printed.
+    """Draw a figure of a run or a sweep at its final print size.
 
     Args:
-        source: A run, one or several outcomes, a comparison, a view, a sweep, or the
-            folder of a run or a sweep. For ``accuracy-bytes`` also several runs or
-            their folders, in a list or by their labels in a dictionary.
-        name: Of a run ``comparison``, ``topology``, ``influence-hops``,
+        source: A run, one or more outcomes, a comparison, a view, a sweep, or the
+            folder of a run or sweep. ``accuracy-bytes`` also accepts several runs or
+            run folders, as a list or a dictionary keyed by label.
+        name: For a run: ``comparison``, ``topology``, ``influence-hops``,
             ``influence-heatmap``, ``influence-front``, ``accuracy``, ``consensus``,
-            ``accuracy-bytes``, ``methods``, ``dilution``, or a plot that you
-            registered. Of a sweep ``lines``, ``heat``, ``privacy-utility`` or
-            ``front-against-gap``. None is the first of them that the source can feed.
-        size: ``"column"`` (3.3 inches wide), ``"page"`` (6.9), or a width in inches:
-            the height follows from what is shown. Or (width, height). None is the
-            figure's own size, for a screen.
+            ``accuracy-bytes``, ``methods``, ``dilution``, or a custom registered plot.
+            For a sweep: ``lines``, ``heat``, ``privacy-utility`` or
+            ``front-against-gap``. None selects the first that the source supports.
+        size: ``"column"`` (3.3 inches wide), ``"page"`` (6.9), a width in inches, or
+            (width, height). Without a height, it is fitted to the content. None uses
+            the plot's default size for screens.
         font: The name of an installed font, ``"serif"``, or the path of a font file.
-        font_size: Of the axes' labels in points, other texts in proportion; None is
-            9, and 8 for a width below 5 inches.
-        title: Replaces the figure's title; ``""`` leaves it to a caption.
-        peer: Whose influence is shown, by number or name; None is the requester, or
-            peer 0 of a run alone.
-        positions: Node -> (x, y), as NetworkX's layouts give it, or an array
-            ``(N, 2)``; None takes those of the graph, if it has some.
-        **options: The figure's own: ``rounds`` of ``topology``; ``metric``, ``where``
-            and ``axis`` of ``lines``, or ``axes`` of ``heat``.
+        font_size: Size of the axis labels in points; other text scales with it. None is
+            9, or 8 for widths below 5 inches.
+        title: Replaces the figure's title; ``""`` omits it.
+        peer: Number or name of the peer whose influence is shown; None is the
+            requester, or peer 0 for a run without outcomes.
+        positions: Mapping from node to (x, y), as returned by NetworkX layouts, or an
+            ``(N, 2)`` array; None uses the graph's own positions, if any.
+        **options: Plot-specific options: ``rounds`` for ``topology``; ``metric``,
+            ``where`` and ``axis`` for ``lines``, or ``axes`` for ``heat``.
 
     Returns:
-        A Matplotlib figure that also has ``save(path)`` and ``frame()``.
+        A Matplotlib figure with the additional methods ``save(path)`` and ``frame()``.
 
     Example:
-        >>> plot(run, "topology", size="column", peer=7).save("a.pdf")  # doctest: +SKIP
+        >>> from dfl_unlearn import PeerData, plot, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> plot(run, "accuracy", size="column").save("accuracy.pdf").name
+        'accuracy.pdf'
     """
     from dfl_unlearn.plots.paper.sheet import Sheet
     from dfl_unlearn.plots.sources import painter
@@ -105,10 +109,10 @@ def draw(name: str, view: "ResultsView") -> "PaperFigure":
 
     Args:
         name: A registered name, e.g. ``"topology"``.
-        view: What to draw.
+        view: The results to draw.
 
     Returns:
-        The figure, not tied to any window.
+        The figure, not attached to any window.
     """
     entry = plots.get(name)
     return filled(lambda figure: entry(view, figure))
@@ -117,14 +121,14 @@ def draw(name: str, view: "ResultsView") -> "PaperFigure":
 def filled(
     fill: Callable[["Figure"], None], sheet: "Sheet | None" = None
 ) -> "PaperFigure":
-    """Return a new figure in the one look of all figures.
+    """Create a figure in the package's style and fill it.
 
     Args:
         fill: Draws into the empty figure.
-        sheet: Size and letters; None leaves the size to ``fill``.
+        sheet: Size and font; None lets ``fill`` set the size.
 
     Returns:
-        The figure, not tied to any window.
+        The figure, not attached to any window.
     """
     from matplotlib import rc_context
 
@@ -143,12 +147,12 @@ def filled(
 
 
 def render(figure: "Figure", format: Format = "png", dpi: int = DPI) -> bytes:
-    """Return a figure as a picture; equal figures give equal bytes.
+    """Render a figure to bytes; equal figures give identical bytes.
 
     Args:
         figure: The figure.
-        format: ``png``, ``svg`` or ``pdf``; the last two are vectors, and a PDF holds
-            its fonts as TrueType, as publishers ask for.
+        format: ``png``, ``svg`` or ``pdf``. The last two are vector formats; a PDF
+            embeds its fonts as TrueType, as publishers require.
         dpi: Dots per inch of a PNG.
 
     Returns:
@@ -171,20 +175,27 @@ def save_figures(
     names: Sequence[str] | Literal["all"] = "all",
     formats: Sequence[Format] = ("png",),
 ) -> tuple[Path, ...]:
-    """Draw figures into a folder, ``<name>.<format>`` each.
+    """Draw figures and save them in a folder as ``<name>.<format>``.
 
     Args:
-        view: What to draw.
-        folder: Where they go; made if it does not exist.
-        names: Registered names; ``"all"`` leaves out those whose input is absent.
+        view: The results to draw.
+        folder: Output folder; created if missing.
+        names: Registered names; ``"all"`` skips plots whose input is missing.
         formats: Any of ``png`` (150 dpi), ``svg`` and ``pdf``.
 
     Returns:
         The files, in the order of ``names``.
 
     Raises:
-        InvalidArgumentError: If ``names`` is another single string.
-        MissingInputError: If the view lacks what a named plot shows.
+        InvalidArgumentError: If ``names`` is a string other than ``"all"``.
+        MissingInputError: If the view lacks the data for a named plot.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, ResultsView, save_figures, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> view = ResultsView.of(simulate("ring", data, "logistic", rounds=2))
+        >>> [path.name for path in save_figures(view, "figures", ["accuracy"])]
+        ['accuracy.png']
     """
     if isinstance(names, str) and names != "all":
         raise InvalidArgumentError(
@@ -203,7 +214,7 @@ def save_figures(
         except MissingInputError as error:
             if names != "all":
                 raise
-            _LOG.info("%s: left out, %s", name, error)
+            _LOG.info("%s: skipped, %s", name, error)
             continue
         for format in formats:
             path = folder / f"{name}.{format}"

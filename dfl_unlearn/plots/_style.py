@@ -1,7 +1,7 @@
-"""One look for all figures: colours that colour-blind readers tell apart, quiet axes.
+"""Shared figure style, with a colour-blind-safe palette.
 
-Categorical colours are Okabe and Ito's (2008, Color universal design); the scale of
-influence darkens steadily, so it also reads in grey.
+Categorical colours are from Okabe and Ito (2008, Color universal design). The influence
+colour map darkens monotonically, so it also works in greyscale.
 """
 
 from collections.abc import Mapping, Sequence
@@ -20,9 +20,9 @@ from dfl_unlearn._base import validate
 from dfl_unlearn._base.naming import number_and_name
 from dfl_unlearn._base.stats import short
 
-WIDTH = 7.6  # inches: 1140 pixels, the width of a page
-COLUMN, TWO_COLUMNS = 3.3, 6.9  # inches: what a figure fills in most journals
-SMALLEST = 8  # points; less is not readable in print
+WIDTH = 7.6  # inches: 1140 pixels, the width of the HTML report
+COLUMN, TWO_COLUMNS = 3.3, 6.9  # inches: typical figure widths in journals
+SMALLEST = 8  # points; the smallest size readable in print
 
 BLUE, ORANGE, GREEN, RED, SKY, PINK = (
     "#0072B2",
@@ -34,15 +34,15 @@ BLUE, ORANGE, GREEN, RED, SKY, PINK = (
 )
 INK, GREY, PALE = "#22272e", "#6b7280", "#e4e7ec"
 
-# Distinct in hue and in lightness, for curves next to each other.
+# Distinct in hue and lightness, for adjacent curves.
 CURVES = (BLUE, ORANGE, GREEN, RED, PINK, SKY)
-SHAPES = ("o", "s", "^", "D", "v", "<", ">", "p", "h")  # each can be seen to be hollow
+SHAPES = ("o", "s", "^", "D", "v", "<", ">", "p", "h")  # all have a visible hollow form
 
 INFLUENCE = LinearSegmentedColormap.from_list(
     "influence", ["#fbf3df", "#fbd691", "#f4a259", "#d8594b", "#8f2d56", "#3a1742"]
 ).with_extremes(bad="white", under="white")
 
-# How much a result claims; a heuristic one is grey and hatched, never like certified.
+# Style per certificate status; heuristic is grey and hatched, never like certified.
 STATUS: Mapping[str, Mapping[str, Any]] = {
     "exact": {"facecolor": INK, "edgecolor": INK},
     "certified": {"facecolor": BLUE, "edgecolor": BLUE},
@@ -54,7 +54,7 @@ STATUS: Mapping[str, Mapping[str, Any]] = {
 
 # Any: matplotlib types the keys as one long literal.
 STYLE: Any = {
-    "text.usetex": False,  # names come from users, TeX would run them
+    "text.usetex": False,  # TeX would execute user-supplied names
     "font.family": "DejaVu Sans",
     "font.size": 9,
     "axes.titlesize": 9.5,
@@ -86,21 +86,21 @@ STYLE: Any = {
     "figure.facecolor": "white",
     "savefig.facecolor": "white",
     "svg.hashsalt": "dfl-unlearn",
-    "pdf.fonttype": 42,  # TrueType: Type 3, the default, is refused by publishers
+    "pdf.fonttype": 42,  # TrueType; publishers reject the default, Type 3
     "figure.constrained_layout.h_pad": 0.06,
     "figure.constrained_layout.w_pad": 0.06,
 }
 
 
 def label(text: str, limit: int = 40) -> str:
-    """Return a user's text fit for a figure: plain letters, no formulas, not long.
+    """Sanitize, truncate and escape user-supplied text for Matplotlib.
 
-    A formula needs an unescaped dollar sign, so ``_`` and ``^`` stay as they are: a
+    Math text needs an unescaped dollar sign, so ``_`` and ``^`` are left as they are; a
     backslash before them would be drawn.
 
     Args:
-        text: What a user typed.
-        limit: Most letters; a longer text ends in an ellipsis.
+        text: User-supplied text.
+        limit: Maximum length; longer text ends in an ellipsis.
 
     Returns:
         The text for matplotlib.
@@ -112,20 +112,12 @@ def label(text: str, limit: int = 40) -> str:
 
 
 def numbered(labels: Sequence[str], peer: int) -> str:
-    """Return a peer's number, and its name where the figure's font has its letters.
-
-    Args:
-        labels: Of the network, one per peer.
-        peer: Its number.
-
-    Returns:
-        E.g. ``3 (bob)``; still a user's text, see ``label``.
-    """
+    """Return e.g. ``3 (bob)``, unescaped; only ``3`` if the font lacks a glyph."""
     return number_and_name(labels, peer) if drawable(labels[peer]) else str(peer)
 
 
 def drawable(text: str) -> bool:
-    """Tell whether the figure's font has all letters of a text."""
+    """Return whether the figure's font has a glyph for every character."""
     fonts = (*rcParams["font.family"], STYLE["font.family"])
     return {ord(letter) for letter in validate.clean(text)} <= _letters(fonts)
 
@@ -139,7 +131,7 @@ def _letters(fonts: tuple[str, ...]) -> frozenset[int]:
 
 
 def percent(fraction: float) -> str:
-    """Return a fraction as a percentage with as many digits as it needs."""
+    """Format a fraction as a percentage with about three significant digits."""
     value = 100 * fraction
     return f"{value:,.0f} %" if abs(value) >= 999.5 else f"{value:.3g} %"
 
@@ -151,7 +143,7 @@ def percent_axis(axes: Axes, which: str = "y") -> None:
 
 
 def log_axis(axes: Axes, which: str = "x", unit: Any = short) -> None:
-    """Make an axis logarithmic with readable numbers in place of powers."""
+    """Make an axis logarithmic, with plain numbers instead of powers."""
     axis = axes.yaxis if which == "y" else axes.xaxis
     (axes.set_yscale if which == "y" else axes.set_xscale)("log")
     low, high = sorted(axis.get_view_interval())
@@ -164,13 +156,13 @@ def log_axis(axes: Axes, which: str = "x", unit: Any = short) -> None:
 def spread_out(
     values: NDArray[np.float64], gap: float, low: float, high: float
 ) -> NDArray[np.float64]:
-    """Move labels' positions apart so that none covers another, as little as possible.
+    """Move label positions as little as possible so that the labels do not overlap.
 
-    Where they do not fit between the two ends, they pass the upper one.
+    If they do not fit between the limits, they extend beyond the upper one.
 
     Args:
-        values: Wanted positions, shape ``(K,)``.
-        gap: Smallest distance between two.
+        values: Desired positions, shape ``(K,)``.
+        gap: Minimum distance between two positions.
         low: Lowest position.
         high: Highest position.
 
@@ -179,7 +171,7 @@ def spread_out(
     """
     order = np.argsort(values, kind="stable")
     steps = gap * np.arange(len(values))
-    # Least squares under the gap is isotonic regression of what the steps leave.
+    # Least squares with a minimum gap is isotonic regression on values minus steps.
     moved = isotonic_regression(values[order] - steps).x
     room = high - (steps[-1] if len(steps) else 0.0)
     placed: NDArray[np.float64] = np.clip(moved, low, max(low, room)) + steps

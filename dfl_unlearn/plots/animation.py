@@ -1,4 +1,4 @@
-"""The network through the rounds, every peer coloured by its share of influence."""
+"""Animation of the topology by round, with peers coloured by influence."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -40,8 +40,8 @@ _SIZE = (6.0, 5.4)  # inches
 _KINDS = {".gif": (film.gif, 110), ".mp4": (film.mp4, 160)}  # with dots per inch
 _LETTERS = 10.5  # points
 _MOST_FRAMES = 500
-_SHORTEST = 0.02  # seconds of a frame; viewers slow down what is shorter
-_FIRST, _LAST = 3.0, 6.0  # how much longer these frames stay than the others
+_SHORTEST = 0.02  # seconds per frame; viewers slow down shorter frames
+_FIRST, _LAST = 3.0, 6.0  # relative durations of the first and last frame
 
 
 def animate(
@@ -56,36 +56,41 @@ def animate(
     title: str | None = None,
     font: str | Path | None = None,
 ) -> Path:
-    """Write a film of how a peer's influence crosses the network, whole or not at all.
+    """Write an animation of a peer's influence spreading through the network.
 
     Args:
-        source: A run, one or several outcomes, a comparison, a view, or a run's folder.
-        path: Ends in ``.gif``, or in ``.mp4``, which needs the program ffmpeg.
-        peer: By number or name; None is the requester, or peer 0 of a run alone.
-        positions: Of the peers, as for ``plot``.
-        rounds: Which rounds to show, ascending; None takes ``frames`` of them on a
-            logarithmic scale.
-        frames: How many rounds at most, 2 .. 500; not used with ``rounds``.
-        seconds: Of the film, at least 0.02 per frame.
-        title: Replaces the first line above the network.
+        source: A run, one or more outcomes, a comparison, a view, or a run folder.
+        path: A ``.gif`` file, or an ``.mp4`` file (needs ffmpeg); written atomically.
+        peer: Number or name of the source peer; None is the requester, or peer 0 for a
+            run without outcomes.
+        positions: Peer positions, as for ``plot``.
+        rounds: Rounds to show, ascending; None selects ``frames`` logarithmically
+            spaced rounds.
+        frames: Maximum number of frames, 2 to 500; ignored if ``rounds`` is given.
+        seconds: Total duration, at least 0.02 per frame.
+        title: Replaces the title.
         font: As for ``plot``.
 
     Returns:
         The path.
 
     Raises:
-        InvalidArgumentError: If the source is a sweep, or the path has another ending.
-        DependencyError: If an MP4 is asked for and ffmpeg is missing.
+        InvalidArgumentError: If the source is a sweep or the suffix is unsupported.
+        DependencyError: If an MP4 is requested and ffmpeg is missing.
 
     Example:
-        >>> animate(run, "influence.gif", peer=7)  # doctest: +SKIP
+        >>> from dfl_unlearn import PeerData, animate, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> animate(run, "influence.gif", peer=3).name
+        'influence.gif'
     """
     path = _checked(path, tuple(_KINDS))
     sheet = Sheet.of(font=font, font_size=_LETTERS, title=title)
     view = view_of(source)
     if not isinstance(view, ResultsView | AppView):
         raise InvalidArgumentError(
-            f"source: must be of one run, got the sweep {validate.show(view.name)}; "
+            f"source: must be a single run, got the sweep {validate.show(view.name)}; "
             "give the folder of one of its cases"
         )
     if isinstance(view, AppView):
@@ -105,30 +110,31 @@ def write_influence_gif(
     seconds: float = 6.0,
     title: str | None = None,
 ) -> Path:
-    """Write how a peer's influence crosses the network as an endless animation.
+    """Write a looping GIF of a peer's influence spreading through the network.
 
-    The source has a ring; white peers have not been reached by any message that could
-    carry its data. The file is written whole or not at all, and equal input gives
-    equal bytes with the same versions of matplotlib and Pillow.
+    The source peer is circled; white peers have not received any message that could
+    carry its data. The file is written atomically. Equal input gives identical bytes
+    with the same versions of Matplotlib and Pillow.
 
     Args:
-        topology: The network, N peers.
-        trace: The influence, round by round, on the same peers.
-        path: The file; its name ends in ``.gif``. Its folder is made.
-        rounds: Which rounds to show, ascending, all of them in ``trace.rounds``; None
-            takes ``frames`` of them on a logarithmic scale, from the first with any
-            influence to the last.
-        frames: How many rounds at most, 2 .. 500; not used with ``rounds``.
-        seconds: Of one pass, at least 0.02 per frame. The first and the last frame
-            stay longer.
-        title: Replaces the first line above the network.
+        topology: The topology, with N peers.
+        trace: The influence per round on the same peers.
+        path: A ``.gif`` file; its folder is created.
+        rounds: Rounds to show, ascending, all in ``trace.rounds``. None selects
+            ``frames`` logarithmically spaced rounds, from the first with any influence
+            to the last.
+        frames: Maximum number of frames, 2 to 500; ignored if ``rounds`` is given.
+        seconds: Duration of one loop, at least 0.02 per frame. The first and last frame
+            are shown longer.
+        title: Replaces the title.
 
     Returns:
         The path.
 
     Raises:
-        InvalidArgumentError: If the trace is empty or of another network, a round is
-            not in it, ``path`` does not end in ``.gif``, or a number is out of range.
+        InvalidArgumentError: If the trace is empty, belongs to another topology or
+            lacks a round, ``path`` does not end in ``.gif``, or a number is out of
+            range.
     """
     validate.of_type(Topology, topology=topology)
     validate.of_type(InfluenceTrace, trace=trace)
@@ -137,7 +143,7 @@ def write_influence_gif(
 
 
 def _checked(path: str | Path, endings: tuple[str, ...]) -> Path:
-    """Return the path of a film that can be written."""
+    """Validate the path's suffix, and that ffmpeg is available for an MP4."""
     validate.of_type((str, Path), path=path)
     path = Path(path)
     if path.suffix.lower() not in endings:
@@ -189,7 +195,7 @@ def _write(
 
 
 def _log_rows(trace: InfluenceTrace, frames: int) -> list[int]:
-    """Return ascending rows of the trace, near together at first, then apart."""
+    """Return ascending, logarithmically spaced rows of the trace."""
     reached = trace.norms.sum(axis=1) > 0
     begin = int(reached.argmax()) if reached.any() else 0
     count = len(trace.rounds) - begin
@@ -200,7 +206,7 @@ def _log_rows(trace: InfluenceTrace, frames: int) -> list[int]:
 
 
 def _times(count: int, seconds: float) -> list[int]:
-    """Return each frame's time in milliseconds, whole hundredths of a second."""
+    """Return each frame's duration in milliseconds, as multiples of 10."""
     weights = np.ones(count)
     weights[0], weights[-1] = _FIRST, _LAST
     least = round(100 * _SHORTEST)
@@ -216,13 +222,13 @@ def _pictures(
     n, (width, height) = len(topology.members), _SIZE
     shares, spread = trace.shares(), trace.effective_spread()
     places, norm = layout(topology, trace.source), influence_scale(topology.n)
-    # Fixed places: a layout that follows the text would make the network jump.
+    # Fixed positions: an automatic layout would make the graph jump between frames.
     figure.set_layout_engine("none")
     title = trace_title(trace, "influence of peer {} on every peer", topology.labels)
     top = max(0.96 - heading(figure, title) / height, 0.4)
     axes = figure.add_axes((0.03, 0.145, 0.94, top - 0.17))
     bar = figure.add_axes((0.17, 0.105, 0.66, 0.018))
-    share_bar(figure, bar, topology, "share of the influence; white: not reached")
+    share_bar(figure, bar, topology, "fraction of the influence; white: not reached")
     when, where = (figure.text(x, top, "", color=GREY) for x in (MARGIN / width, 0.22))
     look: Any = {"inches": (0.94 * width, (top - 0.17) * height), "named": True}
     canvas: Any = figure.canvas

@@ -1,6 +1,6 @@
-"""Methods over forget sets: how far from retraining, at what share of its cost.
+"""Gap to retraining against relative cost, for several methods and forget sets.
 
-Not a registered plot: those draw one run, this draws an ``evaluation.comparison``.
+This is not a registered plot: it draws an ``evaluation.comparison``, not a run.
 """
 
 from collections.abc import Mapping, Sequence
@@ -29,7 +29,7 @@ from dfl_unlearn.plots.paper.figure import keep_rows
 from dfl_unlearn.results.figures.series import CLAIM_WORDS
 
 DUAL = " + dual"
-"""Ends the name of a method whose base, without the ending, is in the table too."""
+"""Suffix of a method's DualOptim variant; the base method is in the table too."""
 
 _MARKS = {
     "exact": {"marker": "s", "color": INK},
@@ -39,9 +39,9 @@ _MARKS = {
     "none": {"marker": "o", "color": "white"},
 }
 _DATA = ("setting", "method", "certificate", "gap", "paired_gap", "to_retrain")
-_LOWEST = 0.1  # points; a smaller gap is drawn there
-_MARGIN = 0.30  # of a panel's width, for the names
-_ENDS = (0.03, 0.97)  # of its height: middles of the lowest and the highest name
+_LOWEST = 0.1  # percentage points; smaller gaps are drawn here
+_MARGIN = 0.30  # fraction of a panel's width reserved for names
+_ENDS = (0.03, 0.97)  # relative heights of the lowest and highest name
 
 
 def gap_against_cost(
@@ -51,19 +51,19 @@ def gap_against_cost(
     settings: Sequence[str] = (),
     titles: Mapping[str, str] | None = None,
 ) -> None:
-    """Draw a panel per setting: each method's gap against its cost.
+    """Draw each method's gap to retraining against its cost, one panel per setting.
 
-    Both axes are logarithmic. A thin line goes up to the paired gap, in which errors
-    of opposite signs do not cancel. The shaded band is what two retrainings differ by,
-    the dashed line is the gap of doing nothing; a setting in which it is too small to
-    rank methods says so. Arrows lead from a method to the same one with DualOptim.
-    Filled marks have a claim; crosses and circles have none that holds.
+    Both axes are logarithmic. A thin line extends to the paired gap, in which errors of
+    opposite sign do not cancel. The shaded band is the gap between two retrainings, and
+    the dashed line the gap without unlearning; a panel is labelled if that is too small
+    to rank methods. Arrows lead from a method to its DualOptim variant. Filled markers
+    have a guarantee; crosses and circles have none.
 
     Args:
-        comparison: The table.
+        comparison: The comparison table.
         figure: The figure to fill.
-        settings: Which settings; () is all of them.
-        titles: Shorter names of settings.
+        settings: Settings to draw; () draws all.
+        titles: Shorter display names for settings.
 
     Raises:
         MissingInputError: If there is nothing to draw.
@@ -154,7 +154,7 @@ def _panel(axes: Axes, rows: list[Row]) -> None:
     _names(axes, methods)
     left, bottom = axes.get_xlim()[0], axes.get_ylim()[0]
     axes.annotate(
-        "doing nothing",
+        "no unlearning",
         (left, _points(nothing.gap)),
         xytext=(3, 2),
         textcoords="offset points",
@@ -172,7 +172,7 @@ def _panel(axes: Axes, rows: list[Row]) -> None:
 
 
 def _axes(axes: Axes, rows: list[Row]) -> None:
-    """Set both logarithmic axes, with room for the names at the right."""
+    """Set up both logarithmic axes, leaving room for the names on the right."""
     costs = [
         _cost(row) for row in rows if row.to_retrain >= 0 and row.method != CONTROLS[0]
     ]
@@ -189,16 +189,16 @@ def _axes(axes: Axes, rows: list[Row]) -> None:
         axis.set_minor_formatter(NullFormatter())
     axes.set_xticks([tick for tick in axes.get_xticks() if tick <= 10**high * 1.01])
     axes.set_xlim(10**low, 10 ** (low + (high - low) / (1 - _MARGIN)))
-    axes.set_xlabel("sample gradients, of retraining's", loc="left", fontsize=8)
+    axes.set_xlabel("sample gradients, relative to retraining", loc="left", fontsize=8)
     axes.set_ylabel("gap to retraining, points", fontsize=8)
 
 
 def _names(axes: Axes, rows: list[Row]) -> None:
-    """Write the names in a column at the right, each with a line to its mark."""
+    """Write the names in a column on the right, each linked to its marker."""
     low, high = np.log10(axes.get_ylim())
     wanted = np.array([np.log10(_points(row.gap)) for row in rows])
     at = (wanted - low) / (high - low)
-    bottom, top = _ENDS  # all names fit between, whatever their number
+    bottom, top = _ENDS  # all names fit in between, however many
     gap = min(0.052, (top - bottom) / max(1, len(rows) - 1))
     for row, place in zip(rows, spread_out(at, gap, bottom, top), strict=True):
         axes.annotate(
@@ -235,12 +235,12 @@ def _key(status: str) -> Line2D:
 
 
 def _points(gap: float) -> float:
-    """Return a gap in points, on the axis."""
+    """Return a gap in percentage points, clipped to the axis."""
     return max(100 * gap, _LOWEST)
 
 
 def _cost(row: Row) -> float:
-    """Return a method's cost in retrainings; one without any is put at the left end."""
+    """Return a method's cost relative to retraining, clipped to the axis."""
     return max(row.to_retrain, 1e-4)
 
 

@@ -1,4 +1,4 @@
-"""What gossip leaves of a correction that one peer took, and of its forgetting."""
+"""Figure of how gossip dilutes one peer's local correction and its unlearning."""
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -26,16 +26,11 @@ _MOST_DOTS = 40
 
 @plots.register("dilution")
 def dilution(view: ResultsView, figure: Figure) -> None:
-    """What mixing leaves of one peer's change, by hop distance, over the rounds.
+    """Remaining fraction of one peer's correction, by hop distance and round.
 
-    Lines are the powers of the mixing matrix, which fall to 1/N of the change at every
-    peer; dots are what a local correction really left, where one was followed by
-    rounds of mixing. Beside them the loss on the forgotten rows at each distance, if
-    rounds of gossip followed a local correction.
-
-    Args:
-        view: Gives the network, and the outcomes.
-        figure: The figure to fill.
+    Lines are predicted by powers of the mixing matrix and converge to 1/N at every
+    peer. If gossip rounds followed a local correction, dots show the measured values,
+    and a second panel the loss on the forget set at each distance.
     """
     width, narrow = room(figure)
     shares, losses = change_shares(view), forget_losses(view)
@@ -48,7 +43,7 @@ def dilution(view: ResultsView, figure: Figure) -> None:
         first = figure.subplots()
     _shares(first, shares, 1 / len(view.topology.members))
     who = numbered(view.topology.labels, shares.source)
-    heading(figure, f"What is left of a change at peer {who}{shares.caveat}")
+    heading(figure, f"Remaining fraction of a correction at peer {who}{shares.caveat}")
     keep_rows(figure, lambda: _rows(shares, losses))
 
 
@@ -62,7 +57,7 @@ def _rows(shares: ChangeShares, losses: ForgetLosses | None) -> Rows:
 
 
 def _shares(axes: Axes, shown: ChangeShares, even: float) -> None:
-    """Draw the powers of W by hop, and what was measured on top."""
+    """Draw the powers of W by hop distance, with the measured values on top."""
     rounds = shown.predicted[0].x
     draw_hops(axes, shown.predicted)
     axes.axhline(even, label=f"1/N = {percent(even)}", **EVEN)
@@ -74,12 +69,12 @@ def _shares(axes: Axes, shown: ChangeShares, even: float) -> None:
     draw_hops(axes, shown.measured, linestyle="", markevery=some, **dots)
     axes.locator_params(axis="x", integer=True)
     axes.grid(axis="y")
-    axes.set_xlabel("round of mixing after the correction")
-    axes.set_ylabel("share of the change")
+    axes.set_xlabel("mixing rounds after the correction")
+    axes.set_ylabel("fraction of the correction")
 
 
 def _forgetting(axes: Axes, shown: ForgetLosses) -> None:
-    """Draw the loss on the forgotten rows by hop over the rounds."""
+    """Draw the loss on the forget set by hop distance and round."""
     draw_hops(axes, shown.curves)
     for (name, value), style in zip(shown.levels.items(), (":", "--"), strict=False):
         text = f"{name}, peer {shown.source}"
@@ -87,7 +82,7 @@ def _forgetting(axes: Axes, shown: ForgetLosses) -> None:
     axes.set_xlim(0, max(shown.curves[0].x[-1], 1))
     axes.locator_params(axis="x", integer=True)
     axes.grid(axis="y")
-    axes.set_xlabel("round of gossip after the correction")
-    axes.set_ylabel("loss on forgotten rows")
+    axes.set_xlabel("gossip rounds after the correction")
+    axes.set_ylabel("loss on the forget set")
     axes.set_title(whole(shown.name), fontsize=small(), fontweight="normal")
     name_lines(axes)

@@ -1,4 +1,4 @@
-"""How the requester's influence travels: by hop, by peer, and how fast its front is."""
+"""Figures of the requester's influence: by hop, by peer, and by arrival round."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -45,7 +45,7 @@ from dfl_unlearn.results.figures.series import Series, series_rows
 from dfl_unlearn.results.view import ResultsView
 
 EVEN: Any = {"color": GREY, "linewidth": 1, "linestyle": (0, (4, 3)), "zorder": 1}
-"""The line at the even share."""
+"""Style of the reference line at the uniform fraction 1/N."""
 _MOST_COLUMNS = 600
 _ROW_LABELS = 40
 _FRONTS = ((ORANGE, "o"), (BLUE, "s"))
@@ -53,14 +53,10 @@ _FRONTS = ((ORANGE, "o"), (BLUE, "s"))
 
 @plots.register("influence-hops")
 def influence_hops(view: InfluenceView, figure: Figure) -> None:
-    """Mean share of the influence at each hop distance, over the rounds.
+    """Mean fraction of the influence at each hop distance, by round.
 
-    All curves end at 1/N when gossip has mixed completely. A curve starts in the first
-    round in which a message can have come that far.
-
-    Args:
-        view: Gives the influence.
-        figure: The figure to fill.
+    A curve starts in the first round in which a message can have travelled that far.
+    All curves converge to 1/N as gossip mixes.
     """
     trace, labels = view.influence(), view.topology.labels
     n = len(view.topology.members)
@@ -69,14 +65,14 @@ def influence_hops(view: InfluenceView, figure: Figure) -> None:
     resize(figure, width, scaled(max(2.3 if narrow else 3.1, 0.8 + 0.15 * len(curves))))
     axes = figure.subplots()
     draw_hops(axes, curves)
-    axes.axhline(1 / n, label=f"even {percent(1 / n)}", **EVEN)
+    axes.axhline(1 / n, label=f"uniform {percent(1 / n)}", **EVEN)
     axes.set_ylim(lowest_share(n), 1.3)
     axes.set_xlim(trace.rounds[0], max(trace.rounds[-1], trace.rounds[0] + 1))
     log_axis(axes, "x")
     log_axis(axes, "y", percent)
     axes.grid(axis="y")
     axes.set_xlabel("round")
-    axes.set_ylabel("mean share per peer")
+    axes.set_ylabel("mean fraction per peer")
     title = trace_title(trace, "influence of peer {} by hop distance", labels)
     heading(figure, title)
     name_lines(axes)
@@ -85,19 +81,15 @@ def influence_hops(view: InfluenceView, figure: Figure) -> None:
 
 @plots.register("influence-heatmap")
 def influence_heatmap(view: InfluenceView, figure: Figure) -> None:
-    """Share of the influence at every peer over the rounds, peers sorted by hop.
+    """Fraction of the influence at every peer by round, sorted by hop distance.
 
-    White is exactly 0, as where no message can have carried the data yet.
-
-    Args:
-        view: Gives the influence.
-        figure: The figure to fill.
+    White is exactly 0, e.g. where no message can have carried the data yet.
     """
     trace, labels = view.influence(), view.topology.labels
     n = len(view.topology.members)
     shown = share_map(trace, _MOST_COLUMNS)
     order, shares = shown.peers, shown.shares
-    # The palest colour is the scale's lowest; white is left to what is exactly 0.
+    # Clip to the palest colour; white is reserved for exactly 0.
     shares = np.where(shares > 0, np.maximum(shares, lowest_share(n)), np.nan)
     width, narrow = room(figure)
     names = _peer_names(labels, order, 0.36 * width)
@@ -122,7 +114,7 @@ def influence_heatmap(view: InfluenceView, figure: Figure) -> None:
     title = trace_title(trace, "influence of peer {} on every peer", labels)
     heading(figure, title)
     bar = figure.colorbar(image, ax=axes, aspect=28, pad=0.02, fraction=0.05)
-    bar.set_label("share of the influence\nwhite: not reached", size=small())
+    bar.set_label("fraction of the influence\nwhite: not reached", size=small())
     bar.outline.set_visible(False)
     share_ticks(bar.ax, n, which="y")
     keep_rows(figure, lambda: share_rows(view, spaced_rows(trace, _MOST_COLUMNS)))
@@ -130,15 +122,10 @@ def influence_heatmap(view: InfluenceView, figure: Figure) -> None:
 
 @plots.register("influence-front")
 def influence_front(view: ResultsView, figure: Figure) -> None:
-    """Rounds until a peer holds a tenth, and half, of its even share, by hop distance.
+    """Round in which a peer reaches 10 % and 50 % of the uniform influence, by hop.
 
-    Nothing can lie below the dashed line: it takes at least one round per hop. Where
-    the network changed with the round there is none, and hops are those of the
-    topology that the run names.
-
-    Args:
-        view: Gives the influence.
-        figure: The figure to fill.
+    The dashed line is the lower bound of one round per hop. It is omitted for
+    time-varying topologies, where hops refer to the run's nominal topology.
     """
     trace, labels = view.influence(), view.topology.labels
     width, narrow = room(figure, 5.5)
@@ -156,8 +143,8 @@ def influence_front(view: ResultsView, figure: Figure) -> None:
     axes.set_xlim(-0.4, far + 0.4)
     axes.grid(axis="y")
     axes.set_xlabel(f"hops from peer {trace.source}")
-    axes.set_ylabel("first round")
-    title = trace_title(trace, "when the influence of peer {} arrives", labels)
+    axes.set_ylabel("arrival round")
+    title = trace_title(trace, "arrival of the influence of peer {}", labels)
     heading(figure, title)
     legend_below(figure, axes.get_legend_handles_labels()[0])
     keep_rows(
@@ -179,12 +166,12 @@ def influence_front(view: ResultsView, figure: Figure) -> None:
 def trace_title(
     trace: InfluenceTrace, words: str, labels: Sequence[str] | None = None
 ) -> str:
-    """Return a title that names the source and says if its influence is estimated.
+    """Return a title that names the source and flags an estimated influence.
 
     Args:
-        trace: Whose influence.
-        words: Words with ``{}`` for the source.
-        labels: Of the network, to name the source; None gives its number alone.
+        trace: The influence.
+        words: Template with ``{}`` for the source.
+        labels: Peer names; None shows only the source's number.
     """
     source = trace.source
     text = words.format(numbered(labels, source) if labels else source)
@@ -200,7 +187,7 @@ def draw_hops(axes: Axes, curves: Sequence[Series], **look: Any) -> None:
 
 
 def name_lines(axes: Axes) -> None:
-    """Write the name of every line that is seen at its right end, none over another."""
+    """Label every visible line at its right end, without overlaps."""
     bottom, scale = axes.get_ylim()[0], axes.yaxis.get_transform()
     lines = [one for one in axes.lines if (np.ravel(one.get_ydata()) >= bottom).any()]
     low, high = scale.transform(np.array(axes.get_ylim()))
@@ -223,7 +210,7 @@ def name_lines(axes: Axes) -> None:
 def _peer_names(
     labels: Sequence[str], order: NDArray[np.int64], width: float
 ) -> list[str]:
-    """Return a line per peer: its name if all fit, else its number; none of many."""
+    """Return peer labels: names if all fit, else numbers; [] for many peers."""
     if len(order) > _ROW_LABELS:
         return []
     names = [whole(numbered(labels, i)) for i in order]
@@ -237,7 +224,7 @@ def _name_rows(
     trace: InfluenceTrace,
     order: NDArray[np.int64],
 ) -> None:
-    """Label peers where they fit, else the hop distances."""
+    """Label the rows with peers if they fit, else with hop distances."""
     if names:
         axes.set_yticks(np.arange(len(order)) + 0.5, names)
         axes.tick_params(axis="y", length=0, labelsize=small())

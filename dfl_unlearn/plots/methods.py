@@ -1,4 +1,4 @@
-"""Protocols side by side: accuracy kept, data forgotten, work done."""
+"""Figure that compares protocols by utility, forgetting and cost."""
 
 from dataclasses import asdict
 
@@ -33,15 +33,14 @@ _HEIGHT = 0.58
 
 @plots.register("methods")
 def methods(view: ResultsView, figure: Figure) -> None:
-    """Protocols compared by what they keep, what they forget, and their work.
+    """Protocols compared by test metric, forget-set metric and cost.
 
-    The first two panels show the difference to retraining, the third gradient
-    evaluations on a logarithmic scale. Whiskers reach from the lowest to the highest
-    peer. Fill says what the certificate claims: a heuristic result is grey and
-    hatched.
+    The first two panels show the difference from retraining, the third gradient
+    evaluations on a logarithmic scale. Whiskers span the lowest to the highest peer.
+    The fill shows the certificate's status; a heuristic result is grey and hatched.
 
     Args:
-        view: Gives the outcomes and their metrics.
+        view: The outcomes and their metrics.
         figure: The figure to fill.
 
     Raises:
@@ -91,7 +90,7 @@ def _rows(view: ResultsView, *panels: RetrainingGaps) -> Rows:
 
 
 def _differences(axes: Axes, shown: RetrainingGaps) -> None:
-    """Draw a bar per outcome, with its gap and its score beside it."""
+    """Draw one bar per outcome, annotated with its gap and its metric."""
     reach = 0.5 if shown.percent and shown.compared else 1e-9
     digits, unit = (".1f", " %") if shown.percent else (".3g", "")
     for k, gap in enumerate(shown.gaps):
@@ -109,12 +108,12 @@ def _differences(axes: Axes, shown: RetrainingGaps) -> None:
     axes.locator_params(axis="x", nbins=5)
     axes.grid(axis="x")
     axes.set_xlabel(shown.unit, fontsize=small())
-    rows, score = shown.metric.replace("mse", "squared error").split("-", 1)
-    axes.set_title(f"Test {score}" if rows == "test" else "Forgotten rows")
+    rows, score = shown.metric.replace("mse", "MSE").split("-", 1)
+    axes.set_title(f"{rows.capitalize()} {score}")
 
 
 def _work(axes: Axes, view: ResultsView, claims: list[str]) -> None:
-    """Draw gradient evaluations on a log axis, with the bytes sent beside them."""
+    """Draw gradient evaluations on a log axis, annotated with the bytes sent."""
     counts = [outcome.cost.gradient_evaluations for outcome in view.outcomes]
     known = [count for count in counts if count > 0] or [1]
     floor = 10.0 ** np.floor(np.log10(min(known)) - 0.3)
@@ -134,12 +133,12 @@ def _work(axes: Axes, view: ResultsView, claims: list[str]) -> None:
     axes.xaxis.set_major_formatter(lambda value, _: short(value))
     axes.minorticks_off()
     axes.grid(axis="x")
-    axes.set_title("Work")
+    axes.set_title("Cost")
     axes.set_xlabel("gradient evaluations", fontsize=small())
 
 
 def _beside(axes: Axes, row: int, text: str) -> None:
-    """Write at the right edge of a panel."""
+    """Annotate a row at the right edge of a panel."""
     axes.annotate(
         text,
         (1.0, row),

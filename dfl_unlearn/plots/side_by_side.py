@@ -1,6 +1,6 @@
-"""The comparison of protocols as a table of bars, made for one column of a paper.
+"""The comparison of protocols as a table of bars, sized for one column of a paper.
 
-Everything is placed in inches from the upper left corner, after measuring the texts.
+All text is measured first and then placed in inches from the upper left corner.
 """
 
 import math
@@ -40,29 +40,30 @@ from dfl_unlearn.results.side_by_side import (
 from dfl_unlearn.results.view import ResultsView
 
 _YARDSTICK = {"facecolor": "#a3aab4", "edgecolor": "#a3aab4"}
-# A white bar on its pale track would read as an empty one.
+# A white bar on the pale track would look empty.
 _FILLS = {**STATUS, "none": _YARDSTICK}
 _TRACK = {"facecolor": "#eef0f3", "edgecolor": "none"}
 _COSTS: dict[str, tuple[str, str, Callable[[float], str]]] = {
-    "gradients": ("gradients computed", "gradient_evaluations", short),
-    "bytes": ("data sent", "payload_bytes", size),
+    "gradients": ("gradient evaluations", "gradient_evaluations", short),
+    "bytes": ("bytes sent", "payload_bytes", size),
     "messages": ("messages sent", "messages", short),
-    "peers": ("peers that compute", "computing_peers", short),
-    "time": ("network time", "simulated_seconds", "{:,.1f} s".format),
+    "peers": ("computing peers", "computing_peers", short),
+    "time": ("simulated time", "simulated_seconds", "{:,.1f} s".format),
 }
 
 
 @dataclass(frozen=True)
 class _Bars:
-    """A column: a value per row, NaN for none, and the value of a full bar if fixed."""
+    """A column of bars: one value per row (NaN for none) and an optional maximum."""
 
     title: str
     values: Sequence[float]
     text: Callable[[float], str]
     full: float | None = None
+    reference: float = math.nan
 
     def place(self, value: float) -> float:
-        """Return where a finite value lies in the column's width, from 0 to 1."""
+        """Return the relative position of a finite value in the column, from 0 to 1."""
         ends = [0.0, self.full or 0.0, *filter(math.isfinite, self.values)]
         return (value - min(ends)) / (max(ends) - min(ends) or 1.0)
 
@@ -76,26 +77,24 @@ def comparison(
     costs: Sequence[str] | None = None,
     notes: bool = True,
 ) -> None:
-    """Protocols beside the network before and the retrained one: scores, cost, claim.
+    """Metrics, cost and guarantee of each protocol, with the reference models.
 
-    All bars are linear and start at 0; a stroke marks the retrained network's value.
-    Only a result with a guarantee is blue, an exact one black.
+    All bars are linear and start at 0; a vertical tick marks the retrained model's
+    value. Only certified results are blue, and exact ones black.
 
     Args:
-        view: Gives the outcomes and their metrics; each request gets a table.
+        view: The outcomes and their metrics; each request gets its own table.
         figure: The figure to fill.
-        metrics: The scores to show; None is the one that tells most about what was
-            forgotten, the test score, and those that ``compare`` was asked for.
+        metrics: Metrics to show. None shows the best indicator of forgetting, the test
+            metric, and any passed to ``compare``.
         costs: Any of ``gradients``, ``bytes``, ``messages``, ``peers`` and ``time``
-            (of the simulated network); None is the first, on a wide figure the first
-            two.
-        notes: Whether to write below what the strokes mark, which protocols take
-            longer than retraining, what a preparation cost, and that training had not
-            converged.
+            (simulated). None is the first, or the first two on a wide figure.
+        notes: Whether to add notes on the ticks, protocols slower than retraining,
+            precomputation costs, and unconverged training.
 
     Raises:
         MissingInputError: If there is no outcome to compare.
-        InvalidArgumentError: If no column is left.
+        InvalidArgumentError: If no column is selected.
     """
     validate.of_type(bool, notes=notes)
     if not (tables := side_by_side(view)):
@@ -116,17 +115,17 @@ def comparison(
         scores = _scores(
             table, metrics, (f"test-{view.run.score}", *view.shown_metrics)
         )
-        columns = list(_columns(table.rows, scores, costs))
+        columns = list(_columns(table, scores, costs))
         if not columns:
             raise InvalidArgumentError(
-                "metrics, costs: must name a column, got none; leave one of them out"
+                "metrics, costs: must name a column, got none; omit one of the two"
             )
         parts = math.ceil(len(columns) / max(2, int(width / scaled(0.98))))
         each = math.ceil(len(columns) / parts)
-        for first in range(0, len(columns), each):  # more go on in a table below
-            pen.table(table.rows, columns[first : first + each])
-        if notes and any(row.world == "reference" for row in table.rows):
-            pen.note("Strokes mark the retrained network.")
+        for first in range(0, len(columns), each):  # continue in a table below
+            pen.table(table.displayed_rows, columns[first : first + each])
+        if notes and table.reference:
+            pen.note("Vertical ticks mark the retrained model.")
         if notes and "time" not in costs and (slower := _slower(table.rows)):
             pen.note(f"Slower than retraining in simulated time: {', '.join(slower)}.")
         for note in table.notes if notes else ():
@@ -154,22 +153,21 @@ def _scores(
 
 
 def _columns(
-    rows: Sequence[Row], scores: Sequence[Column], costs: Sequence[str]
+    table: SideBySide, scores: Sequence[Column], costs: Sequence[str]
 ) -> Iterator[_Bars]:
+    rows, reference = table.displayed_rows, table.reference
     for column in scores:
         values = [row.scores.get(column.metric, math.nan) for row in rows]
-        title = whole(column.title)
-        if title.endswith(" rows"):  # on paper no legend says what is measured on them
-            title = column.metric.replace("-", " ").replace("mse", "error")
+        aim = reference.scores.get(column.metric, math.nan) if reference else math.nan
         full = 1.0 if column.unit == "fraction" else None
-        yield _Bars(title, values, column.shown, full)
+        yield _Bars(whole(column.title), values, column.shown, full, aim)
     for title, field, text in map(_COSTS.__getitem__, costs):
         costs_of = (getattr(row.cost, field, None) for row in rows)
         yield _Bars(title, [math.nan if c is None else c for c in costs_of], text)
 
 
 def _slower(rows: Sequence[Row]) -> list[str]:
-    """Return the protocols that keep the network busy for longer than retraining."""
+    """Return the protocols whose simulated time exceeds that of retraining."""
     times = {row.name: row.cost.simulated_seconds for row in rows if row.cost}
     return [name for name in times if times[name] > times.get("retrain", math.inf)]
 
@@ -193,12 +191,12 @@ def _data(table: SideBySide, row: Row) -> dict[str, Any]:
 
 
 def _height(texts: Sequence[str], size: float) -> float:
-    """Return the height of the text with most lines, each of them set by itself."""
+    """Return the height of the tallest text when each line is drawn separately."""
     return max(text.count("\n") + 1 for text in texts) * height_of([""], size)
 
 
 class _Pen:
-    """Writes tables downwards; where it is narrow a claim stands under its name."""
+    """Draws tables top down; in a narrow figure, guarantees go below the names."""
 
     def __init__(self, axes: Axes, width: float, narrow: bool) -> None:
         self.axes, self.width, self.narrow = axes, width, narrow
@@ -222,7 +220,7 @@ class _Pen:
         self.y += self._write(0, self.y, text, small(), color=GREY)
 
     def table(self, rows: Sequence[Row], columns: Sequence[_Bars]) -> None:
-        """Write the head, the yardsticks and the protocols between rules."""
+        """Draw the header, the reference rows and the protocol rows, with rules."""
         words = (w for c in columns for w in c.title.replace("-", "- ").split())
         least = max(width_of(word, small()) for word in (*words, "-0.00000"))
         free = self.width - len(columns) * (least + self._gap) - 0.01
@@ -230,7 +228,7 @@ class _Pen:
         names = [wrapped(whole(row.name), most, self._size) for row in rows]
         claims = [wrapped(whole(row.claim), most, small()) for row in rows]
         left = max(width_of(name, self._size) for name in names)
-        right = max(width_of(claim, small()) for claim in claims)
+        right = max(width_of(claim, small()) for claim in (*claims, "guarantee"))
         left, end = (
             (max(left, right), self.width)
             if self.narrow
@@ -240,7 +238,7 @@ class _Pen:
         starts = [left + self._gap + k * step for k in range(len(columns) + 1)]
         titles = [wrapped(c.title, step - 0.4 * self._gap, small()) for c in columns]
         titles[-1] = wrapped(columns[-1].title, step - self._gap, small())
-        self._head(starts, [*titles, "" if self.narrow else "claim"])
+        self._head(starts, [*titles, "" if self.narrow else "guarantee"])
         scored = any(not math.isnan(column.values[0]) for column in columns)
         for k, row in enumerate(rows):
             if not scored and not row.outcome:
@@ -261,7 +259,7 @@ class _Pen:
         self._rule(0.5)
 
     def _name(self, name: str, claim: str, x: float) -> float:
-        """Write a row's name and claim, and return the row's height."""
+        """Write a row's name and guarantee, and return the row's height."""
         named, claimed = _height([name], self._size), _height([claim], small())
         if self.narrow and claim:
             self._write(0, self.y, name, self._size)
@@ -292,10 +290,9 @@ class _Pen:
             bar.update(look | {"hatch": 2 * look.get("hatch", "") or None})
             bar.set_hatch_linewidth(0.4)
             self.axes.add_artist(bar).set(clip_on=False, in_layout=False)
-        for other, aim in zip(rows, column.values, strict=True):
-            if other.world == "reference" and math.isfinite(aim):
-                at = x + column.place(aim) * width
-                self._stroke([at, at], [top - 0.25 * thick, top + 1.25 * thick], 0.8)
+        if math.isfinite(column.reference):
+            at = x + column.place(column.reference) * width
+            self._stroke([at, at], [top - 0.25 * thick, top + 1.25 * thick], 0.8)
 
     def _rule(self, points: float, after: float = 1) -> None:
         self.y += after * self._air

@@ -1,4 +1,4 @@
-"""From what a user holds and names to the function that paints it."""
+"""Resolution of the arguments of ``plot`` to a view and a plot function."""
 
 import inspect
 import sys
@@ -22,12 +22,12 @@ from dfl_unlearn.topology.positions import Positions
 from dfl_unlearn.unlearning.kept.store import load_outcomes
 
 APP_PLOTS = ("topology", "influence-hops", "influence-heatmap")
-"""The figures that need no more of a run than a Flower app's has."""
+"""The figures that are available for a Flower app's run."""
 
 
 def view_of(source: Any) -> ResultsView | SweepView | AppView:
-    """Return the view of a run, outcomes, a comparison, a sweep, an app, a folder."""
-    flower = sys.modules.get("dfl_unlearn.flower.network")  # not imported for others
+    """Return the view of a run, outcomes, comparison, sweep, Flower app or folder."""
+    flower = sys.modules.get("dfl_unlearn.flower.network")  # avoid importing Flower
     if flower is not None and isinstance(source, flower.AppNetwork):
         return AppView.of(source)
     if isinstance(source, str | Path):
@@ -48,7 +48,7 @@ def painter(
     positions: Positions | None,
     options: Mapping[str, Any],
 ) -> Callable[[Figure], None]:
-    """Return what fills an empty figure, for the arguments of ``plot``."""
+    """Return a function that fills an empty figure, given ``plot``'s arguments."""
     if name is not None:
         validate.of_type(str, why="e.g. 'topology'", name=name)
         if name.lower().endswith((".pdf", ".svg", ".png")):
@@ -67,7 +67,7 @@ def painter(
         for key, value in (("peer", peer), ("positions", positions)):
             if value is not None:
                 raise InvalidArgumentError(
-                    f"{key}: must be left out for a sweep, got {validate.show(value)}; "
+                    f"{key}: must be omitted for a sweep, got {validate.show(value)}; "
                     "plot the folder of one of its cases"
                 )
         name = name or "lines"
@@ -84,7 +84,7 @@ def painter(
 
 
 def _several_runs(source: Any) -> dict[str, TrainedRun] | None:
-    """Return a list or dictionary of runs or their folders by name, else None."""
+    """Return runs by label if the source is a list or dict of runs, else None."""
     named = isinstance(source, Mapping)
     given = list(source.values()) if named else source
     if not isinstance(given, list | tuple) or not given:

@@ -1,4 +1,4 @@
-"""The network, once per chosen round, every peer coloured by its share of influence."""
+"""Figure of the topology in selected rounds, with peers coloured by influence."""
 
 from collections.abc import Sequence
 from itertools import pairwise
@@ -53,7 +53,7 @@ __all__ = [
     "topology",
 ]
 
-_SMALL = 24  # as many fit side by side; larger networks get two rows of panels
+_SMALL = 24  # larger networks get two rows of panels
 _MOST_PANELS = 24
 
 
@@ -61,17 +61,17 @@ _MOST_PANELS = 24
 def topology(
     view: InfluenceView, figure: Figure, *, rounds: Sequence[int] | None = None
 ) -> None:
-    """The network in some rounds, each peer coloured by its share of the influence.
+    """The topology in selected rounds, with peers coloured by influence.
 
-    The source has a ring. White peers have not been reached by any message that
-    could carry its data. The colour scale is logarithmic and ends at the share that
-    the source starts with.
+    The source peer is circled. White peers have not received any message that could
+    carry its data. The colour scale is logarithmic and ends at the source's initial
+    fraction of the influence.
 
     Args:
-        view: Gives network and influence.
+        view: The topology and the influence.
         figure: The figure to fill.
-        rounds: Which rounds to show, ascending; None chooses four to six. One round
-            alone has room for the peers' names.
+        rounds: Rounds to show, ascending; None selects four to six. A single round also
+            shows the peers' names.
     """
     network, trace = view.topology, view.influence()
     width, narrow = room(figure)
@@ -90,10 +90,10 @@ def topology(
         wrapped(f"spread over {spread[k]:.1f} peers", wide, small()) for k in shown
     ]
     who = whole(f"peer {numbered(network.labels, trace.source)}")
-    key = f"share of the influence of {who}{MEASURED[trace.mode]}"
+    key = f"fraction of the influence of {who}{MEASURED[trace.mode]}"
     key += "\nwhite: not reached" if (shares[shown] == 0).any() else ""
     key = wrapped(key, 0.85 * width, small())
-    # Placed by hand: which labels have room depends on the size of a panel.
+    # Manual layout: which labels fit depends on the panel size.
     above = scaled(0.2) + height_of(notes, small())
     below = scaled(0.42) + height_of([key], small()) + 2 * MARGIN
     across, up = np.ptp(places, axis=0) + 0.25
@@ -131,7 +131,7 @@ def topology(
 
 
 def share_bar(figure: Figure, axes: Axes, network: Topology, key: str) -> None:
-    """Draw the scale of shares into a flat panel, with a text below it."""
+    """Draw the horizontal influence colour bar with a caption below."""
     scale = ScalarMappable(norm=influence_scale(network.n), cmap=INFLUENCE)
     figure.colorbar(scale, axes, orientation="horizontal").outline.set_visible(False)
     share_ticks(axes, len(network.members), which="x")
@@ -139,27 +139,21 @@ def share_bar(figure: Figure, axes: Axes, network: Topology, key: str) -> None:
 
 
 def influence_scale(n: int) -> LogNorm:
-    """Return the logarithmic scale of shares among ``n`` peers."""
+    """Return the logarithmic colour scale for fractions among ``n`` peers."""
     return LogNorm(vmin=lowest_share(n), vmax=1.0)
 
 
 def share_ticks(axes: Axes, n: int, which: str) -> None:
-    """Mark round percentages and the even share 1/N on a colour bar.
-
-    Args:
-        axes: The bar's axes.
-        n: Number of peers.
-        which: ``x`` for a flat bar, ``y`` for an upright one.
-    """
+    """Tick powers of ten and 1/N on a colour bar along ``which`` (x or y) axis."""
     low = lowest_share(n)
     ticks = [t for t in (1.0, 0.1, 0.01, 1e-3, 1e-4, 1e-5) if t >= low]
-    # The even share is labelled; a round tick too near to it would overlap.
+    # 1/N is labelled, so drop ticks close enough to overlap it.
     near = 0.45
     if which == "x":
         inches = axes.bbox.width / axes.figure.dpi
-        near = -np.log10(low) * scaled(0.62) / inches
+        near = -np.log10(low) * scaled(0.72) / inches
     ticks = [t for t in ticks if abs(np.log10(t * n)) > near]
-    even = "even: " if which == "x" else "even:\n"
+    even = "uniform: " if which == "x" else "uniform:\n"
     texts = [percent(t) for t in ticks] + [even + percent(1 / n)]
     axis = axes.xaxis if which == "x" else axes.yaxis
     axis.set_ticks([*ticks, 1 / n], texts)
@@ -168,15 +162,15 @@ def share_ticks(axes: Axes, n: int, which: str) -> None:
 
 
 def shown_rounds(trace: InfluenceTrace, count: int) -> list[int]:
-    """Return the rows of a trace that tell the story of the spreading.
+    """Select rows of a trace that illustrate how the influence spreads.
 
     Args:
-        trace: The influence, round by round.
-        count: How many rows at most.
+        trace: The influence per round.
+        count: Maximum number of rows.
 
     Returns:
-        Ascending row numbers: the first round with any influence, others on a
-        logarithmic scale while it spreads, and the last.
+        Ascending row indices: the first round with any influence, logarithmically
+        spaced rounds while it spreads, and the last round.
     """
     spread = trace.effective_spread()
     last = len(spread) - 1
@@ -200,8 +194,8 @@ def given_rows(
         validate.of_type((list, tuple), rounds=rounds)
     if not least <= len(rounds) <= most:
         raise InvalidArgumentError(
-            f"rounds: must be {least}..{most} rounds, got {len(rounds)}; leave them "
-            "out to have them chosen"
+            f"rounds: must be {least}..{most} rounds, got {len(rounds)}; omit the "
+            "argument to select them automatically"
         )
     for t in rounds:
         validate.integer(rounds=t)

@@ -1,4 +1,4 @@
-"""Training over the rounds: accuracy of the peers and how far apart they are."""
+"""Figures of training: accuracy, communication cost and consensus distance."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
@@ -54,13 +54,9 @@ from dfl_unlearn.results.view import ResultsView
 
 @plots.register("accuracy")
 def accuracy(view: ResultsView, figure: Figure) -> None:
-    """Test accuracy over the rounds, and after each protocol beside retraining.
+    """Test accuracy by round, and after each protocol compared with retraining.
 
-    The line is the mean over peers, the band reaches from the worst to the best peer.
-
-    Args:
-        view: Gives the history, the outcomes and their metrics.
-        figure: The figure to fill.
+    The line is the mean over peers; the band spans the worst to the best peer.
     """
     scores = score_curves(view)
     width, narrow = room(figure)
@@ -69,7 +65,7 @@ def accuracy(view: ResultsView, figure: Figure) -> None:
     if scores.final:
         part = 0.36 if narrow else 0.24
         names, row = row_names((one.name for one in scores.final), part * width)
-        rows, frame = row * len(names), scaled(0.75)  # of title, ticks and label
+        rows, frame = row * len(names), scaled(0.75)  # title, ticks and label
         if narrow:
             left, right = figure.subplots(2, 1, height_ratios=[high - frame, rows])
         else:
@@ -105,17 +101,15 @@ def _score_rows(scores: Scores) -> Rows:
 
 @plots.register("accuracy-bytes")
 def accuracy_bytes(view: ResultsView, figure: Figure) -> None:
-    """Test accuracy against the bytes that training sent, headers included.
+    """Test accuracy against the bytes sent in training, headers included.
 
-    Args:
-        view: Gives the run; ``plot`` also takes a list or a dictionary of runs.
-        figure: The figure to fill.
+    ``plot`` also accepts a list or a dictionary of runs for this figure.
     """
     runs_by_bytes(by_trainer([view.run]), figure)
 
 
 def runs_by_bytes(runs: Mapping[str, TrainedRun], figure: Figure) -> None:
-    """Draw ``accuracy-bytes`` with a line for each named run; a mark is its end."""
+    """Draw ``accuracy-bytes`` with one line per run and a marker at its end."""
     curves, first = traffic_curves(runs), next(iter(runs.values()))
     width, narrow = room(figure)
     resize(figure, width, scaled(2.3 if narrow else 2.9))
@@ -132,23 +126,18 @@ def runs_by_bytes(runs: Mapping[str, TrainedRun], figure: Figure) -> None:
         axes.set_xlim(0, max(1.05 * axes.dataLim.x1, 4))
         axes.locator_params(axis="x", nbins=4)
         axes.xaxis.set_major_formatter(lambda value, _: size(value))
-    axes.set(xlabel="sent by all peers", ylabel=first.rising_score)
+    axes.set(xlabel="bytes sent by all peers", ylabel=first.rising_score)
     if first.data.num_classes:
         percent_axis(axes)
     axes.grid(axis="y")
-    heading(figure, "Mean over peers against bytes")
+    heading(figure, "Mean over peers against communication cost")
     legend_below(figure, list(axes.lines))
     keep_rows(figure, lambda: series_rows(curves, "bytes", "mean"))
 
 
 @plots.register("consensus")
 def consensus(view: ResultsView, figure: Figure) -> None:
-    """Mean squared distance of the peers to their average, over the rounds.
-
-    Args:
-        view: Gives the history and the outcomes' states.
-        figure: The figure to fill.
-    """
+    """Mean squared distance of the peers' models from their average, by round."""
     shown = consensus_curve(view)
     width, narrow = room(figure)
     resize(figure, width, scaled(2.1 if narrow else 2.5))
@@ -167,7 +156,7 @@ def consensus(view: ResultsView, figure: Figure) -> None:
         highest = axes.dataLim.y1
         axes.set_ylim(0, 1.08 * highest if highest > 0 else 1.0)
     axes.set_ylabel("mean squared distance")
-    heading(figure, "Distance of the peers to their average")
+    heading(figure, "Consensus distance")
     legend_below(figure, keys)
     keep_rows(figure, lambda: _distance_rows(shown, view.labels))
 
@@ -181,7 +170,7 @@ def _distance_rows(shown: Consensus, names: Sequence[str]) -> Rows:
 
 
 def _over_rounds(axes: Axes, series: Series) -> None:
-    dot = "o" if len(series.x) < 3 else ""  # a line alone would not show single points
+    dot = "o" if len(series.x) < 3 else ""  # single points need a marker
     axes.plot(series.x, series.y, color=BLUE, marker=dot, label=series.name)
     axes.set_xlabel("round")
     axes.locator_params(axis="x", integer=True, steps=[1, 2, 5, 10])
@@ -189,7 +178,7 @@ def _over_rounds(axes: Axes, series: Series) -> None:
 
 
 def _in_the_end(axes: Axes, shown: Sequence[PeerRange], names: list[str]) -> None:
-    """Draw the mean and the range over peers of each network, side by side."""
+    """Draw each model's mean and range over peers."""
     for k, one in enumerate(shown):
         mark = _mark(one.claim, k - 1)
         axes.hlines(k, one.low, one.high, color=mark["color"], linewidth=6, alpha=0.28)
@@ -201,11 +190,11 @@ def _in_the_end(axes: Axes, shown: Sequence[PeerRange], names: list[str]) -> Non
     axes.locator_params(axis="x", nbins=4)
     axes.grid(axis="x")
     axes.spines["left"].set_visible(False)
-    axes.set_title("In the end (own scale)")
+    axes.set_title("Final (separate scale)")
 
 
 def _mark(claim: str, place: int) -> dict[str, Any]:
-    """Return the mark of an outcome: its fill says what is claimed."""
+    """Return an outcome's marker; its fill shows the certificate's status."""
     if not claim:
         return {"marker": "|", "color": INK, "markersize": 11, "markeredgewidth": 1.6}
     return {

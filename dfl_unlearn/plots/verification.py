@@ -1,4 +1,4 @@
-"""What a verification of a graph network saw; each function fills an empty figure."""
+"""Figures for the verification of graph unlearning; each fills an empty figure."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -31,18 +31,14 @@ from dfl_unlearn.plots.paper.figure import (
 
 _MOST_NODES = 60
 _MOST_ANCHORS = 4
-_DECADES = 4.0  # of attribution that colours and axes show
+_DECADES = 4.0  # orders of magnitude of attribution shown
 
 
 def attribution(report: VerificationReport, figure: Figure) -> None:
-    """Attribution of every node against its mean in retrained networks.
+    """Plot each node's attribution against its mean in retrained models.
 
-    A network that never saw the data lies around the diagonal, with what was forgotten
-    like everywhere else.
-
-    Args:
-        report: With its evidence.
-        figure: The figure to fill.
+    For a model that never saw the data, all nodes lie around the diagonal, including
+    the forgotten ones.
     """
     seen = _evidence(report)
     usual = np.mean([each.heat for each in seen.references], axis=0)
@@ -63,8 +59,8 @@ def attribution(report: VerificationReport, figure: Figure) -> None:
         log_axis(axes, "x", percent)
         log_axis(axes, "y", percent)
         axes.set_title(title)
-        axes.set_xlabel("share of attribution, retrained networks")
-    both[0].set_ylabel("share of attribution, this network")
+        axes.set_xlabel("fraction of attribution, retrained models")
+    both[0].set_ylabel("fraction of attribution, this model")
     marks = [
         Line2D([], [], marker="o", linestyle="", color=RED, markersize=4),
         Line2D([], [], marker="o", linestyle="", color=PALE, mec=GREY, markersize=3),
@@ -74,12 +70,7 @@ def attribution(report: VerificationReport, figure: Figure) -> None:
 
 
 def neighbourhood(report: VerificationReport, figure: Figure) -> None:
-    """Attribution on the graph around what was forgotten, in three networks.
-
-    Args:
-        report: With its evidence.
-        figure: The figure to fill.
-    """
+    """Plot attribution around the forget set: before, after and retrained."""
     import networkx as nx
 
     seen = _evidence(report)
@@ -99,7 +90,7 @@ def neighbourhood(report: VerificationReport, figure: Figure) -> None:
     top = float(np.ceil(np.log10(max(1e-9, *(heat.max() for heat in heats)))))
     special = np.isin(nodes, seen.touched)
     for axes, heat, title in zip(
-        panels, heats, ("before", "after", "a retrained network"), strict=True
+        panels, heats, ("before", "after", "a retrained model"), strict=True
     ):
         for one, other in lines:
             axes.plot(*zip(one, other, strict=True), color=GREY, lw=0.5, zorder=1)
@@ -119,17 +110,12 @@ def neighbourhood(report: VerificationReport, figure: Figure) -> None:
     bar = figure.colorbar(drawn, ax=panels, shrink=0.75, pad=0.01)
     ticks = [top - _DECADES, top - _DECADES / 2, top]
     bar.set_ticks(ticks, labels=[percent(10**tick) for tick in ticks])
-    bar.set_label("share of attribution")
+    bar.set_label("fraction of attribution")
     keep_rows(figure, lambda: _node_rows(seen, nodes, heats[2]))
 
 
 def distances(report: VerificationReport, figure: Figure) -> None:
-    """How far the network is from retrained ones, per measure; 1 is too far for one.
-
-    Args:
-        report: The report.
-        figure: The figure to fill.
-    """
+    """Plot the distance from retrained models per measure; above 1 is too far."""
     figure.set_size_inches(WIDTH, 2.7)
     axes = figure.subplots()
     axes.axvspan(-1, 1, color=PALE, lw=0)
@@ -150,7 +136,9 @@ def distances(report: VerificationReport, figure: Figure) -> None:
     axes.xaxis.set_minor_locator(NullLocator())
     axes.set_yticks(rows, [name.replace("-", " ") for name in report.measures])
     axes.set_ylim(-0.6, len(report.measures) - 0.4)
-    axes.set_xlabel("distance from retrained networks; another one stays below 1")
+    axes.set_xlabel(
+        "distance from retrained models (another retrained model stays below 1)"
+    )
     marks = [
         Line2D([], [], marker="o", linestyle="", color=ORANGE, mec=INK, markersize=7),
         Line2D([], [], marker="D", linestyle="", color=BLUE, mec=INK, markersize=6),
@@ -171,12 +159,7 @@ def distances(report: VerificationReport, figure: Figure) -> None:
 
 
 def explanations(report: VerificationReport, figure: Figure) -> None:
-    """What predictions next to the forgotten parts rest on, before and after.
-
-    Args:
-        report: With its evidence.
-        figure: The figure to fill.
-    """
+    """Plot the explanations of predictions near the forget set, before and after."""
     seen = _evidence(report)
     pairs = list(zip(seen.before.explanations, seen.after.explanations, strict=True))
     pairs.sort(key=lambda pair: -len(pair[0].edges ^ pair[1].edges))
@@ -226,7 +209,7 @@ def _explained(
     seen: Evidence,
     title: str,
 ) -> None:
-    """Draw one explanation in the places that both share."""
+    """Draw one explanation, in a layout shared by before and after."""
     import networkx as nx
 
     whole = nx.Graph()
@@ -257,7 +240,7 @@ def _explained(
 
 
 def _around(seen: Evidence) -> NDArray[np.int64]:
-    """Return the surroundings of the node whose attribution was farthest off."""
+    """Return the neighbourhood of the node whose attribution deviated most."""
     usual = np.mean([each.heat for each in seen.references], axis=0)
     off = np.abs(seen.before.heat - usual)[seen.touched]
     near = np.zeros(seen.graph.n, dtype=np.bool_)
@@ -271,5 +254,7 @@ def _around(seen: Evidence) -> NDArray[np.int64]:
 
 
 def _evidence(report: VerificationReport) -> Evidence:
-    assert report.evidence is not None, "a report read from a file has no pictures"
+    assert report.evidence is not None, (
+        "a report read from a file has no evidence to plot"
+    )
     return report.evidence

@@ -1,1 +1,1 @@
-"""Views over finished work, which plots and reports read."""
+"""Read-only views of finished runs and sweeps, used by plots and reports."""

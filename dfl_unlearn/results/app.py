@@ -1,6 +1,6 @@
-"""What a Flower app did among peers, for figures, the page and its folder.
+"""Results of a decentralized Flower app run, and their storage in a folder.
 
-Reading a folder needs neither Flower nor the app, and imports neither.
+Reading a folder imports neither Flower nor the app.
 """
 
 import csv
@@ -46,14 +46,14 @@ _LOG = logging.getLogger(__name__)
 APP = "app.json"
 _FORMAT = 1
 _NUMBERS = "numbers.safetensors"
-_COUNTS = ("num-examples", "partition-id")  # metrics that say nothing of a model
+_COUNTS = ("num-examples", "partition-id")  # metrics that do not describe a model
 
 Key = tuple[str, str, str]  # world, phase, metric
 
 
 @dataclass(frozen=True)
 class Hop:
-    """The peers at one distance from the source, and their means in the end."""
+    """The peers at one hop distance from the source, and their final means."""
 
     hops: int
     peers: tuple[int, ...]
@@ -63,20 +63,26 @@ class Hop:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class AppView:
-    """A Flower app's run among peers, as ``write_report`` and ``plot`` take it.
+    """Results of a decentralized Flower app run, for ``write_report`` and ``plot``.
 
     Attributes:
-        name: Of the app.
-        topology: The network.
-        seed: Of the run.
+        name: The app's name.
+        topology: The communication graph.
+        seed: The run's seed.
         config: The app's run configuration.
-        trace: The influence of one peer: measured if it was forgotten, else estimated.
-        metrics: What the app reported, shape ``(T, N)``, NaN where it did not. Keys are
-            the world (``with`` or ``without`` the forgotten peer), the phase (``train``
-            or ``evaluate``) and the app's name for it.
-        notes: What a reader should know of this run.
-        models: Arrays with a first axis over peers, by the stem of their file. A view
-            of a folder leaves them there.
+        trace: One peer's influence: measured if it was forgotten, else estimated.
+        metrics: The app's metrics, shape ``(T, N)``, NaN where none was reported. Keys
+            are (``with`` or ``without`` the forgotten peer, ``train`` or ``evaluate``,
+            metric name).
+        notes: Caveats about this run.
+        models: Arrays whose first axis is the peer, keyed by file stem. Empty for a
+            view opened from a folder.
+
+    Example:
+        >>> from dfl_unlearn import AppView, write_report
+        >>> def report_flower_run(folder):  # written by `dfl-unlearn flower`
+        ...     view = AppView.open(folder)
+        ...     return write_report(view, "report.html")
     """
 
     name: str
@@ -92,12 +98,12 @@ class AppView:
     def of(
         cls, network: "AppNetwork", *, forget_peer: int | str | None = None
     ) -> "AppView":
-        """Gather the results of ``run_app``.
+        """Collect the results of ``run_app``.
 
         Args:
-            network: The peers.
-            forget_peer: Whose influence to measure by training again without its data.
-                None estimates that of the first peer from the mixing weights.
+            network: The result of ``run_app``.
+            forget_peer: Peer whose influence is measured by retraining without its
+                data. None estimates the first peer's from the mixing weights.
 
         Returns:
             The view.
@@ -158,7 +164,7 @@ class AppView:
             )
 
     def save(self, path: str | Path) -> Path:
-        """Write models, metrics and influence into a new folder, and return that."""
+        """Write models, metrics and influence to a new folder and return it."""
         path = Path(path)
         check_free(path)
         with writing(path):
@@ -183,39 +189,39 @@ class AppView:
                 folder.write_tensors(f"{stem}.safetensors", arrays)
             folder.write_tensors(_NUMBERS, {"influence": norms, "metrics": values})
             folder.write_text("metrics.csv", self._table())
-            folder.write_json(APP, told)  # last: it says that the folder is whole
+            folder.write_json(APP, told)  # last: marks the folder as complete
         return folder.root
 
     @property
     def source_peer(self) -> int:
-        """Whose influence is shown."""
+        """The peer whose influence is shown."""
         return self.trace.source
 
     @property
     def measured(self) -> bool:
-        """Whether there was a second training, without the source's data."""
+        """Whether the app was retrained without the source peer's data."""
         return self.trace.mode == "leave_out"
 
     @property
     def headline(self) -> str:
-        """Peers, network and rounds in a few words."""
-        name, rounds = self.topology.name or "own network", len(self.trace.rounds)
+        """A short description of the peers, topology and rounds."""
+        name, rounds = self.topology.name or "custom topology", len(self.trace.rounds)
         where = "and a server" if self.topology.server else f"without a server ({name})"
         return f"{self.topology.n} peers {where}, {rounds} round{'s' * (rounds != 1)}"
 
     def called(self, peer: int) -> str:
-        """Return what texts call a peer."""
+        """Return a peer's display name."""
         return called(self.topology.labels, peer)
 
     def influence(self) -> InfluenceTrace:
-        """Return how far the source's data had travelled in each round."""
+        """Return the influence of the source peer's data in each round."""
         return self.trace
 
     def focused(self, peer: int | str | None, positions: Positions | None) -> "AppView":
-        """Return the view with peers at these places; it follows one source only."""
+        """Return the view with these positions; ``peer`` must be its source."""
         if peer is not None and self.topology.member(peer) != self.source_peer:
             raise InvalidArgumentError(
-                f"peer: must be {self.source_peer}, whose influence was kept, got "
+                f"peer: must be {self.source_peer}, whose influence was stored, got "
                 f"{validate.show(peer)}; use AppView.of(network, forget_peer=...)"
             )
         if positions is None:
@@ -223,12 +229,12 @@ class AppView:
         return replace(self, topology=self.topology.with_positions(positions))
 
     def names(self, phase: str) -> list[str]:
-        """Return the app's metrics of a phase that describe a model."""
+        """Return the names of a phase's metrics that describe a model."""
         names = (key[2] for key in self.metrics if key[:2] == ("with", phase))
         return [name for name in names if name not in _COUNTS]
 
     def compared(self, phase: str, name: str) -> dict[str, Floats]:
-        """Return a metric ``(T, N)`` by world, at the peers that both worlds have."""
+        """Return a metric ``(T, N)`` with and without the peer, at the other peers."""
         found = {
             k[0]: v.copy() for k, v in self.metrics.items() if k[1:] == (phase, name)
         }
@@ -237,7 +243,7 @@ class AppView:
         return found
 
     def final_table(self) -> tuple[str, list[list[str]]]:
-        """Return a caption, and a head and rows with the metrics of the last round."""
+        """Return a caption and the table of last-round metrics, header first."""
         phase = "evaluate" if self.names("evaluate") else "train"
         who = self.called(self.source_peer)
         rows = [
@@ -253,7 +259,7 @@ class AppView:
         return f"The app's own {what} at {where}: mean (lowest to highest)", rows
 
     def by_hop(self) -> list[Hop]:
-        """Return the influence in the end, nearest peers first."""
+        """Return the final influence by hop distance, nearest peers first."""
         hops, norms, shares = self.trace.hops, self.trace.norms, self.trace.shares()
         groups = (np.flatnonzero(hops == hop) for hop in range(hops.max() + 1))
         return [
@@ -274,10 +280,10 @@ class AppView:
 
 
 def check_free(path: Path, *, shared: bool = False) -> None:
-    """Refuse a folder that cannot be written, or holds files and is not ``shared``."""
+    """Reject a folder that is not writable, or is non-empty and not ``shared``."""
     there = next(p for p in (path, *path.absolute().parents) if os.path.lexists(p))
     if not there.is_dir() or not os.access(there, os.R_OK | os.W_OK):
-        got = f"no folder to write into at {validate.clean(str(there))}"
+        got = f"no writable folder at {validate.clean(str(there))}"
     elif shared or there != path:
         return
     elif path.is_symlink():
@@ -300,13 +306,13 @@ def _spread(values: Floats) -> str:
 
 
 def _metrics(world: str, network: "AppNetwork") -> dict[Key, Floats]:
-    """Return all that was reported, with a last evaluation at every peer."""
+    """Return all reported metrics, with a final evaluation at every peer."""
     n, last = network.topology.n, network.evaluated[-1]
     if len(last) < n - len(network.setup.absent):
         try:
             last = network.own() | last
-        except AppError as error:  # the server never asked for it, so the run stands
-            _LOG.warning("no last evaluation at every peer: %s", error)
+        except AppError as error:  # the server never requested it, so the run is valid
+            _LOG.warning("could not run a final evaluation at every peer: %s", error)
     phases: Mapping[str, Sequence[Mapping[int, Mapping[str, float]]]] = {
         "evaluate": [*network.evaluated[:-1], last],
         "train": network.trained,
@@ -326,29 +332,30 @@ def _notes(network: "AppNetwork") -> Iterator[str]:
     setup, topology = network.setup, network.topology
     if not network.info["repeatable"]:
         yield (
-            "The app answered the same message in two ways. Runs do not repeat, and "
-            "measured influence includes chance."
+            "The app gave two different replies to the same message. Runs are not "
+            "reproducible, and the measured influence includes random variation."
         )
     if failures := network.failures:
-        yield f"Messages without an answer: {len(failures)}. The first: {failures[0]}."
+        yield f"Messages without a reply: {len(failures)}. The first: {failures[0]}."
     if setup.absent:
         yield f"Peers without data: {', '.join(map(str, sorted(setup.absent)))}."
     if setup.schedule is not topology:
         yield (
-            "Every round had a network of its own. Hops are those of the one that is "
-            "drawn, which the data need not have followed."
+            "The topology changed every round. Hops refer to the graph that is "
+            "drawn, which messages need not have followed."
         )
     if topology.server:
         return
     if min(map(len, network.trained)) < topology.n - len(setup.absent):
         yield (
-            "In some rounds not all peers trained. The others passed their models on, "
-            "and the server's own evaluation describes only those that trained."
+            "In some rounds not all peers trained. The others relayed their models, "
+            "and the server's own evaluation covers only those that trained."
         )
     rounds = network.trained
     sizes = [one.get("num-examples", 0) for told in rounds for one in told.values()]
     if sizes and max(sizes) > 1.1 * min(sizes):
         yield (
-            f"Peers report {min(sizes):g} to {max(sizes):g} examples. Gossip weighs "
-            "them alike, where FedAvg weighs by examples."
+            f"Peers report {min(sizes):g} to {max(sizes):g} examples. Gossip weights "
+            "all peers equally, whereas FedAvg weights them by their number of "
+            "examples."
         )

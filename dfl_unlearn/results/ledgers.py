@@ -1,4 +1,4 @@
-"""The ledgers of a run folder: what was committed, and what each trial would cost."""
+"""Privacy ledgers of a run folder: the committed one, and one per trial outcome."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,7 +21,7 @@ from dfl_unlearn.unlearning.contracts import label_of
 from dfl_unlearn.unlearning.protocol_json import protocol_of
 
 COMMITTED = "run"
-"""Title of the run's own ledger; a trial's is the name of its folder."""
+"""Title of the run's own ledger; a trial's title is its folder name."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,7 +30,7 @@ class RunLedgers:
 
     Attributes:
         folder: The run folder.
-        places: Title -> path inside the folder, the run's own first.
+        places: Path of each ledger inside the folder by title, the run's own first.
     """
 
     folder: RunFolder
@@ -38,14 +38,7 @@ class RunLedgers:
 
     @classmethod
     def of(cls, path: str | Path) -> "RunLedgers":
-        """Find the ledgers of a run folder; nothing is read yet.
-
-        Args:
-            path: The run folder.
-
-        Returns:
-            The ledgers, trials in alphabetical order.
-        """
+        """Locate a run folder's ledgers, trials sorted by name; none is read yet."""
         folder = RunFolder(path)
         places = {COMMITTED: LEDGER}
         for place in sorted(folder.path("outcomes").glob(f"*/{LEDGER}")):
@@ -54,26 +47,26 @@ class RunLedgers:
         return cls(folder=folder, places=places)
 
     def what(self, title: str) -> str:
-        """Return what a ledger is about, in words."""
+        """Return a description of a ledger for display."""
         if title == COMMITTED:
             return "committed in this run"
         shown = title + self._label(title)
         return f"outcome {shown}, committed" if self._done(title) else f"trial {shown}"
 
     def _label(self, title: str) -> str:
-        """Return what tables call an outcome's protocol, where its folder does not."""
+        """Return the protocol's label in parentheses unless the title contains it."""
         place = f"outcomes/{title}/outcome.json"
         if not self.folder.path(place).is_file():
             return ""
         try:
             with understood(self.folder.path(place)):
                 label = label_of(protocol_of(self.folder.read_json(place)["protocol"]))
-        except DflUnlearnError:  # a protocol of a package that is not here
+        except DflUnlearnError:  # a protocol from a package that is not installed
             return ""
         return "" if f".{label}" in title else f" ({label})"
 
     def _done(self, title: str) -> bool:
-        """Tell whether an outcome's request was committed, and its charges with it."""
+        """Return whether an outcome and its ledger entries were committed."""
         place = f"outcomes/{title}/request.json"
         if not self.folder.path(place).is_file():
             return False
@@ -86,10 +79,10 @@ class RunLedgers:
         return self.folder.path(LEDGER).read_bytes().startswith(own)
 
     def verify(self) -> dict[str, dict[str, Any]]:
-        """Check the chain of hashes of every ledger, and that none has lost lines.
+        """Verify every ledger's hash chain and that no entries are missing.
 
         Returns:
-            Title -> number of entries and the head's hash.
+            The number of entries and the head hash of each ledger, by title.
         """
         heads = {}
         for title in self.places:
@@ -104,15 +97,15 @@ class RunLedgers:
         observer: Observer | None = None,
         delta: float | None = None,
     ) -> dict[str, tuple[LedgerRow, ...]]:
-        """Return the accounts of every ledger under the run's budget.
+        """Return the rows of every ledger under the run's privacy budget.
 
         Args:
-            owner: Only this one's.
-            observer: Only this one, a colluding set too.
-            delta: Give epsilon at this total delta; None is the budget's.
+            owner: Only this data owner.
+            observer: Only this observer, which may be a colluding set.
+            delta: Total delta at which to report epsilon; None uses the budget's.
 
         Returns:
-            Title -> rows, with the messages that were sent before any request.
+            Rows by title, including the messages sent before any request.
         """
         topology, config, round = read_network(self.folder.root)
         rounds = min(round, config.rounds)
@@ -129,14 +122,12 @@ class RunLedgers:
         return found
 
     def _load(self, title: str) -> PrivacyLedger:
-        """Return a ledger, read from its file.
-
-        Raises:
-            CorruptStateError: If it is damaged; names the file in the run folder.
-        """
+        """Load a ledger; errors for a damaged one name its file in the run folder."""
         place = self.places[title]
         noted = None
-        with understood(f"{self.folder.root}: what notes the ledger of {title}"):
+        with understood(
+            f"{self.folder.root}: the recorded head of the ledger of {title}"
+        ):
             if title == COMMITTED:
                 noted = noted_head(read_state(self.folder)[0])
             elif self.folder.path(f"outcomes/{title}/outcome.json").is_file():

@@ -1,11 +1,11 @@
-"""Settings that differ, in words short enough to stand beside an axis."""
+"""Short labels for the settings in which protocols differ."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 
 def differing(settings: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return the names of settings that are not the same in all, in their order."""
+    """Return the keys whose values are not the same in all settings, in order."""
     keys = dict.fromkeys(key for one in settings for key in one)
     first = settings[0]
     return [
@@ -16,14 +16,14 @@ def differing(settings: Sequence[Mapping[str, Any]]) -> list[str]:
 
 
 def shown_settings(settings: Mapping[str, Any], keys: Sequence[str]) -> str:
-    """Return some settings as they are given, their names as short as they can be."""
+    """Format the selected settings as ``key=value``, with shortened keys."""
     return " ".join(
         f"{_short(key, settings)}={settings[key]}" for key in keys if key in settings
     )
 
 
 def _short(key: str, settings: Mapping[str, Any]) -> str:
-    """Return the end of a dotted name that no other setting shares."""
+    """Return the shortest unambiguous suffix of a dotted key."""
     parts = key.split(".")
     for k in range(len(parts) - 1, 0, -1):
         end = ".".join(parts[k:])
@@ -33,7 +33,7 @@ def _short(key: str, settings: Mapping[str, Any]) -> str:
 
 
 def flat(table: Mapping[str, Any], path: str = "") -> dict[str, Any]:
-    """Return nested settings with dotted names, as files and commands give them."""
+    """Flatten nested settings to dotted keys, as used in files and commands."""
     found: dict[str, Any] = {}
     for key, value in table.items():
         inner = isinstance(value, Mapping)

@@ -1,12 +1,14 @@
-"""Protocols on one request beside the network before it and the retrained one.
+"""Comparison table of unlearning protocols, the original and the retrained model.
 
-The terminal, the page, the figure and the data frame all show this one table.
+The terminal, the HTML report, the figure and the data frame are all built from it.
 """
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
+
+import numpy as np
 
 from dfl_unlearn._base.stats import round_up, size
 from dfl_unlearn.accounting.certificate import Certificate
@@ -24,38 +26,38 @@ from dfl_unlearn.unlearning.cost import Cost
 TRIGGER = "attack-success"
 CLASS = "test-accuracy-gone"
 UNCONVERGED = "Training had not converged"
-PREPARATION = "also needs a preparation"
+PREPARATION = "also needs precomputation"
 MOST_NAMED = 5
-"""Protocols that a headline names; of more it gives the range."""
+"""Maximum number of protocols that a headline names; beyond it, a range is given."""
 COSTS = {
-    "gradients": "per sample, summed over all peers",
-    "bytes": "sent in all messages",
-    "peers": "how many compute",
-    "time": "on the simulated network",
+    "gradients": "per-sample gradient evaluations of all peers",
+    "bytes": "total size of all messages",
+    "peers": "number of peers that compute",
+    "time": "simulated network time",
 }
-"""The cost columns of every comparison, and what they mean."""
+"""Names and descriptions of the cost columns."""
+_REFERENCE_MEANING = "the reference to match, trained from scratch on the retain set"
+_ABBREVIATIONS = {"rr-du": "randomized-restart decentralized unlearning (RR-DU)"}
 
 
 @dataclass(frozen=True, kw_only=True)
 class Column:
-    """One score of the table.
+    """A metric column of the comparison table.
 
     Attributes:
-        metric: Registered name, and the key in a row's ``scores``.
-        short: One word for a narrow table.
-        title: A few words for a wide table or an axis.
-        meaning: What is measured, for a legend.
+        metric: Registered name of the metric; the key in ``Row.scores``.
+        title: Displayed name, e.g. ``test accuracy``.
+        meaning: Description for the legend.
         unit: ``fraction``, or "" for errors and losses.
     """
 
     metric: str
-    short: str
     title: str
     meaning: str
     unit: str = "fraction"
 
     def shown(self, value: float | None) -> str:
-        """Return a value as text; fractions in percent."""
+        """Format a value, fractions as percentages."""
         if value is None or math.isnan(value):
             return "-"
         return f"{100 * value:.1f} %" if self.unit == "fraction" else f"{value:.3g}"
@@ -63,14 +65,14 @@ class Column:
 
 @dataclass(frozen=True, kw_only=True)
 class Row:
-    """One network of the table.
+    """One model in the comparison table.
 
     Attributes:
         name: ``before``, ``retrained``, or the label of a protocol.
         world: ``before``, ``reference``, or ``after`` for a protocol.
-        scores: Metric -> mean over the peers, as far as it was measured.
-        table: The metric rows behind the scores, with every peer's value.
-        outcome: What the protocol gave back; None in the two yardsticks.
+        scores: Mean over the peers of each metric that was measured.
+        table: The underlying metric rows, with the value of every peer.
+        outcome: The protocol's outcome; None for the original and the retrained model.
     """
 
     name: str
@@ -81,22 +83,22 @@ class Row:
 
     @property
     def cost(self) -> Cost | None:
-        """What the protocol took; None in the yardsticks."""
+        """The protocol's cost; None for a row without an outcome."""
         return None if self.outcome is None else self.outcome.cost
 
     @property
     def costs(self) -> tuple[str, ...]:
-        """The cells under ``COSTS``; "-" for what an older outcome did not store."""
+        """The cells under ``COSTS``; "-" for a cost that was not stored."""
         return ("",) * len(COSTS) if self.cost is None else _cost_cells(self.cost)
 
     @property
     def status(self) -> str:
-        """The certificate's status, ``none`` without one, "" in the yardsticks."""
+        """The certificate's status; ``none`` without one, "" without an outcome."""
         return "" if self.outcome is None else claim_status(self.outcome.certificate)
 
     @property
     def claim(self) -> str:
-        """The status in words with its epsilon, and whether the work is unfinished."""
+        """The displayed guarantee: status, epsilon, and any incomplete status."""
         if self.outcome is None:
             return ""
         words, certificate = CLAIM_WORDS[self.status], self.outcome.certificate
@@ -109,15 +111,15 @@ class Row:
 
 @dataclass(frozen=True, kw_only=True)
 class SideBySide:
-    """What came of one request.
+    """The comparison table of one forget request.
 
     Attributes:
-        request: The request.
-        what: What was forgotten, e.g. ``all data of peer 3 (150 rows)``.
-        columns: The scores that were measured: those of what is forgotten, the most
-            telling one first, then those of the test rows and the kept rows.
-        rows: Before, retrained where there is a reference, then the protocols.
-        notes: What a reader must know to read the numbers rightly, in sentences.
+        request: The forget request.
+        what: Description of the forget set, e.g. ``all data of peer 3 (150 samples)``.
+        columns: The measured metrics: those that show forgetting, the most informative
+            first, then those on the test set and the retain set.
+        rows: The original model, the retrained reference if any, then the protocols.
+        notes: Caveats for interpreting the numbers, as sentences.
     """
 
     request: ForgetRequest
@@ -127,68 +129,86 @@ class SideBySide:
     notes: tuple[str, ...]
 
     @property
+    def reference(self) -> Row | None:
+        """The row of the retrained reference, if there is one."""
+        return next((row for row in self.rows if row.world == "reference"), None)
+
+    @property
+    def displayed_rows(self) -> tuple[Row, ...]:
+        """The rows to display: no reference if ``retrain`` has the same scores."""
+        reference = self.reference
+        if reference is None or not any(
+            _duplicates_reference(row, reference) for row in self.rows
+        ):
+            return self.rows
+        return tuple(row for row in self.rows if row is not reference)
+
+    @property
+    def row_legend(self) -> dict[str, str]:
+        """Legend entries for the reference row and for abbreviated protocol names."""
+        used = {row.outcome.protocol_name for row in self.rows if row.outcome}
+        terms = {name: text for name, text in _ABBREVIATIONS.items() if name in used}
+        if self.reference is not None:
+            separate = len(self.displayed_rows) == len(self.rows)
+            terms["retrained" if separate else "retrain"] = _REFERENCE_MEANING
+        return terms
+
+    @property
     def headline(self) -> str:
-        """What was forgotten and what that did to the first column, in one sentence."""
+        """One sentence on the forget set and the effect on the first metric."""
         tried = [row for row in self.rows if row.outcome is not None]
         if self.request.is_nothing:
-            return "Nothing was to be forgotten: the network is as it was trained."
+            return "The forget set is empty: the models are unchanged."
         if not self.columns:
-            return f"Forgetting {self.what} by {_listed([r.name for r in tried])}."
+            return f"Forgetting {self.what} with {_listed([r.name for r in tried])}."
         column = self.columns[0]
         before = _rounded(column, self.rows[0])
-        gone = (
-            "that class"
-            if self.request.kind == "class"
-            else "the classes that go with it"
-        )
+        gone = "that class" if self.request.kind == "class" else "the removed classes"
         start = {
-            TRIGGER: f"the planted trigger fooled the network on {before} of the "
-            "images before",
-            CLASS: f"accuracy on {gone} was {before} before",
-        }.get(column.metric, f"{column.meaning} was {before} before")
+            TRIGGER: f"the backdoor's attack success rate was {before}",
+            CLASS: f"test accuracy on {gone} was {before}",
+        }.get(column.metric, f"{column.title} was {before}")
         parts = _afterwards(column, tried)
         if all(row.name != "retrain" for row in tried):
             again = [row for row in self.rows if row.world == "reference"]
-            parts += [f"{_rounded(column, row)} if retrained" for row in again]
-        return f"Forgetting {self.what}: {start}; {'; '.join(parts)}."
+            parts += [f"{_rounded(column, row)} after retraining" for row in again]
+        return f"Forgetting {self.what}: {start} before unlearning; {'; '.join(parts)}."
 
 
 def score_columns(run: TrainedRun) -> tuple[Column, ...]:
-    """Return all columns that a comparison on this run can have, in their order."""
+    """Return the default metric columns for a run, in display order."""
     score = run.score
-    word = {"mse": "squared error"}.get(score, score)
+    word = {"mse": "mean squared error"}.get(score, score)
     return (
         Column(
             metric=TRIGGER,
-            short="trigger",
-            title="trigger works",
-            meaning="share of test images with the trigger that get the planted class",
+            title="attack success rate",
+            meaning="fraction of test images with the backdoor trigger that get the "
+            "target class",
         ),
         Column(
             metric=CLASS,
-            short="class",
-            title="class still known",
-            meaning="accuracy on the test rows of the forgotten class",
+            title="forgotten-class accuracy",
+            meaning="accuracy on the test samples of the forgotten class",
         ),
         *(
             Column(
                 metric=f"{part}-{score}",
-                short=short,
-                title=f"{short} {word if part == 'test' else 'rows'}",
-                meaning=f"{word} on the {short} rows",
+                title=f"{part} {'MSE' if score == 'mse' else score}",
+                meaning=f"{word} on {samples}",
                 unit="fraction" if score == "accuracy" else "",
             )
-            for part, short in (
-                ("forget", "forgotten"),
-                ("test", "test"),
-                ("retain", "kept"),
+            for part, samples in (
+                ("forget", "the samples to be forgotten (the forget set)"),
+                ("test", "the held-out test set"),
+                ("retain", "the remaining training samples (the retain set)"),
             )
         ),
     )
 
 
 def side_by_side(view: ResultsView) -> tuple[SideBySide, ...]:
-    """Return one table per request of a view, in its order; none for a run alone."""
+    """Return one comparison table per forget request in the view, in order."""
     columns = {column.metric: column for column in score_columns(view.run)}
     for name in view.shown_metrics:
         columns.setdefault(name, _further(name))
@@ -205,6 +225,14 @@ def side_by_side(view: ResultsView) -> tuple[SideBySide, ...]:
     )
 
 
+def _duplicates_reference(row: Row, reference: Row) -> bool:
+    """Return whether a row is the ``retrain`` protocol with the reference's scores."""
+    if row.outcome is None or row.outcome.protocol_name != "retrain":
+        return False
+    scores = [row.scores.get(metric, math.nan) for metric in reference.scores]
+    return np.array_equal(scores, list(reference.scores.values()), equal_nan=True)
+
+
 def _cost_cells(cost: Cost) -> tuple[str, str, str, str]:
     peers, seconds = cost.computing_peers, cost.simulated_seconds
     return (
@@ -216,12 +244,12 @@ def _cost_cells(cost: Cost) -> tuple[str, str, str, str]:
 
 
 def _further(metric: str) -> Column:
-    """Return the column of any registered metric."""
+    """Return the column for any registered metric."""
     entry = metrics.get(metric)
     meaning = (entry.__doc__ or metric).strip().partition("\n")[0].rstrip(".")
     share = info_of(entry).unit == "fraction" and not metric.endswith("-auc")
     unit = "fraction" if share else ""
-    return Column(metric=metric, short=metric, title=metric, meaning=meaning, unit=unit)
+    return Column(metric=metric, title=metric, meaning=meaning, unit=unit)
 
 
 def _of_request(
@@ -238,14 +266,14 @@ def _of_request(
     if request.kind in ("peer", "class") and not request.is_nothing:
         count = request.size(run.data)
         what = f"{what[:-1]}, " if what.endswith(")") else f"{what} ("
-        what += f"{count:,} row{'' if count == 1 else 's'})"
+        what += f"{count:,} sample{'' if count == 1 else 's'})"
     measured = {metric for row in tried for metric in row.scores}
     shown = [column for column in columns if column.metric in measured]
     before, *others = (row.scores.get(TRIGGER, math.nan) for row in yardsticks)
-    if others and others[0] > 0.8 * before:  # other rows than these teach the trigger
+    if others and others[0] > 0.8 * before:  # the retain set also teaches the backdoor
         shown.sort(key=lambda column: column.metric == TRIGGER)
     absent = [
-        f"{name} cannot be measured here; evaluate(outcome, {name!r}) says why."
+        f"{name} cannot be measured here; evaluate(outcome, {name!r}) gives the reason."
         for name in view.shown_metrics
         if name not in measured
     ]
@@ -279,20 +307,20 @@ def _notes(
         if row.outcome and row.outcome.preparation:
             gradients, sent, _, seconds = _cost_cells(row.outcome.preparation)
             yield (
-                f"{row.name} {PREPARATION}, once before any request and not "
-                f"included in its row: {gradients} gradients, {sent}, {seconds} of "
+                f"{row.name} {PREPARATION}, done once before any request and not "
+                f"counted in its row: {gradients} gradients, {sent}, {seconds} of "
                 "simulated time."
             )
     if sign := unconverged(run) or _gain(run, yardsticks, tried):
         yield (
-            f"{UNCONVERGED}: {sign}. What a protocol gains here comes "
-            "from further training, not from forgetting; train more rounds."
+            f"{UNCONVERGED}: {sign}. Any improvement here comes from further "
+            "training, not from unlearning; train for more rounds."
         )
     if _alike(yardsticks):
         yield (
-            "Even retraining hardly changes the accuracy on the forgotten rows, since "
-            "other rows teach the same. That column cannot show forgetting here; a "
-            "planted trigger or a whole class can."
+            "Even retraining hardly changes the forget accuracy, because the retain "
+            "set contains similar samples. That column cannot show unlearning here; "
+            "to see an effect, plant a backdoor or forget a whole class."
         )
     for row in tried:
         if row.outcome and row.outcome.certificate and "conditional" in row.status:
@@ -310,7 +338,7 @@ def _notes(
 
 
 def _conditions(certificate: Certificate) -> Iterator[str]:
-    """Yield why a claim is conditional, in the words of its assumptions."""
+    """Yield one note per unproven assumption of a conditional certificate."""
     notes = {a.name: a.note for a in certificate.assumptions if a.note}
     for reason in certificate.reasons:
         name = reason.rpartition(": ")[0]
@@ -321,26 +349,26 @@ def _conditions(certificate: Certificate) -> Iterator[str]:
 
 
 def _gain(run: TrainedRun, yardsticks: Sequence[Row], tried: Sequence[Row]) -> str:
-    """Return which protocol is clearly better than before and than retraining."""
+    """Name a protocol that clearly beats the original and retrained model, or ""."""
     if len(yardsticks) < 2:
-        return ""  # the forgotten rows may have done harm
+        return ""  # the forget set may have harmed the model
 
     def score(row: Row) -> float:
         value = row.scores.get(f"test-{run.score}", math.nan)
         return value if run.score == "accuracy" else -value
 
     again = yardsticks[1].scores
-    if CLASS in again:  # only networks that have lost the class can be compared
+    if CLASS in again:  # compare only models that have lost the class
         tried = [r for r in tried if r.scores.get(CLASS, 1) <= again[CLASS] + 0.01]
         yardsticks = yardsticks[1:]
     best = max(tried, key=score, default=yardsticks[-1])
     if clearly_better(run, score(best), max(map(score, yardsticks))):
-        return f"{best.name} does better on the test rows than retraining"
+        return f"{best.name} does better on the test set than retraining"
     return ""
 
 
 def _alike(yardsticks: Sequence[Row]) -> bool:
-    """Tell whether no column sets the retrained network apart from the one before."""
+    """Return whether no column separates the retrained from the original model."""
     if len(yardsticks) < 2 or {TRIGGER, CLASS} & set(yardsticks[0].scores):
         return False
     before, again = (row.scores.get("forget-accuracy", math.nan) for row in yardsticks)
@@ -348,7 +376,7 @@ def _alike(yardsticks: Sequence[Row]) -> bool:
 
 
 def _afterwards(column: Column, tried: Sequence[Row]) -> list[str]:
-    """Return each value of a column with the protocols that end at it."""
+    """Return one phrase per value of a column, naming the protocols that reach it."""
     rows = sorted(tried, key=lambda row: row.scores.get(column.metric, math.inf))
     if len(rows) > MOST_NAMED:
         low, high = _rounded(column, rows[0]), _rounded(column, rows[-1])

@@ -1,6 +1,6 @@
-"""Rows of many seeds as one line per point: mean, spread, count and the worst.
+"""Aggregation of a sweep's rows over seeds: mean, standard deviation, count, worst.
 
-Everything is done on columns: a sweep of 200 networks of 64 peers has a million rows.
+All operations are vectorized: 200 cases of 64 peers already give a million rows.
 """
 
 from collections.abc import Mapping
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
 LARGEST = ("epsilon-spent",)
-"""Metrics that are bounds: of several seeds' the largest holds, not the mean."""
+"""Metrics that are bounds, and so are aggregated by maximum instead of mean."""
 
 _LINE = ("protocol", "request", "world", "set", "metric", "unit")
 _SAME = ("case", "protocol", "request", "set", "metric", "unit", "peer")
@@ -43,11 +43,11 @@ def summarize(
     """Return one row per point, protocol, request, world, set and metric.
 
     Args:
-        rows: Metric rows, texts as categories.
-        point_numbers: Case -> number of its point; all cases that were asked for.
-        points: Columns to put in front, one row per point.
+        rows: Metric rows, with categorical string columns.
+        point_numbers: Index of the point of every requested case.
+        points: Leading columns, one row per point.
         claims: Columns ``case``, ``protocol``, ``request``, ``claim`` and ``epsilon``
-            (claimed or nominal).
+            (guaranteed or nominal).
 
     Returns:
         The columns of ``points``, ``protocol``, ``request``, ``world``, ``set``,
@@ -96,14 +96,7 @@ def summarize(
 
 
 def _with_reference(rows: "pd.DataFrame") -> "pd.DataFrame":
-    """Add the retrained value of the same case and peer, and whether one is withheld.
-
-    Args:
-        rows: Metric rows.
-
-    Returns:
-        The rows with ``gap``, the distance to the reference, and ``withheld``.
-    """
+    """Add ``gap`` (to the same case's and peer's reference) and ``withheld``."""
     same = list(_SAME)
     known = rows.loc[rows["world"] == "reference", [*same, "value"]]
     known = known.rename(columns={"value": "reference"})
@@ -121,7 +114,7 @@ def _with_reference(rows: "pd.DataFrame") -> "pd.DataFrame":
 
 
 def _worst(rows: "pd.DataFrame", by: list[str]) -> "pd.Series[float]":
-    """Return the worst value of each group, the first of equals; it may be infinite."""
+    """Return each group's worst value (the first on ties); it may be infinite."""
     rows = rows[rows["extreme"].notna()]
     on_forgotten = (rows["set"] == "forget") & (rows["world"] != "reference")
     unknown = rows["gap"].isna().groupby([rows[c] for c in by], observed=True)
@@ -138,7 +131,7 @@ def _worst(rows: "pd.DataFrame", by: list[str]) -> "pd.Series[float]":
 def _claimed(
     network: "pd.DataFrame", claims: "pd.DataFrame", by: list[str]
 ) -> "pd.DataFrame":
-    """Return the least that the seeds' certificates claim, and the largest epsilon."""
+    """Return the weakest certificate status and the largest epsilon over seeds."""
     import pandas as pd
 
     rank = {claim: k for k, claim in enumerate(CLAIMS, start=1)}

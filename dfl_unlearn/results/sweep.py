@@ -1,8 +1,8 @@
-"""The read-only face of a sweep: its cases, their values, and how far each has come.
+"""Read-only view of a sweep: its cases, their results and their progress.
 
-A sweep folder holds ``sweep.json``, which says what was asked for, and a run folder per
-case under ``cases``. Everything shown here comes from those; tables in the folder are
-copies that can be deleted and written again.
+A sweep folder holds the plan ``sweep.json`` and one run folder per case under
+``cases``. The view reads only those; the tables in the folder are derived files that
+can be deleted and regenerated.
 """
 
 from collections.abc import Mapping, Sequence
@@ -55,23 +55,25 @@ __all__ = [
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class SweepView:
-    """A sweep folder, or several as one, read.
+    """Read-only view of one sweep folder, or of several joined together.
 
-    What takes time is read on first use and kept: a view shows the sweep as it stood
-    then, open another one to see what was done since.
+    Expensive data are read on first use and cached. Open a new view to see later
+    progress.
 
     Attributes:
         folders: The sweep folders.
-        name: The sweep's name; of several joined with ``+``.
-        axes: Dotted fields that vary, in their order.
+        name: The sweep's name; names of joined sweeps are separated by ``+``.
+        axes: Dotted names of the varied settings, in order.
         seeds: Seeds of the replicates.
-        cases: All cases that were asked for.
+        cases: All planned cases.
         plans: ``sweep.json`` of each folder.
-        ahead: Rows of complete cases that were read while the sweep ran, by case.
+        ahead: Rows of complete cases that were prefetched while the sweep ran, by case.
 
     Example:
-        >>> view = SweepView.open("runs/topology")  # doctest: +SKIP
-        >>> view.summary()[["topology", "metric", "mean", "count"]]  # doctest: +SKIP
+        >>> from dfl_unlearn import SweepView
+        >>> def test_accuracies(folder):  # written by `dfl-unlearn sweep`
+        ...     summary = SweepView.open(folder).summary()
+        ...     return summary[summary["metric"] == "test-accuracy"]
     """
 
     folders: tuple[Path, ...]
@@ -90,7 +92,7 @@ class SweepView:
             folder: E.g. ``runs/topology``.
 
         Returns:
-            The sweep as it stands now.
+            The sweep in its current state.
 
         Raises:
             InputFileError: If it has no readable ``sweep.json``.
@@ -112,11 +114,11 @@ class SweepView:
     def join(cls, folders: Sequence[str | Path]) -> "SweepView":
         """Read several sweep folders as one sweep.
 
-        It has the axes of all. What a sweep does not vary has the value of its base
-        there, or is empty where the base does not say it. A case that lies in several
-        folders counts once. Sweeps whose bases are equal but for the axes share their
-        points, so more seeds of a point may come from another folder; the points of
-        other sweeps are kept apart.
+        The result has the union of their axes. Where a sweep does not vary an axis, the
+        value comes from its base configuration, or is empty if that does not set it. A
+        case stored in several folders counts once. Sweeps whose base configurations
+        differ only in the axes share their points, so another folder can add seeds to a
+        point; the points of other sweeps stay separate.
 
         Args:
             folders: The folders, at least one.
@@ -125,7 +127,7 @@ class SweepView:
             The sweep; ``write_tables`` needs a folder to write to.
 
         Raises:
-            InvalidArgumentError: If a case has other results in another folder, or two
+            InvalidArgumentError: If a case has different results in two folders, or two
                 cases of one point have the same seed.
         """
         if isinstance(folders, str | Path) or not folders:
@@ -173,7 +175,7 @@ class SweepView:
 
     @cached_property
     def attempts(self) -> Mapping[str, tuple[Attempt, ...]]:
-        """Complete case -> the requests that were carried out there, with claims."""
+        """The executed requests and their certificates, for each complete case."""
         known = {name: rows.attempts for name, rows in self.ahead.items()}
         done = [case for case in self.cases if case.status == "done"]
         return {c.name: known.get(c.name) or read_attempts(c) for c in done}
@@ -182,9 +184,9 @@ class SweepView:
     def table(self) -> ResultsTable:
         """The metric rows of all complete cases; ``case`` names the case.
 
-        ``protocol`` is its label, with the settings that differ where one case tries
-        a protocol several times, e.g. ``newton-fisher scope=view``. ``run`` is the
-        case's point, so that pivots average its seeds and nothing else.
+        ``protocol`` is the protocol's label, followed by the distinguishing settings if
+        a case uses it several times, e.g. ``newton-fisher scope=view``. ``run`` is the
+        case's point, so pivot tables average over seeds only.
         """
         columns = {name: _listed(column) for name, column in self._rows.items()}
         columns["run"] = [self._point_lines[case] for case in columns["case"]]
@@ -192,7 +194,7 @@ class SweepView:
 
     @cached_property
     def frame(self) -> "pd.DataFrame":
-        """The rows of ``table`` with the sweep and a column per axis in front."""
+        """The rows of ``table``, preceded by the sweep and one column per axis."""
         rows = self._rows.copy()
         for name in rows.columns.intersection([*TEXT_COLUMNS, NAME]):
             texts = rows[name].cat  # ``astype`` would go through Python's strings
@@ -205,7 +207,7 @@ class SweepView:
         """One row per case.
 
         Columns: ``sweep``, ``case``, one per axis, ``seed``, ``status``, ``digest``,
-        ``seconds`` (NaN where not known), ``refused`` (texts, joined with ``; ``),
+        ``seconds`` (NaN if unknown), ``refused`` (messages joined with ``; ``),
         ``error``.
         """
         import pandas as pd
@@ -227,34 +229,35 @@ class SweepView:
     def summary(self) -> "pd.DataFrame":
         """Return one row per point, protocol, request, world, set and metric.
 
-        Columns, all from the rows about the network (``peer`` -1) of one point's
-        seeds, unless said otherwise:
+        Unless stated otherwise, columns aggregate the network-level rows (``peer`` -1)
+        over the seeds of one point:
 
         - ``sweep`` and a column per axis; ``protocol``, ``request``, ``world``,
           ``set``, ``metric``, ``unit``
-        - ``claim``: what is claimed of the network after the request; the least of
-          the seeds', ``"none"`` without a certificate, "" where it is not known and
-          in the other worlds
-        - ``nominal_epsilon``: the largest epsilon of the certificates, claimed or not:
-          of a heuristic one it is what would follow if its assumptions held
-        - ``mean``; of ``epsilon-spent``, which is a bound and no random quantity, the
-          largest, and NaN unless every seed has one (``how`` is then ``max``)
-        - ``spread``: sample standard deviation over the seeds, NaN below two
-        - ``count``: seeds with a finite value; ``asked``: seeds that were asked for.
-          It is lower where seeds failed, a protocol refused, or a value is not finite
-        - ``worst``: the worst seed's value, also an infinite one
+        - ``claim``: the weakest certificate status over the seeds; ``"none"`` without a
+          certificate, "" if unknown or if ``world`` is not ``after``
+        - ``nominal_epsilon``: the largest epsilon of the certificates, guaranteed or
+          not; for a heuristic one, the value that would hold under its assumptions
+        - ``mean``: the mean. For ``epsilon-spent``, which is a bound, it is the maximum
+          (``how`` is ``max``), and NaN unless every seed has a value
+        - ``spread``: sample standard deviation; NaN for fewer than two seeds
+        - ``count``: seeds with a finite value; ``asked``: seeds requested. ``count`` is
+          lower if seeds failed, a protocol rejected the request, or a value is not
+          finite
+        - ``worst``: the worst seed's value, which may be infinite
         - ``peer_spread``: standard deviation over the peers, mean over the seeds;
           ``peer_worst``: value of the worst peer of all seeds
-        - ``how``: ``mean`` or ``max``; ``note``: why values are withheld, in how
-          many seeds the value is infinite (no mean counts those), or ""
+        - ``how``: ``mean`` or ``max``; ``note``: why values are withheld, in how many
+          seeds the value is infinite (these are excluded from the mean), or ""
 
-        Worst is what ``ResultsTable.summary`` calls so: on the forget set farthest
-        from the same seed's (peer's) retrained value, without one the highest;
-        otherwise the lowest fraction, or the highest value in another unit. A
-        membership attack's values are withheld where the seed's reference is absent.
+        "Worst" is defined as in ``ResultsTable.summary``. On the forget set it is the
+        value farthest from the same seed's (or peer's) retrained value, or the highest
+        if there is none. Elsewhere it is the lowest fraction, or the highest value in
+        any other unit. Membership inference values are withheld for seeds without a
+        retrained reference.
 
         Returns:
-            A new frame, in the order in which the cases name their rows.
+            A new frame, in the order in which rows first appear in the cases.
         """
         return self._summary.copy()
 
@@ -269,7 +272,7 @@ class SweepView:
     def networks(self) -> "pd.DataFrame":
         """One row per complete case: ``sweep``, the axes, ``family`` and ``peers``.
 
-        ``family`` is what ``topology.use`` names; ``peers`` is 0 where nothing is
+        ``family`` is the value of ``topology.use``; ``peers`` is 0 if no metric was
         measured per peer.
         """
         done = [case for case in self.cases if case.status == "done"]
@@ -284,19 +287,19 @@ class SweepView:
         """Write the summary, all rows and the cases as CSV, and as Parquet.
 
         Args:
-            folder: Where to; None is the sweep's folder. Made if it does not exist.
+            folder: Output folder, created if missing; None is the sweep's folder.
 
         Returns:
             ``table.csv``, ``table.parquet`` (the summary), ``rows.csv``,
-            ``rows.parquet`` and ``cases.csv``. Equal sweeps give equal bytes. They
-            are copies: delete them as you like.
+            ``rows.parquet`` and ``cases.csv``. Equal sweeps give identical bytes. These
+            are derived files and can be deleted safely.
         """
         place = self.root if folder is None else Path(folder)
         return write_tables(place, self.summary(), self.frame, self.case_frame)
 
     @cached_property
     def _rows(self) -> "pd.DataFrame":
-        """All metric rows, texts as categories."""
+        """All metric rows, with categorical string columns."""
         done = [case for case in self.cases if case.status == "done"]
         return read_rows(((c, self.attempts[c.name]) for c in done), self.ahead)
 
@@ -319,7 +322,7 @@ class SweepView:
 
     @cached_property
     def _point_lines(self) -> dict[str, str]:
-        """The point of each case as words ``axis=value``."""
+        """The point of each case, formatted as ``axis=value``."""
         joined = len(self.folders) > 1
         return {
             case.name: settings_line(
@@ -331,7 +334,7 @@ class SweepView:
 
     @cached_property
     def _point_numbers(self) -> dict[str, int]:
-        """Case -> number of its point."""
+        """The index of each case's point."""
         numbers: dict[str, int] = {}
         return {
             case.name: numbers.setdefault(point_key(case), len(numbers))
@@ -340,7 +343,7 @@ class SweepView:
 
     @property
     def sweeps(self) -> list[str]:
-        """What ``summary`` calls each case's sweep: all that have its point."""
+        """Each case's sweep name in ``summary``: all sweeps that share its point."""
         names: dict[int, dict[str, None]] = {}
         for case in self.cases:
             names.setdefault(self._point_numbers[case.name], {})[case.sweep] = None
@@ -350,7 +353,7 @@ class SweepView:
 
     @property
     def _claims(self) -> "pd.DataFrame":
-        """What each attempt claims."""
+        """The certificate status and epsilon of each attempt."""
         import pandas as pd
 
         found = [
@@ -364,7 +367,7 @@ class SweepView:
 
 
 def _listed(column: "pd.Series[Any]") -> list[Any]:
-    """Return a column's plain values; equal texts are one object."""
+    """Convert a column to a list in which equal strings share one object."""
     values: list[Any]
     if column.dtype == "category":
         values = column.cat.categories.to_numpy(object)[column.cat.codes].tolist()

@@ -1,8 +1,8 @@
-"""The cases of a sweep folder: what was asked for, and how far each has come.
+"""Reading the plan of a sweep folder and the status of its cases.
 
-``sweep.json`` names the cases. Each has a run folder of its own name under ``cases``
-and is complete when ``case.json`` is there, which is written last. What failed is a
-line of ``failures.jsonl``.
+``sweep.json`` lists the cases. Each has a run folder under ``cases`` and is complete
+once ``case.json``, which is written last, exists. Each failure is a line of
+``failures.jsonl``.
 """
 
 import re
@@ -29,8 +29,8 @@ PLAN_FORMAT = 2
 CASES = "cases"
 CASE = "case.json"
 FAILURES = "failures.jsonl"
-UNREADABLE = "delete it, and the cases that failed are tried again"
-"""What to do about damaged failures."""
+UNREADABLE = "delete it, and the failed cases will be retried"
+"""Remedy for a damaged ``failures.jsonl``."""
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
@@ -39,13 +39,13 @@ Status = Literal["done", "partial", "failed", "missing"]
 
 @dataclass(frozen=True, kw_only=True)
 class Refused:
-    """A protocol that did not carry out a request of a case; it has no rows.
+    """A request that a protocol rejected in a case; it has no metric rows.
 
     Attributes:
         request: Id of the request.
-        protocol: What tables call the protocol.
-        error: Class of the refusal.
-        message: Why.
+        protocol: The protocol's label.
+        error: Name of the exception class.
+        message: The error message.
     """
 
     request: str
@@ -66,16 +66,16 @@ class Case:
     Attributes:
         name: First 12 hex digits of its configuration's hash, and its folder's name.
         sweep: The sweep that it belongs to.
-        setting: Equal for the cases of sweeps that share their points: those of one
-            folder, or joined ones with the same base.
-        point: Axis -> this case's value, in the order of the axes.
+        setting: Key shared by cases whose sweeps share their points: those of one
+            folder, or joined ones with the same base configuration.
+        point: This case's value on each axis, in axis order.
         seed: Its seed.
         folder: Its run folder; need not exist.
-        status: ``done``: complete. ``failed``: ended by an error and not completed
-            since. ``partial``: begun. ``missing``: not begun.
-        digest: Of the finished run, or "".
-        seconds: What it took, or until it failed; None where neither is known.
-        refused: What protocols refused in it.
+        status: ``done``: complete. ``failed``: ended with an error and not completed
+            since. ``partial``: started. ``missing``: not started.
+        digest: Digest of the finished run, or "".
+        seconds: Time until completion or failure; None if unknown.
+        refused: The requests that protocols rejected.
         error: Why it failed, or "".
     """
 
@@ -93,13 +93,13 @@ class Case:
 
 
 def point_key(case: Case) -> str:
-    """Return what is equal for cases that are replicates of one point."""
+    """Return a key that is equal for all replicates of one point."""
     values = [_plain_number(value) for value in case.point.values()]
     return to_json("point", [case.setting, values])
 
 
 def network_family(case: Case) -> str:
-    """Return what ``topology.use`` names in a case, a file by its name alone."""
+    """Return a case's ``topology.use``; for a file, only its stem."""
     place = case.folder / "config.json"
     with understood(place):
         use = from_json(place.read_text("utf-8"))["topology"]["use"]
@@ -108,7 +108,7 @@ def network_family(case: Case) -> str:
 
 
 def shown(value: Any) -> Any:
-    """Return an axis value as one cell: a table as ``use key=value``, a list joined."""
+    """Format an axis value as a cell: a mapping as ``use key=value``, lists joined."""
     if isinstance(value, Mapping):
         name = [str(value["use"])] if "use" in value else []
         rest = [f"{k}={shown(v)}" for k, v in value.items() if k != "use"]
@@ -119,7 +119,7 @@ def shown(value: Any) -> Any:
 
 
 def _plain_number(value: Any) -> Any:
-    """Return 1 and 1.0 as the same number."""
+    """Convert an integer to a float so that 1 and 1.0 compare equal as JSON."""
     return float(value) if type(value) is int else value
 
 
@@ -130,13 +130,13 @@ def read_plan(root: Path) -> Mapping[str, Any]:
         root: The sweep folder.
 
     Returns:
-        The plan, checked: ``format``, ``name``, ``mode``, ``axes``, ``seeds`` and
-        ``cases``; also ``base``, the configuration that the axes vary, where known.
+        The validated plan: ``format``, ``name``, ``mode``, ``axes``, ``seeds`` and
+        ``cases``, and if known ``base``, the configuration that the axes vary.
 
     Raises:
         InputFileError: If the folder has none.
         UnsupportedFormatError: If another version wrote it.
-        StoreCorruptError: If it lacks a value, or has one of another kind.
+        StoreCorruptError: If a value is missing or has the wrong type.
     """
     place = root / PLAN
     try:
@@ -144,7 +144,7 @@ def read_plan(root: Path) -> Mapping[str, Any]:
     except OSError as error:
         raise InputFileError(
             f"{root}: must be a sweep folder, got no readable {PLAN} there "
-            f"({cause(error)}); make one with 'dfl-unlearn sweep'"
+            f"({cause(error)}); create one with 'dfl-unlearn sweep'"
         ) from error
     with understood(place):
         plan = from_json(text.decode())
@@ -161,7 +161,7 @@ def read_plan(root: Path) -> Mapping[str, Any]:
 
 
 def _check_plan(plan: Mapping[str, Any]) -> None:
-    """Check the kinds of a plan's values."""
+    """Validate the types of a plan's values."""
     _expect(str, name=plan["name"], mode=plan["mode"])
     _expect(dict, axes=plan["axes"], base=plan.get("base", {}))
     _expect(list, seeds=plan["seeds"], cases=plan["cases"])
@@ -181,16 +181,7 @@ def _check_plan(plan: Mapping[str, Any]) -> None:
 
 
 def read_cases(root: Path, plan: Mapping[str, Any], sweep: str) -> tuple[Case, ...]:
-    """Look at every case of a plan.
-
-    Args:
-        root: The sweep folder.
-        plan: As ``read_plan`` gives it.
-        sweep: What the sweep is called.
-
-    Returns:
-        The cases in the plan's order.
-    """
+    """Return the plan's cases with their status, in order, for the sweep's name."""
     failures = _failures(root)
     return tuple(
         _case(root, plan, entry, sweep, failures.get(entry["case"]))
@@ -228,7 +219,7 @@ def _case(
 
 
 def _read_case(place: Path) -> dict[str, Any]:
-    """Return what a complete case says of itself."""
+    """Read the ``case.json`` of a complete case."""
     told = from_json(place.read_text("utf-8"))
     if told["format"] != FORMAT:
         raise UnsupportedFormatError(
@@ -250,7 +241,7 @@ def _read_case(place: Path) -> dict[str, Any]:
 
 
 def _failures(root: Path) -> dict[str, Mapping[str, Any]]:
-    """Return case -> its last failure, whether or not it was completed since."""
+    """Return each case's last failure, even if it was completed later."""
     place = root / FAILURES
     found: dict[str, Mapping[str, Any]] = {}
     with understood(place):
@@ -262,19 +253,19 @@ def _failures(root: Path) -> dict[str, Mapping[str, Any]]:
 
 
 def _reading() -> AbstractContextManager[None]:
-    """Refuse to hold the sweep: who reads leaves a line cut short to its writer."""
+    """Deny the lock: a reader leaves a truncated line for the writer to repair."""
     raise RunLockedError("a sweep that is read only")
 
 
 def _expect(kind: type, **named: object) -> None:
-    """Check kinds of values of a file, strictly."""
+    """Check that values read from a file have exactly this type."""
     for name, value in named.items():
         if type(value) is not kind:
             raise TypeError(f"{name} is {validate.show(value)}, not a {kind.__name__}")
 
 
 def _counts(**named: object) -> None:
-    """Check numbers from 0."""
+    """Check that values are non-negative integers."""
     _expect(int, **named)
     for name, value in named.items():
         if isinstance(value, int) and value < 0:
@@ -282,7 +273,7 @@ def _counts(**named: object) -> None:
 
 
 def _seconds(value: object) -> float | None:
-    """Return a time as a file has it."""
+    """Validate a duration read from a file."""
     if value is None:
         return None
     if isinstance(value, bool) or not isinstance(value, int | float):

@@ -1,4 +1,4 @@
-"""Several sweeps as one: axes completed, cases that lie twice counted once."""
+"""Joining of sweeps: fill in missing axes and merge duplicate cases."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -10,7 +10,7 @@ from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.results.sweep_cases import Case, point_key
 
 _NO_RESULT = ("name", "execution", "report")
-"""Sections of a configuration that change nothing in results."""
+"""Configuration tables that do not affect results."""
 _COME = ("done", "failed", "partial", "missing")
 
 
@@ -20,15 +20,16 @@ def joined_cases(
     """Return the cases of several sweeps, each with a value on every axis.
 
     Args:
-        sweeps: Plan and cases of each sweep; their names differ.
-        axes: Of all sweeps together.
+        sweeps: Plan and cases of each sweep; their names must differ.
+        axes: The union of their axes.
 
     Returns:
-        The cases in order. ``setting`` is equal where the bases are but for the axes.
+        The cases in order. ``setting`` is equal for cases whose base configurations
+        differ only in the axes.
 
     Raises:
-        InvalidArgumentError: If a case has other results in another folder, or two
-            different cases have one point and one seed.
+        InvalidArgumentError: If a case has different results in two folders, or two
+            different cases have the same point and seed.
     """
     found: dict[str, Case] = {}
     for number, (plan, cases) in enumerate(sweeps):
@@ -44,7 +45,7 @@ def joined_cases(
 
 
 def unique_names(names: Sequence[str]) -> list[str]:
-    """Return the names of sweeps with a number where one repeats."""
+    """Append a number to repeated sweep names."""
     return [
         name if names[:k].count(name) == 0 else f"{name} ({names[: k + 1].count(name)})"
         for k, name in enumerate(names)
@@ -52,16 +53,7 @@ def unique_names(names: Sequence[str]) -> list[str]:
 
 
 def _setting(plan: Mapping[str, Any], axes: tuple[str, ...], number: int) -> str:
-    """Return what is equal for sweeps that differ in their axes and seeds only.
-
-    Args:
-        plan: Of the sweep.
-        axes: Of all sweeps together.
-        number: Of the sweep; tells it apart where its base is not known.
-
-    Returns:
-        Some text.
-    """
+    """Return the base without axes and seeds as a key; ``number`` if it is unknown."""
     if "base" not in plan:
         return str(number)
     base = from_json(to_json("base", plan["base"]))
@@ -74,7 +66,7 @@ def _setting(plan: Mapping[str, Any], axes: tuple[str, ...], number: int) -> str
 
 
 def _drop(table: Any, keys: Sequence[str]) -> None:
-    """Remove an entry of nested tables and lists, if it is there."""
+    """Remove an entry from nested dictionaries and lists if it exists."""
     *way, last = keys
     for key in way:
         table = _entry(table, key)
@@ -85,7 +77,7 @@ def _drop(table: Any, keys: Sequence[str]) -> None:
 
 
 def _without_seed(value: Any, seed: object) -> Any:
-    """Return tables without the seeds that a replicate replaces."""
+    """Return the configuration without the seeds that a replicate overrides."""
     if isinstance(value, dict):
         return {
             k: _without_seed(v, seed)
@@ -98,7 +90,7 @@ def _without_seed(value: Any, seed: object) -> Any:
 
 
 def _value(case: Case, plan: Mapping[str, Any], axis: str) -> Any:
-    """Return a case's value on an axis; its configuration says those not varied."""
+    """Return a case's value on an axis, from its configuration if not varied."""
     if axis in case.point:
         return case.point[axis]
     config: Any = plan.get("base", {})
@@ -112,7 +104,7 @@ def _value(case: Case, plan: Mapping[str, Any], axis: str) -> Any:
 
 
 def _entry(value: Any, key: str) -> Any:
-    """Return an entry of a table or a list, None where it has none."""
+    """Return an entry of a dictionary or list, or None if it is missing."""
     if isinstance(value, dict):
         return value.get(key)
     if isinstance(value, list) and key.isdecimal() and int(key) < len(value):
@@ -121,27 +113,27 @@ def _entry(value: Any, key: str) -> Any:
 
 
 def _better(one: Case, other: Case) -> Case:
-    """Return the one of two places of a case that has come farther."""
+    """Return the more complete of two copies of a case."""
     if one.status == other.status == "done" and one.digest != other.digest:
         raise InvalidArgumentError(
             f"folders: a case must have one result, got {one.name} with the digest "
             f"{one.digest[:12]} in {one.folder} and {other.digest[:12]} in "
-            f"{other.folder}; they were run by different versions or machines: leave "
-            "one of the folders out"
+            f"{other.folder}; they were run by different versions or machines: omit "
+            "one of the folders"
         )
     return min(one, other, key=lambda case: _COME.index(case.status))
 
 
 def _refuse_clashes(cases: Any) -> None:
-    """Refuse two cases that would count as one replicate twice."""
+    """Reject two different cases with the same point and seed."""
     known: dict[tuple[str, int], Case] = {}
     for case in cases:
         other = known.setdefault((point_key(case), case.seed), case)
         if other is not case:
             raise InvalidArgumentError(
-                f"folders: cases of one point must have different seeds, got "
-                f"{other.name} in {other.folder} and {case.name} in {case.folder} with "
-                f"seed {case.seed} on the same values of all axes; their "
-                "configurations differ in something that is no axis: leave one folder "
-                "out, or join each with its own kind"
+                "folders: cases of one point must have different seeds, got "
+                f"{other.name} in {other.folder} and {case.name} in {case.folder} "
+                f"with seed {case.seed} on the same values of all axes; their "
+                "configurations differ in a setting that is not an axis: omit one "
+                "folder, or join only sweeps with the same base configuration"
             )

@@ -1,4 +1,4 @@
-"""What the protocols of a case are called in a sweep's tables, and what they claim."""
+"""Display names and certificates of the protocols in a sweep's cases."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -24,19 +24,19 @@ CLAIMS = (
     "certified",
     "exact",
 )
-"""What an outcome may claim, from the least to the most."""
+"""Certificate statuses, from weakest to strongest."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Attempt:
-    """A request that a protocol carried out in a case.
+    """One execution of a request by a protocol in a case.
 
     Attributes:
-        name: What tables of the sweep call the protocol: its label, with the settings
-            that differ (or a number) where a case tries the same one several times.
-        label: What tables of the case alone call it.
+        name: The protocol's name in the sweep's tables: its label, plus the
+            distinguishing settings (or a number) if a case uses it several times.
+        label: Its name in the case's own tables.
         request: Id of the request.
-        certificate: What is guaranteed, or None without a claim.
+        certificate: The certificate, or None.
     """
 
     name: str
@@ -51,7 +51,7 @@ class Attempt:
 
     @property
     def epsilon(self) -> float | None:
-        """The certificate's epsilon: claimed, or what would follow if it held."""
+        """The certificate's guaranteed epsilon, or else its nominal one."""
         known = self.certificate
         if known is None:
             return None
@@ -59,13 +59,13 @@ class Attempt:
 
 
 def read_attempts(case: Case) -> tuple[Attempt, ...]:
-    """Read which requests were carried out in a case, and what is claimed.
+    """Read the executed requests of a case and their certificates.
 
     Args:
         case: A complete case.
 
     Returns:
-        The attempts in the order in which they were made.
+        The attempts in order of execution.
 
     Raises:
         StoreCorruptError: If a file lacks a value.
@@ -94,7 +94,7 @@ def read_attempts(case: Case) -> tuple[Attempt, ...]:
 
 
 def are_renamed(attempts: Sequence[Attempt]) -> bool:
-    """Tell whether ``row_names`` gives anything but the rows' own labels."""
+    """Return whether ``row_names`` differs from the rows' own labels."""
     different = {(attempt.label, attempt.request) for attempt in attempts}
     return len(different) < len(attempts) or any(a.name != a.label for a in attempts)
 
@@ -102,10 +102,10 @@ def are_renamed(attempts: Sequence[Attempt]) -> bool:
 def row_names(
     rows: Sequence[Mapping[str, Any]], attempts: Sequence[Attempt]
 ) -> list[str]:
-    """Return what a sweep's tables call the protocol of each metric row of a case.
+    """Return the sweep-level protocol name for each metric row of a case.
 
-    A case writes the rows of its attempts in their order, so where several share label
-    and request, the k-th row that says the same is the k-th attempt's.
+    A case writes rows in the order of its attempts. If several attempts share a label
+    and request, the k-th row with the same key belongs to the k-th attempt.
 
     Args:
         rows: The rows.
@@ -115,7 +115,7 @@ def row_names(
         A name per row.
 
     Raises:
-        ValueError: If there are other numbers of rows than of attempts.
+        ValueError: If there are more duplicate rows than attempts.
     """
     named: dict[tuple[str, str], list[str]] = {}
     for attempt in attempts:
@@ -136,7 +136,7 @@ def row_names(
 
 
 def _telling(settings: Sequence[Mapping[str, Any]], keys: list[str]) -> list[str]:
-    """Return the first key that tells all settings apart alone, else all keys."""
+    """Return the first key that alone distinguishes all settings, else all keys."""
     for key in keys:
         if len({to_json("", one.get(key)) for one in settings}) == len(settings):
             return [key]
@@ -146,9 +146,9 @@ def _telling(settings: Sequence[Mapping[str, Any]], keys: list[str]) -> list[str
 def _names(
     forms: Sequence[Mapping[str, Any]], axes: Mapping[str, Any]
 ) -> dict[str, str]:
-    """Return what each protocol of a case is called, by its form as JSON.
+    """Return the display name of each protocol of a case, keyed by its JSON.
 
-    A setting that an axis varies is not named: lines over the axis keep one name.
+    Settings that an axis varies are omitted, so a curve along it keeps one name.
     """
     fields = [field.strip() for axis in axes for field in axis.split(",")]
     varied = {f.split(".", 2)[-1] for f in fields if f.startswith("unlearning.")}
@@ -172,11 +172,11 @@ def _names(
 
 @cache
 def _label(text: str) -> str:
-    """Return what tables call a protocol, given as JSON."""
+    """Return the label of a protocol given as JSON."""
     form = from_json(text)
     try:
         return label_of(protocol_of(form))
-    except DflUnlearnError:  # of a plugin that is not here
+    except DflUnlearnError:  # from a plugin that is not installed
         return str(form["use"])
 
 

@@ -1,7 +1,7 @@
-"""The metric rows of many cases as columns: read fast, and checked all the same.
+"""Fast, validated, columnar reading of the metric rows of many cases.
 
-A sweep has millions of rows where a run has thousands. They are columns here, and
-become mappings only where a ``ResultsTable`` is asked for.
+A sweep has millions of rows where a run has thousands, so they are held as columns and
+converted to mappings only for a ``ResultsTable``.
 """
 
 import json
@@ -28,11 +28,11 @@ if TYPE_CHECKING:
 
 RESULTS = "results.jsonl"
 NAME = "name"
-"""Column that rows of peers have in networks with names of their own."""
+"""Column of peer names, present if the topology has named peers."""
 KEY = ("case", "protocol", "request", "world", "set", "metric", "peer")
-"""Columns that name a row: no two rows have the same values in all of them."""
+"""Columns that together identify a row uniquely."""
 
-_BLOCK_BYTES = 2**20  # that Arrow parses at a time; a line must fit
+_BLOCK_BYTES = 2**20  # Arrow's parsing block; a line must fit in it
 
 
 @dataclass(frozen=True, eq=False)
@@ -40,9 +40,9 @@ class CaseRows:
     """The metric rows of one case.
 
     Attributes:
-        attempts: The attempts that they are of.
-        columns: Numbers, or for a column of texts places in its ``texts``.
-        texts: The different values of each such column.
+        attempts: The attempts that produced the rows.
+        columns: Numeric values, or for a string column indices into its ``texts``.
+        texts: The distinct values of each string column.
     """
 
     attempts: tuple[Attempt, ...]
@@ -54,7 +54,7 @@ class CaseRows:
         """Read and check the rows of a complete case."""
         import pyarrow as pa
 
-        place = RunFolder(case.folder).root / RESULTS  # refuses links
+        place = RunFolder(case.folder).root / RESULTS  # rejects symlinks
         with understood(place):
             rows = _metric_rows(place)
             columns = {c: _complete(rows, c).to_numpy() for c in INTEGER_COLUMNS}
@@ -83,13 +83,13 @@ def read_rows(
     """Read the metric rows of complete cases.
 
     Args:
-        cases: Complete cases, with the attempts in each.
-        ahead: Those that were read already, by name.
+        cases: Complete cases with their attempts.
+        ahead: Rows that were already read, by case name.
 
     Returns:
-        The columns ``COLUMNS``, texts as categories, and ``name`` where a network has
-        names of its own. ``case`` and ``seed`` are the sweep's; ``protocol`` is an
-        attempt's name. A value that is not finite is NaN, ``inf`` or ``-inf``.
+        The columns ``COLUMNS``, strings as categories, and ``name`` if peers are named.
+        ``case`` and ``seed`` are the sweep's; ``protocol`` is an attempt's name.
+        Non-finite values are NaN, ``inf`` or ``-inf``.
 
     Raises:
         StoreCorruptError: If a line is damaged, or a row lacks a value.
@@ -126,7 +126,7 @@ def read_rows(
 
 
 def _metric_rows(place: Path) -> "pa.Table":
-    """Return a file's metric rows; Arrow refuses a value of another kind."""
+    """Read a file's metric rows; Arrow rejects values of the wrong type."""
     import pyarrow as pa
     from pyarrow.json import ParseOptions, ReadOptions, read_json
 
@@ -145,26 +145,26 @@ def _metric_rows(place: Path) -> "pa.Table":
 
 
 def _is_metric(body: bytes) -> bool:
-    """Tell whether a record is a metric row; the usual one needs no parser."""
+    """Return whether a record is a metric row, usually without parsing it."""
     plain = b'"type":"metric"' in body and body.rfind(b"{") == 0
     return plain or json.loads(body)["type"] == "metric"
 
 
 def _lines(place: Path) -> list[bytes]:
-    """Return the JSON of each of a file's checked lines, which nobody writes any more.
+    """Return the JSON of each line of a finished file, verifying its checksum.
 
-    Unlike in ``LineFile.records``, a line cut short is damage: the case was complete.
+    Unlike in ``LineFile.records``, a truncated line is an error: the case was complete.
 
     Raises:
-        StoreCorruptError: If the file is gone, or a line does not match its checksum.
+        StoreCorruptError: If the file is missing or a checksum does not match.
     """
     try:
         content = place.read_bytes()
     except FileNotFoundError as error:
         raise StoreCorruptError(
-            f"{place}: must be there, since the case is complete, got no such file; "
+            f"{place}: must exist, since the case is complete, got no such file; "
             f"remove the folder {place.parent.name} and run the sweep again, which "
-            "runs that case alone"
+            "reruns only that case"
         ) from error
     bodies = []
     for number, line in enumerate(content.splitlines(), start=1):
@@ -173,8 +173,8 @@ def _lines(place: Path) -> list[bytes]:
             raise StoreCorruptError(
                 f"{place}: line {number} must match its checksum, got "
                 f"{validate.show(line[:40])}; the file was changed or damaged: remove "
-                f"the folder {place.parent.name} and run the sweep again, which runs "
-                "that case alone"
+                f"the folder {place.parent.name} and run the sweep again, which "
+                "reruns only that case"
             )
         bodies.append(body)
     return bodies
@@ -189,7 +189,7 @@ def _complete(rows: "pa.Table", column: str) -> "pa.Array":
 
 
 def _values(rows: "pa.Table") -> NDArray[np.float64]:
-    """Return the rows' values; what JSON has no number for stands in its note."""
+    """Return the rows' values, restoring infinities from the ``note`` column."""
     values = np.array(rows["value"], dtype=np.float64)
     for k in np.flatnonzero(np.isnan(values)).tolist():
         if (note := rows["note"][k].as_py()) in ("inf", "-inf"):
@@ -198,12 +198,13 @@ def _values(rows: "pa.Table") -> NDArray[np.float64]:
 
 
 def _refuse_repeated(frame: "pd.DataFrame") -> None:
-    """Check that no two rows say the same of a case."""
+    """Check that no two rows have the same ``KEY``."""
     repeated = frame.duplicated(list(KEY))
     if repeated.any():
         row = frame[repeated].iloc[0]
         words = ", ".join(f"{c} {row[c]!r}" for c in KEY)
         raise StoreCorruptError(
-            f"{RESULTS}: must have one row per {', '.join(KEY)}, got two with {words}; "
-            "remove the case's folder and run the sweep again, which runs it alone"
+            f"{RESULTS}: must have one row per {', '.join(KEY)}, got two with "
+            f"{words}; remove the case's folder and run the sweep again, which reruns "
+            "only that case"
         )

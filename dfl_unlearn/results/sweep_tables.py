@@ -1,4 +1,4 @@
-"""A sweep's tables as files, which are copies of what its cases say."""
+"""Export of a sweep's tables as CSV and Parquet files."""
 
 import csv
 import io
@@ -15,17 +15,17 @@ if TYPE_CHECKING:
 def write_tables(
     folder: Path, summary: "pd.DataFrame", rows: "pd.DataFrame", cases: "pd.DataFrame"
 ) -> tuple[Path, ...]:
-    """Write tables as CSV and Parquet, each file whole or not at all.
+    """Write tables as CSV and Parquet, each file atomically.
 
-    Texts that a spreadsheet would run as a formula get a leading apostrophe in CSV; a
-    value that is not finite is written as ``nan``, ``inf`` or ``-inf``, an axis that a
-    sweep does not have as nothing.
+    In CSV, strings that a spreadsheet would evaluate as formulas get a leading
+    apostrophe. Non-finite values are written as ``nan``, ``inf`` or ``-inf``, and an
+    axis that a sweep lacks as an empty cell.
 
     Args:
-        folder: Where to; made if it does not exist.
-        summary: For ``table``.
-        rows: For ``rows``.
-        cases: For ``cases``, as CSV only.
+        folder: Output folder; created if missing.
+        summary: Written as ``table``.
+        rows: Written as ``rows``.
+        cases: Written as ``cases``, in CSV only.
 
     Returns:
         The files.
@@ -44,7 +44,7 @@ def write_tables(
 
 
 def _csv(frame: "pd.DataFrame") -> bytes:
-    """Return a frame as CSV; Arrow writes it in a fraction of pandas' time."""
+    """Return a frame as CSV, using Arrow, which is much faster than pandas."""
     import pandas as pd
     import pyarrow as pa
     from pyarrow.csv import WriteOptions, write_csv
@@ -55,7 +55,7 @@ def _csv(frame: "pd.DataFrame") -> bytes:
         if column.dtype.kind in "iuf":
             cells = pa.array(column.to_numpy(), from_pandas=False)
         else:
-            codes, known = pd.factorize(column)  # -1 is no value
+            codes, known = pd.factorize(column)  # -1 is a missing value
             texts = [harmless(v) if isinstance(v, str) else str(v) for v in known]
             quoted |= any(set(text) & set('",\r\n') for text in texts)
             cells = pa.array([*texts, ""], pa.string()).take(codes % (len(texts) + 1))
@@ -72,7 +72,7 @@ def _csv(frame: "pd.DataFrame") -> bytes:
 
 
 def _parquet(frame: "pd.DataFrame") -> bytes:
-    """Return a frame as Parquet; a column of several kinds becomes texts."""
+    """Return a frame as Parquet; columns of mixed type become strings."""
     import pandas as pd
 
     frame = frame.copy(deep=False)

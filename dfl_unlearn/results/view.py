@@ -1,4 +1,4 @@
-"""The read-only face of finished work: one run and what was tried on it."""
+"""Read-only view of one trained run and its unlearning outcomes."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
@@ -24,28 +24,29 @@ from dfl_unlearn.unlearning.contracts import Outcome
 
 MOST_SETTINGS = 2
 MOST_LETTERS = 30
-"""Most settings that a name shows, and their length: it stands beside an axis."""
+"""Limits on the number and total length of settings shown in a label."""
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class ResultsView:
-    """A trained run and the outcomes of protocols that were tried on it.
+    """A trained run and the outcomes of the protocols that were applied to it.
 
-    Plots and reports read it and change nothing. What takes time (metrics, influence)
-    is computed on first use and kept.
+    Plots and reports read it without modifying it. Expensive results (metrics,
+    influence) are computed on first use and cached.
 
     Attributes:
         run: The trained run.
-        outcomes: What the protocols gave back, in the order to be shown; may be empty.
-        given: Metric rows of each outcome where they exist already; None computes
-            them when asked for.
-        shown_metrics: Metrics that a comparison shows beside the usual scores.
-        remarks: Sentences that stand below it.
+        outcomes: The outcomes in display order; may be empty.
+        given: Precomputed metric rows of each outcome; None computes them on demand.
+        shown_metrics: Metrics that a comparison shows in addition to the default ones.
+        remarks: Notes shown below a comparison.
 
     Example:
-        >>> view = ResultsView.of(outcome)  # doctest: +SKIP
-        >>> view.influence().shares().shape  # doctest: +SKIP
-        (200, 8)
+        >>> from dfl_unlearn import PeerData, ResultsView, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> view = ResultsView.of(simulate("ring", data, "logistic", rounds=2))
+        >>> view.influence().shares().shape  # (rounds, peers)
+        (2, 4)
     """
 
     run: TrainedRun
@@ -80,8 +81,8 @@ class ResultsView:
         """Return the view of an outcome, several outcomes of one run, or a run.
 
         Args:
-            source: What to look at; a view is returned as it is.
-            tables: Metric rows of each outcome; None computes them when asked for.
+            source: The results; a view is returned unchanged.
+            tables: Metric rows of each outcome; None computes them on demand.
 
         Returns:
             The view.
@@ -110,35 +111,35 @@ class ResultsView:
 
     @property
     def topology(self) -> Topology:
-        """Who talks to whom."""
+        """The communication graph."""
         return self.run.topology
 
     @property
     def request(self) -> ForgetRequest | None:
-        """The first outcome's request; None for a run alone."""
+        """The first outcome's request; None without outcomes."""
         return self.outcomes[0].request if self.outcomes else None
 
     @property
     def source_peer(self) -> int:
-        """Whose influence is shown: the requester, or the first peer of a run alone."""
+        """The peer whose influence is shown: the requester, else the first peer."""
         if self.request is None or self.request.is_nothing:
             return int(self.topology.members[0])
         return self.request.requester
 
     def called(self, peer: int) -> str:
-        """Return what texts call a peer: its number, and its name where it has one."""
+        """Return a peer's display name: its number, and its name if it has one."""
         return called(self.topology.labels, peer)
 
     @property
     def certificates(self) -> tuple[Certificate | None, ...]:
-        """One per outcome; None where the protocol makes no claim."""
+        """One per outcome; None if the protocol gives no certificate."""
         return tuple(outcome.certificate for outcome in self.outcomes)
 
     @cached_property
     def asked(self) -> tuple[str, ...]:
-        """What each outcome's request is called: "" where there is one for all.
+        """The display name of each outcome's request; "" if all share one request.
 
-        It is its id, or what goes in words where different requests have the same.
+        This is the request's id, or a description of its forget set if ids repeat.
         """
         requests = [outcome.request for outcome in self.outcomes]
         if len(set(requests)) < 2:
@@ -150,11 +151,10 @@ class ResultsView:
 
     @cached_property
     def labels(self) -> tuple[str, ...]:
-        """One readable name per outcome, different from each other.
+        """A unique display name for each outcome.
 
-        It is the outcome's label, with the request's name where there are several.
-        Where that repeats, one or two short settings that differ are added, else a
-        number.
+        This is the outcome's label, plus the request's name if there are several
+        requests. Duplicates get one or two distinguishing settings, or else a number.
         """
         names = [
             f"{outcome.label} {asked}".rstrip()
@@ -186,13 +186,13 @@ class ResultsView:
         return tuple(evaluate_each(self.outcomes))
 
     def measured(self, metrics: tuple[str, ...]) -> tuple[ResultsTable, ...]:
-        """Return each outcome's rows of a few metrics, without measuring all others.
+        """Return each outcome's rows for some metrics, without computing the rest.
 
         Args:
-            metrics: Registered names; those that the data do not allow are left out.
+            metrics: Registered names; those that do not apply to the data are skipped.
 
         Returns:
-            Tables with these; the given ones where there are any.
+            One table per outcome; the precomputed ones if the view has them.
         """
         if self.given is not None:
             return self.given
@@ -212,14 +212,14 @@ class ResultsView:
         return ResultsTable.concat(self.tables)
 
     def influence(self, request: ForgetRequest | None = None) -> InfluenceTrace:
-        """Return how far the requester's data had travelled when training ended.
+        """Return the influence of the requester's data in each round of training.
 
         Args:
-            request: Whose requester; None is the first outcome's.
+            request: Selects the requester; None uses the first outcome's request.
 
         Returns:
-            The exact derivative where it costs little, else the norm bound where
-            training recorded it and it says something, else the mixing power.
+            The exact derivative if it is cheap; else the norm bound if training
+            recorded it and it is not vacuous; else the mixing-matrix estimate.
         """
         source = self.source_peer if request is None else request.requester
         return self._traces(source)
@@ -236,7 +236,7 @@ class ResultsView:
 
     @cached_property
     def config(self) -> Mapping[str, Any]:
-        """What was run, as plain values, one part of the program per key."""
+        """The configuration as built-in values, with one key per component."""
         graph, data = self.topology.graph, self.run.data
         return {
             "topology": {
@@ -268,14 +268,14 @@ class ResultsView:
 
 
 def plain(value: object) -> Any:
-    """Return a setting as JSON values: dataclasses as dictionaries, sets as lists.
+    """Convert a setting to JSON values: dataclasses to dictionaries, sets to lists.
 
     Args:
         value: A dataclass or one of its values.
 
     Returns:
-        Dictionaries, lists, strings, numbers, booleans and None; a registered trainer
-        also names itself under ``use``, anything unknown is its class's name.
+        Dictionaries, lists, strings, numbers, booleans and None. A registered trainer
+        includes its name under ``use``; an unknown object becomes its class name.
     """
     return to_tables(value, (trainers,), entries=_all_fields, scalar=_named)
 

@@ -74,7 +74,7 @@ def test_an_experiment_file_runs_two_methods_and_tells_them_apart(runs, capsys):
     assert outcomes[1].personal
     page = (runs / "a/report.html").read_text()
     assert all(label in page for label in labels)
-    assert "What gossip left of a local correction" in page
+    assert "Dilution of a local correction by gossip" in page
     table = (runs / "a/tables/metrics.csv").read_text()
     assert all(f",{label}," in table for label in labels)
 
@@ -117,7 +117,7 @@ def test_the_list_says_which_methods_need_no_retained_data(capsys):
     lines = out.splitlines()
     at = next(i for i, line in enumerate(lines) if line.strip().startswith("original"))
     said = next(line for line in lines[at:] if "uses" in line)
-    assert "runs without retained data" in said
+    assert "runs without the retain set" in said
     assert "claims nothing" in said
     assert call("list", "methods", "--json") == 0
     found = {
@@ -179,8 +179,8 @@ def test_progress_tells_trials_apart_by_their_methods(runs, capsys, tmp_path):
     assert "... forgetting r0 by at-peer.salun.pinned\n" in said.err
     assert call("ledger", "a", "--runs", tmp_path) == 0
     out = capsys.readouterr().out
-    assert "trial r0.at-peer (at-peer.ssd): no noised release" in out
-    assert "trial r0.at-peer-2 (at-peer.salun.pinned): no noised release" in out
+    assert "trial r0.at-peer (at-peer.ssd): no noisy release" in out
+    assert "trial r0.at-peer-2 (at-peer.salun.pinned): no noisy release" in out
 
 
 def test_what_a_refusal_is_about_is_the_method(runs, capsys):

@@ -55,7 +55,7 @@ def test_the_demo_shows_a_trigger_go_on_one_screen(tmp_path, capsys, monkeypatch
     assert "peer 3 has reached everybody after round 4" in out
     page = (tmp_path / "runs/first/report.html").read_text()
     assert "Forgetting class 3" in page
-    assert page.count("<h1>") == page.count("<h1>A backdoored peer is forgotten") == 1
+    assert page.count("<h1>") == page.count("<h1>Exact unlearning of a backdoor") == 1
     lines = lines[:exact]
     rows = [line.split() for line in lines if line.count(" % ") >= 3 and line[0] == " "]
     trigger, test = ({row[0]: float(row[k]) for row in rows} for k in (1, 5))
@@ -73,7 +73,7 @@ def test_a_trial_leaves_the_run_alone_and_a_commit_changes_it(runs, capsys):
     assert (runs / "demo" / "done.json").read_text() == before
     assert call("ledger", "demo", "--runs", runs) == 0
     out = capsys.readouterr().out
-    assert "committed in this run: no noised release" in out
+    assert "committed in this run: no noisy release" in out
     assert "trial r0.newton-fisher:" in out
     lines = [line.split() for line in out.splitlines() if "  peer:5 " in line]
     told = ["0", "1", "0.5", "no", "cap", "certified"]  # rows still in, releases, ε
@@ -104,7 +104,7 @@ def test_a_ledger_of_one_account_and_of_several_observers_together(runs, capsys)
     assert "ε (δ=1e-06)" in out
     assert "{peer:0,peer:2}  500 " in out
     assert "certified (same noise, counted once)" in out
-    assert "carry no ε and are not recalled" in out
+    assert "have no ε guarantee and cannot be recalled" in out
     assert call(*words, "--observer", "peer:2", "--json") == 0
     (row,) = json.loads(capsys.readouterr().out)["r0.newton-fisher"]
     assert (row["observer"], row["pre_request"], row["releases"]) == ("peer:2", 500, 1)
@@ -294,11 +294,11 @@ def test_every_kind_is_listed_with_help(kind, capsys):
     ("words", "code", "message"),
     [
         ("unlearn demo --peer 99 --all", 2, "peer: must be in 0..7, got 99"),
-        ("unlearn demo", 2, "say what to forget"),
+        ("unlearn demo", 2, "specify what to forget"),
         ("unlearn demo --peer 1 --fraction 0.1 --all", 2, "cannot be combined"),
         ("unlearn demo --all", 2, "--all needs --peer"),
-        ("unlearn demo --peer 1 --request r.toml", 2, "in the file, by peer or peers"),
-        ("unlearn demo --peer 1 --indices a,b", 2, "must be integers"),
+        ("unlearn demo --peer 1 --request r.toml", 2, "set peer or peers in the file"),
+        ("unlearn demo --peer 1 --indices a,b", 2, "must be comma-separated integers"),
         ("unlearn demo --peer 1 --indices 0,9999", 2, "index 9999 out of range"),
         ("unlearn demo --peer 1 --indices 0,0", 2, "must be unique"),
         ("unlearn demo --peer 1 --all epsilom=1", 2, "Did you mean 'epsilon'"),

@@ -89,7 +89,7 @@ def test_the_folder_holds_all_and_report_opens_it_without_the_app(tmp_path, caps
 
     page = (out / "report.html").read_text()
     assert 'id="moved"' in page
-    assert "no certificate" in page
+    assert "not a certificate" in page
     assert "<b>tiny" not in page
     (out / "report.html").unlink()
     del sys.modules["tiny_flower"]
@@ -121,7 +121,11 @@ def test_both_worlds_are_compared_at_the_same_peers():
 def test_a_page_says_what_is_estimated_and_what_differs_from_fedavg():
     app = client(unequal=True, evaluates=False), server(fraction_train=0.5)
     page = report_page(run_app(app))
-    for words in ("an estimate", "not all peers trained", "weighs them alike"):
+    for words in (
+        "is estimated from",
+        "not all peers trained",
+        "weights all peers equally",
+    ):
         assert words in page
     assert "changed no model" in report_page(AppView.of(run_app(app), forget_peer=0))
 

@@ -88,7 +88,7 @@ def test_the_first_failure_decides_the_exit_code(file, tmp_path, capsys):
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (("--seeds", "0,x"), r"--seeds: must be integers with commas.*got '0,x'"),
+        (("--seeds", "0,x"), r"--seeds: must be comma-separated integers, got '0,x'"),
         (("--mode", "latin"), "--mode: must be one of grid, zip, random"),
         (("--engine", "dask"), "--engine: must be one of processes, ray"),
         (("--jobs", "0"), "jobs: must be an integer >= 1"),

@@ -53,7 +53,7 @@ def test_many_peers_keep_one_source_and_say_so(monkeypatch):
     monkeypatch.setattr(network, "MOST_SOURCES", 6)
     page = report_page(made_run(n=7))
     assert '"pairs":' not in page
-    assert "keeps the influence of one only" in page
+    assert "stores the influence of only one" in page
     assert '<select id="peer"' not in page
 
 

@@ -82,9 +82,9 @@ def test_the_first_screen_holds_contents_headline_and_comparison(browser, file):
         assert page.js("document.documentElement.scrollHeight") < 7000
         headings = page.tab.locator("h2").all_inner_texts()
         assert page.tab.locator("nav a").all_inner_texts() == ["Result", *headings]
-        page.tab.click("nav >> text=What is guaranteed")
+        page.tab.click("nav >> text=Guarantees")
         current = "document.querySelector('[aria-current=true]').textContent"
-        page.until(f"{current} === 'What is guaranteed'")
+        page.until(f"{current} === 'Guarantees'")
 
 
 def test_a_certificate_is_three_lines_until_it_is_unfolded(browser, file):
@@ -180,7 +180,7 @@ def test_the_slider_changes_colours_and_words(browser, file):
             page.js(DRAWN),
             page.tab.inner_text(".now"),
         )
-        assert words.startswith("round 1: peer 1's influence is on ")
+        assert words.startswith("round 1: peer 1's influence is spread over ")
         page.tab.locator(".round").focus()
         page.tab.keyboard.press("End")
         last = page.js(SHOWN)
@@ -245,14 +245,14 @@ def test_the_choices_do_what_a_click_does_and_turn_the_question_round(browser, f
         page.tab.select_option(".way", "in")
         assert (
             page.tab.inner_text(".now")
-            == "round 1: peer 4 holds influence of 3 of 6 peers"
+            == "round 1: peer 4 is influenced by 3 of 6 peers"
         )
 
 
 def test_tables_are_sorted_by_click_and_by_key(browser, file):
     with opened(browser, file) as page:
         page.tab.get_by_text("All costs").click()
-        table = page.tab.locator("table", has_text="test gap to retrained").first
+        table = page.tab.locator("table", has_text="test gap to retraining").first
         head = table.locator("th", has_text="protocol")
         names = lambda: table.locator("tbody td:first-child").all_inner_texts()  # noqa: E731
         given = names()
@@ -302,7 +302,7 @@ def test_the_button_and_the_system_change_the_theme_of_page_and_figures(browser,
         page.until(f"{ink} !== '{light[1]}'")
         dark = page.js(paper), page.js(ink)
         assert dark[0] != light[0]
-        assert page.tab.inner_text(".theme") == "Light colours"
+        assert page.tab.inner_text(".theme") == "Light theme"
     with opened(browser, file, theme="dark") as page:
         assert (page.js(paper), page.js(ink)) == dark
 
@@ -344,9 +344,9 @@ def test_printing_shows_every_figure_in_light_colours_and_no_controls(browser, f
 def test_without_scripts_words_tables_and_findings_are_there(browser, file):
     with opened(browser, file, scripts=False) as page:
         text = page.tab.inner_text("main")
-        assert "This browser runs no scripts" in text
+        assert "Scripts are disabled in this browser" in text
         assert "A network of 6 peers and 6 links." in text
-        assert "What is guaranteed" in text
+        assert "Guarantees" in text
         assert not page.tab.locator(".round").is_visible()
         assert page.tab.locator("th button").count() == 0
 

@@ -65,10 +65,10 @@ def variant(page, number=0):
 def test_the_result_names_the_best_claim_with_its_seeds_and_yardstick(privacy):
     words = text_of(page_of(privacy))
     assert (
-        "At ε = 0.5 with network = ring n=8, newton-fisher keeps 85.5 % ± 1.0 points "
-        "(mean and standard deviation over 3 seeds) test accuracy; rr-du 70.5 % "
-        "(retrained: 90.0 %). newton-fisher keeps the most of the protocols with a "
-        "claim in each of 2 settings, by more than the standard deviations over seeds "
+        "At ε = 0.5 with topology = ring n=8, newton-fisher reaches 85.5 % ± 1.0 "
+        "points (mean and standard deviation over 3 seeds) test accuracy; rr-du 70.5 % "
+        "(retrained: 90.0 %). newton-fisher is the most accurate protocol with a "
+        "guarantee in each of 2 settings, by more than the standard deviations over seeds "
         "of both."
     ) in words
     assert "All 18 cases are complete." in words
@@ -81,14 +81,14 @@ def test_a_difference_within_the_spread_makes_no_protocol_better(tmp_path):
 
     words = text_of(page_of(privacy_sweep(tmp_path / "made", values=close)))
     assert "so no protocol is called better" in words
-    assert "keeps the most" not in words
+    assert "is the most accurate" not in words
 
 
 def test_a_single_seed_is_said_and_ranks_nothing(tmp_path):
     words = text_of(page_of(privacy_sweep(tmp_path / "made", seeds=(7,))))
     assert "a single seed" in words
     assert "no protocol is called better" in words
-    assert "keeps the most" not in words
+    assert "is the most accurate" not in words
 
 
 def test_a_heuristic_result_is_never_compared_with_a_claim(tmp_path):
@@ -96,7 +96,7 @@ def test_a_heuristic_result_is_never_compared_with_a_claim(tmp_path):
     page = page_of(root)
     lead = re.search(r'class="lead">(.*?)</p>', page, re.S).group(1)
     assert "rr-du" not in lead
-    assert lead.startswith("At the smallest epsilon that is claimed, ε = 0.5, with")
+    assert lead.startswith("At the smallest guaranteed epsilon, ε = 0.5, with")
     assert "network = ring n=8, newton-fisher keeps 85.5 %" in lead
     walk = [t for t in variant(page)["data"] if t["name"].startswith("rr-du")]
     assert [t["name"] for t in walk] == ["rr-du (heuristic, nominal ε)"]
@@ -115,7 +115,7 @@ def test_which_is_ahead_may_depend_on_the_setting(tmp_path):
             rewrite(case.folder / "results.jsonl", {"newton-fisher": "rr-du"})
     words = text_of(page_of(root))
     assert (
-        "Which is ahead depends on the setting: newton-fisher in 1, rr-du in 1 of 2."
+        "The best protocol depends on the setting: newton-fisher in 1, rr-du in 1 of 2."
     ) in words
 
 
@@ -131,7 +131,7 @@ def rewrite(place, names):
 def test_without_any_claim_the_result_says_so(tmp_path):
     root = network_sweep(tmp_path / "made", fronts=(7, 7, 7, 7))
     words = text_of(page_of(root))
-    assert "No protocol makes a claim that holds" not in words  # the ranks are said
+    assert "No protocol gives a guarantee" not in words  # the ranks are said
     assert "Effective spread and spectral gap have a rank correlation of 1.00" in words
 
 
@@ -223,8 +223,8 @@ def test_the_rank_correlation_is_that_of_the_networks(tmp_path):
     page = page_of(network_sweep(tmp_path / "made"))
     assert (
         "Front time and spectral gap have a rank correlation of "
-        "\N{MINUS SIGN}1.00 over 4 networks; effective spread and spectral gap have a "
-        "rank correlation of 1.00 over 4 networks."
+        "\N{MINUS SIGN}1.00 over 4 topologies; effective spread and spectral gap have a "
+        "rank correlation of 1.00 over 4 topologies."
     ) in text_of(page)
     rings = figure(page, "front-against-gap")["data"][0]
     assert (rings["name"], rings["x"], rings["y"]) == ("ring", [0.05], [40.0])
@@ -234,7 +234,7 @@ def test_a_front_that_never_arrived_is_left_out_and_said(tmp_path):
     root = network_sweep(tmp_path / "made", fronts=(None, 20, 10, 5))
     words = text_of(page_of(root))
     assert "Front time and spectral gap" not in words  # three are too few
-    assert "over 4 networks" in words
+    assert "over 4 topologies" in words
 
 
 def test_gaps_are_taken_seed_by_seed_and_cost_can_be_chosen(privacy):
@@ -277,13 +277,13 @@ def test_what_failed_is_named_with_its_error_and_the_way_to_try_again(broken):
     assert ("15 of 18 cases are complete, 1 failed, 1 begun, 1 not begun.") in words
     assert "MemoryError: out of memory" in words
     assert "dfl-unlearn sweep FILE.toml --name made --retry-failed" in words
-    assert "goes on where it stopped" in words
+    assert "Repeat the command to resume" in words
 
 
 def test_refusals_are_grouped_by_protocol_and_reason(broken):
     words = text_of(page_of(broken))
     assert f"rr-du RefusedError 15 the cap is exceeded {HOSTILE} (15)" in words
-    assert "That is no failure of the case" in words
+    assert "The case does not count as failed" in words
 
 
 def test_a_point_whose_seeds_failed_shows_fewer_and_no_spread(broken):
@@ -343,11 +343,11 @@ def test_a_table_that_is_too_long_says_what_it_leaves_out(privacy, monkeypatch):
     monkeypatch.setattr(explorer, "MOST_VALUES", 54)
     words = text_of(page_of(privacy))
     assert (
-        "Left out of this table: 18 rows (cost-gradient-evaluations). All of it is in "
-        "made/table.csv."
+        "Omitted from this table: 18 rows (cost-gradient-evaluations). The full data "
+        "are in made/table.csv."
     ) in words
-    assert "Left out of this table: 13 cases. All are in cases.csv." in words
-    assert "Left out of these two: 1 metrics" in words
+    assert "Omitted from this table: 13 cases. All are in cases.csv." in words
+    assert "These two figures omit 1 metrics" in words
 
 
 def test_a_page_that_would_grow_too_large_shortens_its_table(privacy, monkeypatch):
@@ -355,7 +355,7 @@ def test_a_page_that_would_grow_too_large_shortens_its_table(privacy, monkeypatc
     monkeypatch.setattr("dfl_unlearn.pages.sweep.MOST_BYTES", 1)
     short = page_of(privacy)
     assert len(short) < len(whole)
-    assert "Left out of this table: 35 rows" in text_of(short)
+    assert "Omitted from this table: 35 rows" in text_of(short)
 
 
 def test_the_configuration_on_the_page_is_the_same_sweep(tmp_path):
@@ -459,7 +459,7 @@ def test_a_page_of_joined_sweeps_says_which_lies_where(tmp_path):
     view = joined(tmp_path, [(0, 1), (2, 3)])
     page = sweep_page(view)
     words = text_of(page)
-    assert "Each point was asked for with 4 seeds" in words
+    assert "Each point was configured with 4 seeds" in words
     assert "none has a result yet" not in words
     table = re.search(r'id="cases-table".*?</table>', page, re.S).group(0)
     assert len(re.findall(">first<", table)) == len(re.findall(">more<", table)) == 12

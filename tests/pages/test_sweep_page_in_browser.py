@@ -166,7 +166,7 @@ def test_a_long_table_is_folded_until_asked_for(browser, tmp_path, monkeypatch):
 def test_without_scripts_words_and_tables_are_there(browser, file):
     with opened(browser, file, scripts=False) as page:
         body = page.tab.inner_text("body")
-        assert "newton-fisher keeps the most of the protocols with a claim" in body
+        assert "newton-fisher is the most accurate protocol with a guarantee" in body
         assert "newton-fisher: 85.5 %" in body  # in the place of the curves
         assert page.tab.locator("#cases-table tbody tr").count() == 18
 

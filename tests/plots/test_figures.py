@@ -71,7 +71,7 @@ def test_all_leaves_out_what_has_no_input_and_a_named_plot_says_why(tmp_path):
     assert not {"accuracy", "consensus", "methods"} & set(names)
     with pytest.raises(MissingInputError, match="methods: needs at least one outcome"):
         save_figures(alone, tmp_path, ["methods"])
-    with pytest.raises(MissingInputError, match="accuracy: needs the run's history"):
+    with pytest.raises(MissingInputError, match="accuracy: needs the run's training"):
         save_figures(alone, tmp_path, ["accuracy"])
 
 
@@ -114,7 +114,7 @@ def test_the_heuristic_bar_is_hatched_and_named(view):
     figure = draw("methods", view)
     hatched = [p for axes in figure.axes for p in axes.patches if p.get_hatch()]
     assert {p.get_hatch() for p in hatched} == {STATUS["heuristic"]["hatch"]}
-    assert {"certified", "heuristic", "no claim"} <= set(texts(figure))
+    assert {"certified", "heuristic", "no certificate"} <= set(texts(figure))
 
 
 def test_the_influence_scale_darkens_steadily():

@@ -124,4 +124,4 @@ def test_a_height_without_room_is_found_and_told(crowd, tmp_path, caplog):
     figure = plot(crowd, size=(3.3, 1.5))
     assert faults(figure)
     figure.save(tmp_path / "low.pdf")
-    assert "labels are cut or overlap" in caplog.text
+    assert "labels are clipped or overlap" in caplog.text

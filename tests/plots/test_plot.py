@@ -118,7 +118,7 @@ def test_bars_of_the_comparison_are_its_numbers_and_only_a_guarantee_is_blue(vie
     ]
     assert [bar for bar in bars if bar.get_hatch()] == [bars[3]]
     assert "Mind." in [text.get_text() for text in axes.texts]
-    assert plot(view, notes=False).axes[0].texts[-1].get_text() == "no claim"
+    assert plot(view, notes=False).axes[0].texts[-1].get_text() == "no certificate"
 
 
 def test_every_request_has_its_own_table(view):

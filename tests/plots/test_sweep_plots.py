@@ -109,7 +109,7 @@ def test_what_has_no_guarantee_is_grey_and_never_a_filled_mark(privacy):
     assert not grey & {to_hex(line.get_markerfacecolor()) for line in filled}
     assert (to_hex(GREY), "x") in markers(figure)
     words = texts(figure)
-    for word in ("heuristic, nominal ε", "no claim", "scrub, no ε", "retrained"):
+    for word in ("heuristic, nominal ε", "no certificate", "scrub, no ε", "retrained"):
         assert word in words
     assert "3 seeds" in words
 
@@ -130,7 +130,7 @@ def test_the_rank_correlation_is_in_the_title(networks):
     assert "1.00 (N=6), 1.00 (N=9)" in right
     words = texts(figure)
     assert all(name in words for name in (*FAMILIES, "N = 6", "N = 9"))
-    assert "rounds until influence has arrived" in words
+    assert "rounds until influence arrives" in words
 
 
 def test_a_metric_of_the_network_alone_is_one_line(networks):
@@ -293,5 +293,5 @@ def test_a_network_counts_once_and_only_with_a_value_in_every_seed(tmp_path):
     ]
     assert right.splitlines() == [
         "rank correlation 0.98 (8 networks)",
-        "at one size: 1.00 (N=6), 1.00 (N=7)",
+        "at equal size: 1.00 (N=6), 1.00 (N=7)",
     ]

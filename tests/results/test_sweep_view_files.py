@@ -217,7 +217,7 @@ def test_a_complete_case_without_its_rows_is_named_with_the_remedy(root):
 
 def test_damaged_failures_name_a_remedy_that_is_a_sweeps(root):
     (root / "failures.jsonl").write_text("damaged\nand more\n")
-    with pytest.raises(StoreCorruptError, match="delete it, and the cases that failed"):
+    with pytest.raises(StoreCorruptError, match="delete it, and the failed cases"):
         SweepView.open(root)
 
 

@@ -1,1 +1,1 @@
-"""A file per command."""
+"""The subcommands of ``dfl-unlearn``, one module each."""

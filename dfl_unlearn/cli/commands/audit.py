@@ -29,30 +29,38 @@ def audit(
         str,
         typer.Argument(
             metavar="RUN|FILE.toml",
-            help="A run with outcomes, or an experiment that is run first.",
+            help="A run with outcomes, or an experiment file to run first.",
         ),
     ],
     replicas: Annotated[
-        int, typer.Option(help="Networks to train in each of the two worlds.")
+        int,
+        typer.Option(
+            help="Number of trainings with the forget set, and as many without it."
+        ),
     ] = 2000,
     gamma: Annotated[
-        float, typer.Option(help="Chance that the bound is above the true epsilon.")
+        float,
+        typer.Option(
+            help="Probability that the audit's lower bound exceeds the true epsilon."
+        ),
     ] = 1e-3,
     statistic: Annotated[
         str,
         typer.Option(
             metavar="auto|projection|residual|distance|loss",
-            help="The guesser's score; auto tries all of them.",
+            help="Test statistic of the distinguisher; auto tries all.",
         ),
     ] = "auto",
     one_run: Annotated[
         bool,
         typer.Option(
-            "--one-run", help="Guess in one run which forgotten rows were there."
+            "--one-run",
+            help="Audit with a single run: infer which of the forgotten samples were "
+            "in the training data.",
         ),
     ] = False,
     request: Annotated[
-        str | None, typer.Option(metavar="ID", help="Only this request, e.g. r0.")
+        str | None, typer.Option(metavar="ID", help="Audit only this request, e.g. r0.")
     ] = None,
     allow_large: Large = False,
     max_graph_mb: MaxGraph = None,
@@ -61,10 +69,12 @@ def audit(
     quiet: Quiet = False,
     debug: Debug = False,
 ) -> None:
-    """Try to refute certificates: train many networks, forget, guess which is which.
+    """Test certificates empirically with a privacy audit.
 
-    Writes [bold]audit.json[/bold] beside each outcome. Ends with code 3 if a
-    certificate was refuted. An audit that could not have refuted its claim says so.
+    Trains many replicas with and without the forget set, unlearns, and tries to
+    distinguish the two groups. Writes [bold]audit.json[/bold] next to each outcome.
+    Exits with code 3 if a certificate is refuted. Reports when an audit is too small to
+    refute anything.
     """
     set_common(runs, as_json, quiet, debug)
     from dfl_unlearn.engine.run import load_run
@@ -96,10 +106,7 @@ def audit(
 
 
 def run_audits(outcomes: "Sequence[Outcome]", **options: Any) -> list[dict[str, Any]]:
-    """Audit outcomes one after the other and say what was found.
-
-    - returns: One record per audit.
-    """
+    """Audit each outcome, print the results, and return one record per audit."""
     from dfl_unlearn.errors import UnsupportedRequestError
     from dfl_unlearn.evaluation.audits.session import audited
 

@@ -1,4 +1,4 @@
-"""``dfl-unlearn demo``: the first run, without a file."""
+"""``dfl-unlearn demo``: a first experiment that needs no configuration file."""
 
 import inspect
 import textwrap
@@ -27,6 +27,15 @@ if TYPE_CHECKING:
     from dfl_unlearn.comparing import ProtocolComparison
     from dfl_unlearn.pages.runs.comparison import Example
 
+_INTRODUCTION = """\
+Eight peers on a ring train a digit classifier by gossip, without a server.
+Peer 3 plants a backdoor: any digit with a white corner (the trigger) is read as 0.
+Four protocols then unlearn peer 3's data (forget request r0):
+  newton-fisher  Newton steps on the remaining data, plus noise
+  rr-du          randomized-restart decentralized unlearning (RR-DU): a random walk
+  fine-tune      further training on the remaining data
+  retrain        training from scratch on the remaining data"""
+
 
 def demo(
     name: Annotated[str, typer.Option(help="Name of the run folder.")] = "demo",
@@ -40,11 +49,11 @@ def demo(
     quiet: Quiet = False,
     debug: Debug = False,
 ) -> None:
-    """Plant a backdoor at one of 8 peers, and forget that peer exactly, in one step.
+    """Plant a backdoor at one of 8 peers, then unlearn that peer's data.
 
-    Also compares four protocols on a model that was trained by gossip.
-    Needs no file and no download and takes a few seconds. Writes [bold]runs/demo[/bold]
-    with all figures and [bold]report.html[/bold].
+    Compares four protocols on a model trained by gossip, then shows exact unlearning in
+    one step. Needs no file or download and takes a few seconds. Writes all figures and
+    [bold]report.html[/bold] to [bold]runs/demo[/bold].
     """
     set_common(runs, as_json, quiet, debug)
     from dfl_unlearn.experiment import DEMO, read_experiment, run_experiment
@@ -53,53 +62,56 @@ def demo(
     remote = Remote(ray_address, ray_allow_remote)
     experiment = executed(experiment, engine, workers, remote, allow_large=allow_large)
     if not as_json:
-        say("Peer 3 plants a trigger: digits with a white corner shall be read as 0.")
+        say(_INTRODUCTION)
     exact = cache(_exact_unlearning)
     how = partial(run_experiment, runs=common.runs, also=_further_examples(exact))
     conduct(experiment, page=True, how=how, finale=lambda: _tell_exact(exact()))
 
 
 def _tell_exact(result: "ProtocolComparison") -> None:
-    heading = "EXACT UNLEARNING of the same peer, with a ridge-head on random features"
+    heading = (
+        "EXACT UNLEARNING of the same peer, with a different model: ridge regression "
+        "on random features"
+    )
     tell_block(
         [heading, *repr(result).splitlines(), *textwrap.wrap(_verdict(result), 100)]
     )
 
 
 def _verdict(result: "ProtocolComparison") -> str:
-    """Say what the one step took and gave, from the outcome itself."""
+    """Describe the one-shot update and whether it equals the retrained model."""
     outcome = result["one-shot-newton"]
     assert outcome.reference is not None
     equal = outcome.state.params.equal(outcome.reference.state.params)
     return (
-        f"Peer 3 subtracted its samples from stored sums and broadcast one model, in "
-        f"{outcome.cost.messages} messages. That model "
+        "With one-shot-newton, peer 3 subtracted its samples from precomputed sums "
+        f"and broadcast the new model in {outcome.cost.messages} messages. That model "
         f"{'is bitwise equal to' if equal else 'DIFFERS from'} the retrained one."
     )
 
 
 def _further_examples(exact: "Callable[[], ProtocolComparison]") -> "Iterator[Example]":
-    """Yield the page's further examples, with the very lines that make them."""
+    """Yield the report's additional examples, each with its source code."""
     from dfl_unlearn.pages.runs.comparison import Lead
 
     yield Lead(
-        "A backdoored peer is forgotten exactly, with one broadcast",
+        "Exact unlearning of a backdoored peer with one broadcast",
         _verdict(exact()),
         _lines_of(_exact_unlearning),
         exact(),
     )
     yield (
-        "A head on frozen features",
-        "Certificates hold for linear models. On the features of a frozen extractor "
-        "such a model is more accurate than on pixels. Here the features are random "
-        'and need no download; for photographs take "dinov2-small".',
+        "A linear head on frozen features",
+        "Certificates hold for linear models. Such a model is more accurate on the "
+        "features of a frozen extractor than on pixels. The features here are random "
+        'and need no download; for photographs, use "dinov2-small".',
         _lines_of(_head_on_features),
         _head_on_features(),
     )
     yield (
         "With a server",
-        "Federated averaging, and the baselines of federated unlearning. None of the "
-        "three has a certificate. Put any other topology in the server's place.",
+        "Federated averaging (FedAvg) with three federated unlearning baselines, "
+        "none of which has a certificate. Any other topology can replace the server.",
         _lines_of(_with_a_server),
         _with_a_server(),
     )

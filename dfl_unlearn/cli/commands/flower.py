@@ -1,4 +1,4 @@
-"""``dfl-unlearn flower``: an unchanged Flower app trains from peer to peer."""
+"""``dfl-unlearn flower``: train an unmodified Flower app peer to peer."""
 
 import re
 import sys
@@ -16,18 +16,18 @@ from dfl_unlearn.cli.output import common, json_text, put, say, tell_block, tell
 if TYPE_CHECKING:
     from dfl_unlearn.results.app import AppView
 
-_BAR = 30  # letters of the longest one
+_BAR = 30  # characters in the longest bar
 _MOST_HOPS = 12
 
 
 def flower(
     app: Annotated[
-        Path, typer.Argument(metavar="APP", help="The folder that 'flwr run' takes.")
+        Path, typer.Argument(metavar="APP", help="The app's folder, as for 'flwr run'.")
     ],
     settings: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[key=value]...", help="Changes of the app's run configuration."
+            metavar="[key=value]...", help="Overrides of the app's run configuration."
         ),
     ] = None,
     topology: Annotated[
@@ -35,17 +35,22 @@ def flower(
     ] = "ring",
     peers: Annotated[
         int | None,
-        typer.Option(help="How many; by default the app's num-supernodes, else 8."),
+        typer.Option(
+            help="Number of peers; by default the app's num-supernodes, else 8."
+        ),
     ] = None,
     forget_peer: Annotated[
         str | None,
-        typer.Option(metavar="PEER", help="Train again without its data, and compare."),
+        typer.Option(
+            metavar="PEER", help="Retrain without this peer's data and compare."
+        ),
     ] = None,
-    seed: Annotated[int, typer.Option(help="Of everything that the app draws.")] = 0,
+    seed: Annotated[int, typer.Option(help="Seed for all randomness in the app.")] = 0,
     on_error: Annotated[
         str,
         typer.Option(
-            metavar="raise|relay", help="relay: a peer that fails passes models on."
+            metavar="raise|relay",
+            help="If a peer fails: raise an error, or let the peer relay models.",
         ),
     ] = "raise",
     flower_log: Annotated[
@@ -53,7 +58,9 @@ def flower(
     ] = False,
     out: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="A new folder, in place of one under --runs."),
+        typer.Option(
+            metavar="DIR", help="New output folder, instead of one under --runs."
+        ),
     ] = None,
     allow_large: Large = False,
     runs: Runs = None,
@@ -61,7 +68,7 @@ def flower(
     quiet: Quiet = False,
     debug: Debug = False,
 ) -> None:
-    """Train a Flower app without its server, and see how far a peer's data get.
+    """Train a Flower app without its server and trace the influence of a peer.
 
     This runs the app's code, as 'flwr run' does. Example:
     [bold]dfl-unlearn flower my-app num-server-rounds=20 --forget-peer 3[/bold].
@@ -76,7 +83,7 @@ def flower(
 
     config = {".".join(k): value for k, value in map(parse_override, settings or ())}
     check_free(out or runs_root(runs), shared=out is None)
-    # What the app prints must not get into the results.
+    # Keep the app's own output out of the results on stdout.
     with redirect_stdout(sys.stderr), large_allowed(allow_large):
         schedule, source = load_app(app, config, {}).schedule(topology, peers), None
         if forget_peer is not None:
@@ -121,12 +128,15 @@ def _tell(view: "AppView") -> None:
             bar = "#" * round(_BAR * hop.norm / most)
             rows.append([hops_apart(hop.hops), who, f"{hop.norm:.3g}", bar])
         put(
-            f"\nHow far the data of {view.called(view.source_peer)} had moved the "
-            f"models (measured, no certificate)\n{_aligned(rows)}"
+            "\nChange in the models caused by the data of "
+            f"{view.called(view.source_peer)} (measured, no "
+            f"certificate)\n{_aligned(rows)}"
         )
     tell_block(view.notes)
     if not view.measured:
-        tell_block(["Next: add --forget-peer 0 to measure how far its data get."])
+        tell_block(
+            ["Next: add --forget-peer 0 to measure the influence of peer 0's data."]
+        )
 
 
 def _aligned(rows: list[list[str]]) -> str:
@@ -136,7 +146,7 @@ def _aligned(rows: list[list[str]]) -> str:
 
 
 def _document(view: "AppView") -> dict[str, Any]:
-    """Return the last round's metrics and influence, a value for each peer."""
+    """Return the last round's metrics and influence, per peer, as JSON values."""
     metrics: dict[str, Any] = {}
     for (world, phase, name), values in view.metrics.items():
         metrics.setdefault(world, {}).setdefault(phase, {})[name] = values[-1].tolist()

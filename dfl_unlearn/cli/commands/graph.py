@@ -1,4 +1,4 @@
-"""``dfl-unlearn graph``: a graph network forgets and is judged."""
+"""``dfl-unlearn graph``: unlearning and its verification for graph neural networks."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -26,35 +26,41 @@ def graph(
     ] = "karate",
     fields: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[field=value]...", help="Fields of the method."),
+        typer.Argument(
+            metavar="[field=value]...", help="Hyperparameters of the method."
+        ),
     ] = None,
-    nodes: Annotated[str | None, typer.Option(help="Nodes that go, e.g. 0,32.")] = None,
+    nodes: Annotated[
+        str | None, typer.Option(help="Nodes to forget, e.g. 0,32.")
+    ] = None,
     edges: Annotated[
-        str | None, typer.Option(help="Edges that go, e.g. 0-1,4-7.")
+        str | None, typer.Option(help="Edges to forget, e.g. 0-1,4-7.")
     ] = None,
     fraction: Annotated[
         float | None,
-        typer.Option(help="A share of the training nodes  [default: 0.05]"),
+        typer.Option(help="Fraction of the training nodes to forget  [default: 0.05]"),
     ] = None,
     features: Annotated[
-        bool, typer.Option("--features", help="Only the features of the nodes go.")
+        bool, typer.Option("--features", help="Forget only the features of the nodes.")
     ] = False,
-    network: Annotated[str, typer.Option(metavar="sgc|gcn|gat")] = "gcn",
+    network: Annotated[
+        str, typer.Option(metavar="sgc|gcn|gat", help="Architecture.")
+    ] = "gcn",
     method: Annotated[
-        str, typer.Option(help="How; see: dfl-unlearn list methods")
+        str, typer.Option(help="Unlearning method; see: dfl-unlearn list methods")
     ] = "gif",
     references: Annotated[
-        int, typer.Option(help="Networks that are retrained to compare with.")
+        int, typer.Option(help="Number of retrained models to compare with.")
     ] = 5,
-    seed: Annotated[int, typer.Option(help="Of everything that is drawn.")] = 0,
+    seed: Annotated[int, typer.Option(help="Random seed.")] = 0,
     out: Annotated[
-        Path, typer.Option(metavar="DIR", help="Folder of the page.")
+        Path, typer.Option(metavar="DIR", help="Folder for the HTML report.")
     ] = Path("verification"),
     as_json: AsJson = False,
     quiet: Quiet = False,
     debug: Debug = False,
 ) -> None:
-    """Let a graph network forget nodes or edges, and judge whether it did.
+    """Unlearn nodes or edges of a graph neural network and verify the result.
 
     Examples: [bold]dfl-unlearn graph karate --nodes 0,32[/bold],
     [bold]dfl-unlearn graph cora --network sgc --method idea[/bold].
@@ -76,7 +82,7 @@ def graph(
     trained = train(data, network, recipe=recipe and recipe(), seed=seed)
     say(
         f"{name}: {data.n} nodes, {len(data.edges)} edges, {data.num_classes} "
-        f"classes; {network} finds {100 * trained.accuracy():.1f} % of the test nodes"
+        f"classes; {network} has a test accuracy of {100 * trained.accuracy():.1f} %"
     )
     done = forget(trained, wanted, how, seed=seed)
     report = verifier.verify(done)
@@ -85,14 +91,15 @@ def graph(
         put(report.to_json())
         return
     say(
-        f"{method}: {report.request['nodes']} nodes and {report.request['edges']} "
-        f"edges went; accuracy {100 * report.accuracy_after:.1f} %"
+        f"{method}: unlearned {report.request['nodes']} nodes and "
+        f"{report.request['edges']} edges; test accuracy "
+        f"{100 * report.accuracy_after:.1f} %"
     )
     put(f"verdict: {report.label}")
     for line in (*report.reasons, *report.flags, *report.conflicts, *report.notes):
         say(f"  {line.replace('_', ' ')}")
     say(f"certificate: {report.certificate}")
-    say(f"page: {shown(page)}")
+    say(f"report: {shown(page)}")
 
 
 def graph_request(
@@ -104,7 +111,7 @@ def graph_request(
     features: bool,
     seed: int,
 ) -> "ForgetRequest":
-    """Return the request that the options name."""
+    """Build the forget request from the command-line options."""
     import numpy as np
 
     from dfl_unlearn._base import validate
@@ -123,7 +130,8 @@ def graph_request(
 
     if nodes is not None and fraction is not None:
         raise InvalidArgumentError(
-            "nodes, fraction: at most one may be given, got both; name nodes or a share"
+            "nodes, fraction: at most one may be given, got both; give nodes or a "
+            "fraction"
         )
     chosen = None if nodes is None else numbers("nodes", nodes, ",")
     if fraction is not None or (nodes is None and edges is None):

@@ -1,4 +1,4 @@
-"""``dfl-unlearn language``: a language model forgets some of its texts."""
+"""``dfl-unlearn language``: unlearn training texts from a language model."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from dfl_unlearn.language.models import LanguageModel
 
 
-_LORA = 8  # rank of an adapter where a method needs one
+_LORA = 8  # default LoRA rank for a method that needs an adapter
 
 
 def language(
@@ -24,47 +24,51 @@ def language(
         str | None,
         typer.Argument(
             metavar="[MODEL]",
-            help="Folder of a causal language model  [default: a small one that learns "
-            "invented authors]",
+            help="Folder of a causal language model  [default: a small model trained "
+            "on fictitious authors]",
         ),
     ] = None,
     fields: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[field=value]...", help="Fields of the method."),
+        typer.Argument(
+            metavar="[field=value]...", help="Hyperparameters of the method."
+        ),
     ] = None,
     texts: Annotated[
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="Texts it knows, as JSON lines: docs/language.md.",
+            help="The model's training texts as JSON Lines; see docs/language.md.",
         ),
     ] = None,
     forget: Annotated[
-        str, typer.Option(help="Numbers of the texts that go, e.g. 0-7,12.")
+        str, typer.Option(help="Indices of the texts to forget, e.g. 0-7,12.")
     ] = "0-3",
     method: Annotated[
-        str, typer.Option(help="How; see: dfl-unlearn list methods")
+        str, typer.Option(help="Unlearning method; see: dfl-unlearn list methods")
     ] = "sim-npo",
     rank: Annotated[
         int | None,
-        typer.Option(help="Train an adapter of this rank, or all parameters with 0."),
+        typer.Option(
+            help="Rank of the LoRA adapter to train; 0 trains all parameters."
+        ),
     ] = None,
     hub: Annotated[
-        bool, typer.Option("--hub", help="MODEL is an id on the model hub.")
+        bool, typer.Option("--hub", help="Treat MODEL as an id on the model hub.")
     ] = False,
-    seed: Annotated[int, typer.Option(help="Of everything that is drawn.")] = 0,
+    seed: Annotated[int, typer.Option(help="Random seed.")] = 0,
     threads: Annotated[
-        int, typer.Option(help="Of the linear algebra; more for large models.")
+        int, typer.Option(help="Threads for linear algebra; use more for large models.")
     ] = 1,
     out: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="Folder for the new model."),
+        typer.Option(metavar="DIR", help="Folder for the unlearned model."),
     ] = None,
     as_json: AsJson = False,
     quiet: Quiet = False,
     debug: Debug = False,
 ) -> None:
-    """Let a language model forget some of its texts.
+    """Unlearn some training texts from a language model.
 
     Examples: [bold]dfl-unlearn language[/bold],
     [bold]dfl-unlearn language my-model --texts known.jsonl --forget 0-7[/bold].
@@ -76,14 +80,14 @@ def language(
     from dfl_unlearn.language.forget import forget as run
     from dfl_unlearn.language.models import free_folder
 
-    if name is not None and "=" in name:  # no model was named, only fields
+    if name is not None and "=" in name:  # the first argument is a hyperparameter
         fields = [name, *(fields or ())]
         name = None
     how = with_fields(_for_texts(method), fields, method)
     chosen = text_numbers(forget)
     validate.integer(threads=threads, at_least=1)
     if out is not None:
-        free_folder(out)  # known now, not when all the work is done
+        free_folder(out)  # fail before the work is done
     if rank is None:
         rank = _LORA if method == "lune" else 0
     check_installed("transformers", "tokenizers", *(("peft",) if rank else ()))
@@ -111,33 +115,33 @@ def language(
         found = report[part]
         if found:
             say(
-                f"{found['texts']} {part}: probability of their tokens "
-                f"{found['before']:.2f} before, {found['after']:.2f} after"
+                f"{found['texts']} {part}: token probability {found['before']:.2f} "
+                f"before, {found['after']:.2f} after"
             )
     for question, before, then in examples:
         say(f"  {question}\n    before: {before}\n    after:  {then}")
     for note in done.notes:
         say(f"note: {note}")
-    put("certificate: none; no method for language models proves anything")
+    put("certificate: none; no method for language models gives a guarantee")
     if out is not None:
         say(f"model: {shown(out)}")
 
 
 def _for_texts(name: str) -> Any:
-    """Return a method that forgets texts."""
+    """Return the registered method, which must support texts."""
     from dfl_unlearn.unlearning.one_model.local import methods, takes_texts
 
     kind: Any = methods.get(name)
     if not takes_texts(kind) or name == "siu":
         able = [n for n in methods if takes_texts(methods.get(n)) and n != "siu"]
         raise InvalidArgumentError(
-            f"method: must be one for texts, got {name!r}; use {', '.join(able)}"
+            f"method: must support texts, got {name!r}; use {', '.join(able)}"
         )
     return kind
 
 
 def text_numbers(text: str) -> list[int]:
-    """Return the numbers that an option names, such as ``0-7,12``."""
+    """Parse text indices such as ``0-7,12``."""
     from dfl_unlearn._base import validate
 
     found: set[int] = set()
@@ -145,7 +149,7 @@ def text_numbers(text: str) -> list[int]:
         first, _, last = part.partition("-")
         if not first.strip().isdecimal() or (last and not last.strip().isdecimal()):
             raise InvalidArgumentError(
-                f"forget: must be numbers of texts such as 0-7,12, got "
+                "forget: must be text indices such as 0-7,12, got "
                 f"{validate.show(text)}"
             )
         found |= set(range(int(first), int(last or first) + 1))
@@ -159,7 +163,7 @@ def _loaded(
     rank: int,
     seed: int,
 ) -> "tuple[LanguageModel, Tensor]":
-    """Return the model on its texts, and the parameters it starts from."""
+    """Load the model with its texts, and return it with its initial parameters."""
     from dfl_unlearn.language.files import read_texts
     from dfl_unlearn.language.models import (
         LanguageModel,
@@ -172,11 +176,11 @@ def _loaded(
 
     if (name is None) != (path is None):
         raise InvalidArgumentError(
-            f"MODEL, texts: must be given together, got {name or path} alone; leave "
-            "out both for a small model and its texts"
+            f"MODEL, texts: must be given together, got {name or path} alone; omit "
+            "both to use a small built-in model and its texts"
         )
     if name is None or path is None:
-        say("a small model learns four invented authors by heart")
+        say("training a small model to memorize four fictitious authors")
         whole, start = trained_model(authors(4), TinySpec(steps=100, batch_size=16))
         if not rank:
             return whole, start
@@ -194,7 +198,7 @@ def _loaded(
 def _compared(
     model: "LanguageModel", before: "Tensor", after: "Tensor", chosen: list[int]
 ) -> dict[str, float] | None:
-    """Return how likely some answers were and are; None without any."""
+    """Return the token probability of texts before and after; None without texts."""
     import numpy as np
 
     from dfl_unlearn.language.metrics import mean_losses
@@ -214,7 +218,7 @@ def _examples(
     after: "Tensor",
     *sides: list[int],
 ) -> list[tuple[str, str, str]]:
-    """Return a question of each side, with the answers before and after."""
+    """Return one question per group of texts, with the answers before and after."""
     from dfl_unlearn.language.texts import QAPair
 
     asked = []

@@ -1,4 +1,4 @@
-"""``dfl-unlearn ledger``: what was spent."""
+"""``dfl-unlearn ledger``: show the privacy budget that a run has spent."""
 
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated
@@ -17,12 +17,12 @@ if TYPE_CHECKING:
 def ledger(
     run_name: RunName,
     owner: Annotated[
-        str | None, typer.Option(help="Only this owner, e.g. peer:3.")
+        str | None, typer.Option(help="Show only this data owner, e.g. peer:3.")
     ] = None,
     observer: Annotated[
         str | None,
         typer.Option(
-            help="Only this observer: peer:0, public, or several together as "
+            help="Show only this observer: peer:0, public, or a colluding set such as "
             "'{peer:0,peer:3}'."
         ),
     ] = None,
@@ -30,7 +30,7 @@ def ledger(
         float | None, typer.Option(help="Report epsilon at this delta.")
     ] = None,
     verify: Annotated[
-        bool, typer.Option("--verify", help="Check the chain of hashes and stop.")
+        bool, typer.Option("--verify", help="Only verify the ledger's hash chain.")
     ] = False,
     runs: Runs = None,
     as_json: AsJson = False,
@@ -39,15 +39,15 @@ def ledger(
         bool,
         typer.Option(
             "--second-opinion",
-            help="Show the epsilon of private training beside that of Opacus's PRV "
-            "accountant and stop.",
+            help="Only compare the epsilon of private training with that of Opacus's "
+            "PRV accountant.",
         ),
     ] = False,
 ) -> None:
-    """Show what was spent: per owner of forgotten data and per observer.
+    """Show the privacy budget spent, per data owner and observer.
 
-    Example: [bold]dfl-unlearn ledger demo --observer '{peer:0,peer:3}'[/bold], two
-    observers who put together what they saw.
+    Example with two colluding observers: [bold]dfl-unlearn ledger demo --observer
+    '{peer:0,peer:3}'[/bold].
     """
     set_common(runs, as_json, False, debug)
 
@@ -72,7 +72,7 @@ def ledger(
         return
     for title, rows in found.items():
         if not rows:
-            put(f"{books.what(title)}: no noised release")
+            put(f"{books.what(title)}: no noisy release")
             continue
         put(f"{books.what(title)}:")
         for line in format_rows(rows, rows[0].delta).split("\n"):
@@ -81,15 +81,16 @@ def ledger(
         say("")
         private = any(row.owner == "*" for rows in found.values() for row in rows)
         say(
-            "Messages from before a request are not recalled; their ε, for any one "
-            "record, is that of owner *."
+            "Messages sent before a request cannot be recalled; their per-sample ε "
+            "is listed under owner *."
             if private
-            else "Messages from before a request carry no ε and are not recalled."
+            else "Messages sent before a request have no ε guarantee and cannot be "
+            "recalled."
         )
 
 
 def _by_both(books: "RunLedgers", delta: float | None) -> "SecondOpinion":
-    """Return the cost of private training, at the delta of the run's own table."""
+    """Return both accountants' epsilon for private training, at the ledger's delta."""
     from dfl_unlearn.accounting.bounds.second_opinion import second_opinion
     from dfl_unlearn.accounting.ledger import PrivacyLedger
     from dfl_unlearn.results.ledgers import COMMITTED

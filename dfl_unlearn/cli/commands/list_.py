@@ -1,4 +1,4 @@
-"""``dfl-unlearn list``: everything that can be built by name."""
+"""``dfl-unlearn list``: list the registered components."""
 
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -36,12 +36,15 @@ def list_(
         str | None, typer.Argument(metavar="KIND", help=f"One of {', '.join(KINDS)}.")
     ] = None,
     verbose: Annotated[
-        bool, typer.Option("--verbose", help="Show fields and where it is defined.")
+        bool,
+        typer.Option(
+            "--verbose", help="Also show each entry's settings and where it is defined."
+        ),
     ] = False,
     as_json: AsJson = False,
     debug: Debug = False,
 ) -> None:
-    """Name everything that files and commands can build by name."""
+    """List the registered topologies, datasets, models, protocols and more."""
     set_common(None, as_json, False, debug)
     if kind is not None and kind not in KINDS:
         raise InvalidArgumentError(
@@ -65,30 +68,30 @@ def list_(
                     put(f"  {'':<{width}}    {line}")
                 put(f"  {'':<{width}}    in {entry['source']}")
         if title == "trainers" and verbose:
-            put("  trainers and protocols with their defaults; --json has the reasons")
+            put("  support is shown for default settings; --json gives the reasons")
         if title == "topologies":
             from dfl_unlearn.topology.files import graph_names
 
-            put(f"  or a pinned graph: {', '.join(graph_names())}; or a graph file")
+            put(f"  or a bundled graph: {', '.join(graph_names())}; or a graph file")
 
 
 def _said(entry: dict[str, Any]) -> str:
-    """Return a line on what a method for one model serves, reads and claims."""
-    uses = ", ".join(entry["uses"]) or "nothing of the data"
-    words = "" if entry["retained_data"] else " (runs without retained data)"
+    """Describe a single-model method: supported requests, inputs and guarantee."""
+    uses = ", ".join(entry["uses"]) or "no data"
+    words = "" if entry["retained_data"] else " (runs without the retain set)"
     record = ", ".join(entry["needs"]) or "nothing"
     return (
-        f"serves {', '.join(entry['kinds'])}; uses {uses}{words}; "
-        f"needs {record} of the record; claims {entry['claim'] or 'nothing'}"
+        f"supports {', '.join(entry['kinds'])}; uses {uses}{words}; needs {record} "
+        f"from the training record; guarantee: {entry['claim'] or 'none'}"
     )
 
 
 def _served(entry: dict[str, Any]) -> list[str]:
-    """Return lines on how a trainer's influence is measured and forgotten."""
+    """Describe a trainer's influence modes and the protocols that support it."""
     titles = {
         "influence": "influence",
-        "served_by": "served by",
-        "refused_by": "refused by",
+        "served_by": "supported by",
+        "refused_by": "rejected by",
     }
     return [
         f"{title}: {', '.join(entry[key])}"
@@ -98,7 +101,7 @@ def _served(entry: dict[str, Any]) -> list[str]:
 
 
 def load_registry(kind: str) -> "Registry[Any]":
-    """Return the registry of a kind, its home imported."""
+    """Import and return the registry of a kind of component."""
     import importlib
 
     homes = {
@@ -145,7 +148,7 @@ def describe_entries(registry: "Registry[Any]") -> list[dict[str, Any]]:
 
 
 def _with_default(entry: Any, parameter: "Parameter") -> str:
-    """Return a field as it is written, with what a factory makes of its default."""
+    """Format a parameter as in a signature, evaluating its default factory."""
     from dataclasses import MISSING, fields, is_dataclass
 
     for field in fields(entry) if is_dataclass(entry) else ():
@@ -155,7 +158,7 @@ def _with_default(entry: Any, parameter: "Parameter") -> str:
 
 
 def _describe_trainer(registry: "Registry[Any]", name: str) -> dict[str, Any]:
-    """Return a trainer's modes of influence and who serves it, all with defaults."""
+    """Return a trainer's influence modes and protocol support, at default settings."""
     if registry.kind != "trainers":
         return {}
     from dfl_unlearn.engine.config import SimulationConfig
@@ -164,7 +167,7 @@ def _describe_trainer(registry: "Registry[Any]", name: str) -> dict[str, Any]:
 
     try:
         config = SimulationConfig(trainer=registry.build(name))
-    except DflUnlearnError:  # it has no defaults to judge by
+    except DflUnlearnError:  # it cannot be built with default settings
         return {}
     found = refusals(config)
     return {
@@ -175,12 +178,12 @@ def _describe_trainer(registry: "Registry[Any]", name: str) -> dict[str, Any]:
 
 
 def _describe_method(registry: "Registry[Any]", name: str) -> dict[str, Any]:
-    """Return what a method for one model serves, reads and claims; else nothing."""
+    """Return a single-model method's requests, inputs and guarantee; else {}."""
     from dfl_unlearn.unlearning.one_model.local import kinds_of, methods, uses_of
 
     if registry is not methods:
         return {}
-    method = methods.build(name)  # with its defaults: fields may decide
+    method = methods.build(name)  # defaults: the answer may depend on settings
     uses = uses_of(method)
     return {
         "kinds": sorted(kinds_of(method)),

@@ -1,4 +1,4 @@
-"""``dfl-unlearn report``: figures and pages again."""
+"""``dfl-unlearn report``: regenerate the figures and the HTML report."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -16,18 +16,19 @@ from dfl_unlearn.errors import InvalidArgumentError
 def report(
     run_name: Annotated[
         str,
-        typer.Argument(
-            metavar="RUN|SWEEP", help="A run's or a sweep's name, or its folder."
-        ),
+        typer.Argument(metavar="RUN|SWEEP", help="Name or folder of a run or a sweep."),
     ],
     out: Annotated[
-        Path | None, typer.Option(help="The page  [default: report.html in the folder]")
+        Path | None,
+        typer.Option(
+            help="Path of the HTML report  [default: report.html in the folder]"
+        ),
     ] = None,
     figures: Annotated[
         str,
         typer.Option(
-            help="Formats of the figures: png, svg, pdf, or several as png,pdf; gif "
-            "or mp4 adds the influence moving through the network."
+            help="Figure formats: png, svg, pdf, or several, e.g. png,pdf. gif or mp4 "
+            "adds an animation of how influence spreads."
         ),
     ] = "png",
     runs: Runs = None,
@@ -35,7 +36,7 @@ def report(
     quiet: Quiet = False,
     debug: Debug = False,
 ) -> None:
-    """Draw the figures and the page of a run or a sweep again, all trials included."""
+    """Regenerate the figures and HTML report of a run or sweep, with all outcomes."""
     set_common(runs, as_json, quiet, debug)
     from dfl_unlearn.engine.run import load_run
     from dfl_unlearn.evaluation.view import evaluate
@@ -50,8 +51,8 @@ def report(
     for kind in formats:
         if kind not in ("png", "svg", "pdf", "gif", "mp4"):
             raise InvalidArgumentError(
-                "--figures: must be png, svg, pdf, gif, mp4 or several with commas, "
-                f"got {show(kind)}"
+                "--figures: must be png, svg, pdf, gif, mp4 or a comma-separated "
+                f"list of them, got {show(kind)}"
             )
     folder = find_run_folder(run_name, apps=True)
     if (folder / APP).is_file():
@@ -79,7 +80,7 @@ def report(
 
 
 def report_app(folder: Path, formats: Sequence[str], out: Path | None) -> Path:
-    """Write the figures and the page of a Flower app's run, and return the page."""
+    """Write the figures and HTML report of a Flower app's run; return its path."""
     from dfl_unlearn.plots import FORMATS, plot, render
     from dfl_unlearn.plots.animation import animate
     from dfl_unlearn.plots.sources import APP_PLOTS
@@ -99,18 +100,15 @@ def report_app(folder: Path, formats: Sequence[str], out: Path | None) -> Path:
 
 
 def report_sweep(folder: Path, formats: Sequence[str], out: Path | None) -> None:
-    """Write a sweep's tables, figures and page again, and tell where they are.
-
-    - out: The page; None is ``report.html`` in the folder.
-    """
+    """Rewrite a sweep's tables, figures and HTML report, and print its path."""
     from dfl_unlearn.plots.sweeps import save_sweep_figures
     from dfl_unlearn.report import write_report
     from dfl_unlearn.results.sweep import SweepView
 
     if moving := sorted({"gif", "mp4"} & set(formats)):
         raise InvalidArgumentError(
-            f"--figures: must be png, svg or pdf for a sweep, got {moving[0]}; give "
-            "the name of one of its cases to see the influence moving"
+            f"--figures: must be png, svg or pdf for a sweep, got {moving[0]}; for an "
+            "animation, give the name of one of its cases"
         )
     view = SweepView.open(folder)
     view.write_tables()

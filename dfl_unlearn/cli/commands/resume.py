@@ -33,14 +33,16 @@ def resume(
     run_name: RunName,
     rounds: Annotated[
         int | None,
-        typer.Option(help="Rounds in all, not below what was planned."),
+        typer.Option(
+            help="Total number of rounds; at least the number originally planned."
+        ),
     ] = None,
     replay: Annotated[
         bool,
         typer.Option(
             "--replay",
-            help="Where the state with the committed requests is lost, carry them out "
-            "again, to the same bits.",
+            help="If the state after the committed requests is lost, replay them; the "
+            "result is bitwise identical.",
         ),
     ] = False,
     drop_line: Annotated[
@@ -48,7 +50,8 @@ def resume(
         typer.Option(
             "--drop-line",
             metavar="N",
-            help="First leave out a damaged line of results.jsonl, in a repaired copy.",
+            help="First remove this damaged line from results.jsonl; a copy of it is "
+            "saved.",
         ),
     ] = None,
     engine: Engine = None,
@@ -62,11 +65,11 @@ def resume(
     quiet: Quiet = False,
     debug: Debug = False,
 ) -> None:
-    """Resume a run that was interrupted, or train a finished one further.
+    """Resume an interrupted run, or train a finished one for more rounds.
 
-    An experiment also gets its requests, metrics and page. The digest is that of a run
-    that was never interrupted. Example: [bold]dfl-unlearn resume demo[/bold],
-    [bold]dfl-unlearn resume ring --rounds 400 --engine ray[/bold].
+    For an experiment, this also completes its requests, metrics and HTML report. The
+    result has the same digest as an uninterrupted run. Examples: [bold]dfl-unlearn
+    resume demo[/bold], [bold]dfl-unlearn resume ring --rounds 400 --engine ray[/bold].
     """
     set_common(runs, as_json, quiet, debug)
     from dfl_unlearn.engine.config import ExecutionConfig
@@ -77,7 +80,7 @@ def resume(
     folder = find_run_folder(run_name)
     if drop_line is not None:
         kept = RunFolder(folder).drop_line(drop_line)
-        say(f"line {drop_line} is left out; what it was is in {kept.name}")
+        say(f"line {drop_line} was removed; its content is saved in {kept.name}")
     remote = Remote(ray_address, ray_allow_remote)
     execution = execution_from_options(
         ExecutionConfig(progress=not common.quiet),

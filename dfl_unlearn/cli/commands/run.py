@@ -1,4 +1,4 @@
-"""``dfl-unlearn run``: what a file says."""
+"""``dfl-unlearn run``: run the experiment in a configuration file."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -25,24 +25,27 @@ from dfl_unlearn.cli.work import Remote, conduct, executed
 
 def run(
     file: Annotated[
-        Path, typer.Argument(metavar="FILE", help="A TOML or JSON experiment.")
+        Path, typer.Argument(metavar="FILE", help="Experiment file, TOML or JSON.")
     ],
     overrides: Annotated[
         list[str] | None,
         typer.Argument(
             metavar="[key=value]...",
-            help="Changes, e.g. training.rounds=50 unlearning.0.epsilon=0.5",
+            help="Overrides, e.g. training.rounds=50 unlearning.0.epsilon=0.5",
         ),
     ] = None,
     name: Annotated[
-        str | None, typer.Option(help="Name of the run folder  [default: the file's]")
+        str | None,
+        typer.Option(help="Name of the run folder  [default: from the file]"),
     ] = None,
     dry_run: Annotated[
         bool,
-        typer.Option("--dry-run", help="Check, print the resolved TOML, do nothing."),
+        typer.Option(
+            "--dry-run", help="Validate and print the resolved TOML without running it."
+        ),
     ] = False,
     no_report: Annotated[
-        bool, typer.Option("--no-report", help="Draw no figures and no page.")
+        bool, typer.Option("--no-report", help="Skip the figures and the HTML report.")
     ] = False,
     engine: Engine = None,
     workers: Workers = None,
@@ -55,10 +58,10 @@ def run(
     quiet: Quiet = False,
     debug: Debug = False,
 ) -> None:
-    """Train and forget as a file says.
+    """Train and unlearn as specified in an experiment file.
 
     Example: [bold]dfl-unlearn run ring.toml topology.use=torus topology.n=16[/bold].
-    Every run folder has a [bold]config.toml[/bold] that this command takes again.
+    Every run folder contains a [bold]config.toml[/bold] that this command accepts.
     """
     set_common(runs, as_json, quiet, debug)
     from dfl_unlearn._files.config_file import to_toml

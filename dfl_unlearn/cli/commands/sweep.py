@@ -1,4 +1,4 @@
-"""``dfl-unlearn sweep``: list the cases, run them, tell what came of them."""
+"""``dfl-unlearn sweep``: list or run the cases of a parameter sweep."""
 
 import sys
 import time
@@ -40,49 +40,62 @@ def sweep(
     file: Annotated[
         Path,
         typer.Argument(
-            metavar="FILE", help="A TOML or JSON experiment; may have [sweep]."
+            metavar="FILE",
+            help="Experiment file, TOML or JSON, optionally with a [sweep] table.",
         ),
     ],
     overrides: Annotated[
         list[str] | None,
         typer.Argument(
             metavar="[key=a,b,c]...",
-            help="What varies, e.g. topology.use=ring,torus; one value changes all "
-            "cases.",
+            help="Settings to vary, e.g. topology.use=ring,torus. A single value "
+            "applies to all cases.",
         ),
     ] = None,
     name: Annotated[
         str | None,
-        typer.Option(help="Name of the sweep and its folder  [default: the file's]"),
+        typer.Option(help="Name of the sweep and its folder  [default: from the file]"),
     ] = None,
     jobs: Annotated[
-        int | None, typer.Option(help="Cases side by side  [default: one per core]")
+        int | None,
+        typer.Option(help="Cases to run in parallel  [default: one per core]"),
     ] = None,
     mode: Annotated[
         str | None,
         typer.Option(
             metavar="grid|zip|random",
-            help="All combinations, the k-th values together, or draws  [default: "
-            "grid]",
+            help="grid: all combinations; zip: the k-th value of every axis; random: "
+            "random search  [default: grid]",
         ),
     ] = None,
     seeds: Annotated[
-        str | None, typer.Option(help="Replicates, e.g. 0,1,2  [default: 0]")
+        str | None,
+        typer.Option(help="Seeds to run each case with, e.g. 0,1,2  [default: 0]"),
     ] = None,
     samples: Annotated[
-        int | None, typer.Option(help="Number of draws, for random.")
+        int | None, typer.Option(help="Number of points for --mode random.")
     ] = None,
     retry_failed: Annotated[
-        bool, typer.Option("--retry-failed", help="Try failed cases again.")
+        bool, typer.Option("--retry-failed", help="Run failed cases again.")
     ] = False,
     dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Check and list the cases, do nothing.")
+        bool,
+        typer.Option(
+            "--dry-run", help="Validate and list the cases without running them."
+        ),
     ] = False,
     engine: Annotated[
-        str, typer.Option(metavar="processes|ray", help="Who runs cases side by side.")
+        str,
+        typer.Option(
+            metavar="processes|ray", help="Backend that runs cases in parallel."
+        ),
     ] = "processes",
     no_share: Annotated[
-        bool, typer.Option("--no-share", help="Train every case, also equal trainings.")
+        bool,
+        typer.Option(
+            "--no-share",
+            help="Train every case separately, even if their training is identical.",
+        ),
     ] = False,
     allow_large: Large = False,
     max_graph_mb: MaxGraph = None,
@@ -91,12 +104,12 @@ def sweep(
     quiet: Quiet = False,
     debug: Debug = False,
 ) -> None:
-    """Run an experiment for many values and seeds, side by side, into one table.
+    """Run an experiment for many settings and seeds in parallel, into one table.
 
-    Example: [bold]dfl-unlearn sweep ring.toml unlearning.0.epsilon=0.5,1,2
-    --seeds 0,1,2[/bold]. The same command goes on where it was stopped, and more
-    values or seeds may be added. A failed case stops no other; the command then ends
-    with the code of the first one that failed. A protocol that refuses has no rows.
+    Example: [bold]dfl-unlearn sweep ring.toml unlearning.0.epsilon=0.5,1,2 --seeds
+    0,1,2[/bold]. Repeat the command to resume the sweep or to add values or seeds. A
+    failed case does not stop the others; the command then exits with the code of the
+    first failure. A protocol that rejects a request has no rows in the table.
     """
     set_common(runs, as_json, quiet, debug)
     found = build_sweep(
@@ -131,13 +144,7 @@ def build_sweep(
     seeds: str | None,
     allow_large: bool,
 ) -> "Sweep":
-    """Read a sweep as file and options say.
-
-    - name: Of the sweep and its folder; None is the file's.
-    - mode: How axes are combined; None is the file's.
-    - samples: Number of random draws; None is the file's.
-    - seeds: Integers with commas between; None is the file's.
-    """
+    """Load a sweep from a file; options that are not None override the file."""
     from dfl_unlearn.sweeps import load_sweep
     from dfl_unlearn.sweeps.axes import MODES
 
@@ -154,7 +161,7 @@ def build_sweep(
     assert isinstance(sweep.base, Mapping)
     execution = sweep.base.get("execution", {})
     if isinstance(execution, Mapping):
-        # A file never gives permission to send code to other machines.
+        # A file must never authorize sending code to other machines.
         execution = {**execution, "ray_allow_remote": False}
         if allow_large:
             execution["allow_large"] = True
@@ -166,7 +173,7 @@ def _integers(text: str) -> list[int]:
         return [int(part) for part in text.split(",")]
     except ValueError:
         raise InvalidArgumentError(
-            f"--seeds: must be integers with commas between, got {show(text)}; e.g. "
+            f"--seeds: must be comma-separated integers, got {show(text)}; e.g. "
             "--seeds 0,1,2"
         ) from None
 
@@ -192,10 +199,9 @@ def conduct_sweep(
     max_graph_mb: int | None,
     share: bool = True,
 ) -> None:
-    """Run a sweep in its folder and tell what came of it.
+    """Run a sweep in its folder and print the result.
 
-    - jobs: Cases side by side; None is one per core.
-    - max_graph_mb: Limit of a graph file's size in MB; None is 256.
+    ``jobs`` defaults to one per core, and the graph file limit ``max_graph_mb`` to 256.
     """
     from dfl_unlearn.engine.machine import workers
     from dfl_unlearn.results.sweep import SweepView
@@ -218,7 +224,7 @@ def conduct_sweep(
             share=share,
         )
     except StoppedError as stop:
-        message = f"{stop}; what is complete stays so, the same command goes on"
+        message = f"{stop}; completed cases are saved, repeat the command to resume"
         raise StoppedError(stop.signum, message) from None
     view = SweepView.open(folder)
     failures = failed_cases(folder)

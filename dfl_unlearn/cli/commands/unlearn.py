@@ -1,4 +1,4 @@
-"""``dfl-unlearn unlearn``: forget in a finished run."""
+"""``dfl-unlearn unlearn``: apply a forget request to a finished run."""
 
 import re
 from collections.abc import Sequence
@@ -41,68 +41,90 @@ def unlearn(
     fields: Annotated[
         list[str] | None,
         typer.Argument(
-            metavar="[field=value]...", help="Fields of the protocol, e.g. epsilon=0.5"
+            metavar="[field=value]...",
+            help="Hyperparameters of the protocol, e.g. epsilon=0.5",
         ),
     ] = None,
     peer: Annotated[
-        str | None, typer.Option(help="Whose data: a peer's number, or its name.")
+        str | None,
+        typer.Option(help="Number or name of the peer whose data to forget."),
     ] = None,
     indices: Annotated[
-        str | None, typer.Option(help="Its rows, e.g. 0,4,17 (with --peer).")
+        str | None, typer.Option(help="Forget these samples of --peer, e.g. 0,4,17.")
     ] = None,
     fraction: Annotated[
-        float | None, typer.Option(help="A share of its rows, in (0, 1].")
+        float | None,
+        typer.Option(help="Forget this fraction of the peer's samples, in (0, 1]."),
     ] = None,
     whole: Annotated[
-        bool, typer.Option("--all", help="All its rows; it goes on relaying.")
+        bool,
+        typer.Option(
+            "--all",
+            help="Forget all of the peer's samples; it keeps relaying messages.",
+        ),
     ] = False,
     leave: Annotated[
-        bool, typer.Option("--leave", help="All its rows, and it leaves the network.")
+        bool,
+        typer.Option(
+            "--leave", help="Forget all of the peer's samples; it leaves the network."
+        ),
     ] = False,
     class_id: Annotated[
         int | None,
-        typer.Option("--class", help="All rows of a class, of all peers or of --peer."),
+        typer.Option(
+            "--class",
+            help="Forget all samples of a class, at all peers or only at --peer.",
+        ),
     ] = None,
     request_file: Annotated[
         Path | None,
         typer.Option(
             "--request",
             metavar="FILE",
-            help="A request as a TOML file, or several under [[forget]], in order.",
+            help="TOML file with one request, or several under [[forget]], applied in "
+            "order.",
         ),
     ] = None,
     coalesce: Annotated[
         bool,
         typer.Option(
-            "--coalesce", help="Carry out several requests as one: one release."
+            "--coalesce", help="Merge several requests into one, with a single release."
         ),
     ] = False,
     protocol: Annotated[
         str,
-        typer.Option(help="How; see: dfl-unlearn list protocols, and list baselines"),
+        typer.Option(
+            help="Unlearning protocol; see: dfl-unlearn list protocols (or baselines)"
+        ),
     ] = "newton-fisher",
     screen: Annotated[
         bool,
         typer.Option(
             "--screen",
-            help="Refuse more than 10 % of an owner's rows per 100 rounds; hold an "
-            "outcome for review that costs more than 5 points of accuracy.",
+            help="Reject requests for more than 10 % of an owner's samples per 100 "
+            "rounds. Hold an outcome for review if accuracy drops by more than 5 "
+            "points.",
         ),
     ] = False,
     no_reference: Annotated[
-        bool, typer.Option("--no-reference", help="Do not retrain to compare with.")
+        bool,
+        typer.Option(
+            "--no-reference", help="Do not train a retrained reference for comparison."
+        ),
     ] = False,
     commit: Annotated[
         bool,
         typer.Option(
-            "--commit", help="Make the outcome the run's state; else it is a trial."
+            "--commit",
+            help="Make the outcome the run's new state. Without this, the run is not "
+            "changed.",
         ),
     ] = False,
     keep_checkpoints: Annotated[
         bool,
         typer.Option(
             "--keep-checkpoints",
-            help="Keep states from before the request on disk, with --commit.",
+            help="With --commit, keep the checkpoints from before the request on disk.",
         ),
     ] = False,
     allow_large: Large = False,
@@ -111,7 +133,7 @@ def unlearn(
     quiet: Quiet = False,
     debug: Debug = False,
 ) -> None:
-    """Forget data in a finished run.
+    """Unlearn data from a finished run.
 
     Examples: [bold]dfl-unlearn unlearn demo --peer 3 --fraction 0.1[/bold],
     [bold]dfl-unlearn unlearn demo --peer 5 --all --protocol retrain[/bold],
@@ -128,7 +150,7 @@ def unlearn(
 
     how: UnlearningProtocol = with_fields(unlearners.get(protocol), fields, protocol)
     ways = (indices, fraction, whole, class_id, request_file, leave)
-    requests = parse_requests(peer, *ways)  # what is wrong in itself is said at once
+    requests = parse_requests(peer, *ways)  # validate before loading the run
     trained = load_run(find_run_folder(run_name))
     if peer is not None:
         requests = parse_requests(_parse_peer(peer, trained.topology.labels), *ways)
@@ -152,7 +174,7 @@ def unlearn(
                 )
             table = evaluate(outcome)
             if outcome.status != "complete" and commit:
-                tell_outcome(outcome, table)  # what is refused next
+                tell_outcome(outcome, table)  # show it before the commit raises
             if commit:
                 trained = commit_outcome(outcome)
                 outcome = replace(outcome, certificate=kept_certificate(outcome))
@@ -170,7 +192,7 @@ def unlearn(
         say(f"Committed: {folder} now holds the new state.")
     else:
         say(
-            "A trial: the run is as it was. Page with all trials: "
+            "This was a trial: the run is unchanged. For a report of all trials: "
             f"dfl-unlearn report {quote(clean(run_name))}"
         )
     assert folder is not None
@@ -178,7 +200,7 @@ def unlearn(
 
 
 def _parse_peer(text: str, labels: Sequence[str]) -> int | str:
-    """Return the peer that was typed: its number if there is one, else its name."""
+    """Interpret the text as a peer's number if possible, else as its name."""
     number = int(text) if re.fullmatch(r"\s*[+-]?[0-9]{1,18}\s*", text) else None
     if number is None or (text in labels and str(number) != text):
         return text
@@ -194,7 +216,7 @@ def parse_requests(
     file: Path | None,
     leave: bool = False,
 ) -> "list[ForgetRequest]":
-    """Return the one request that the options describe, or all those of a file."""
+    """Return the request described by the options, or all requests in a file."""
     from dfl_unlearn.data.forget import ForgetRequest
 
     ways = {
@@ -208,19 +230,21 @@ def parse_requests(
     chosen = [name for name, given in ways.items() if given]
     if not chosen:
         raise MissingInputError(
-            "request: say what to forget: --peer I with --indices, --fraction or "
-            "--all; --class C, of all peers or of --peer I; or --request FILE.toml"
+            "request: specify what to forget: --peer I with --indices, --fraction or "
+            "--all; --class C, optionally with --peer I; or --request FILE.toml"
         )
     if len(chosen) > 1:
         raise InvalidArgumentError(
             f"request: {' and '.join(chosen)} cannot be combined; give one"
         )
     if peer is None and chosen[0] in ("--indices", "--fraction", "--all", "--leave"):
-        raise InvalidArgumentError(f"request: {chosen[0]} needs --peer; say whose rows")
+        raise InvalidArgumentError(
+            f"request: {chosen[0]} needs --peer; specify whose samples to forget"
+        )
     if peer is not None and chosen[0] == "--request":
         raise InvalidArgumentError(
-            f"request: --request takes no --peer, got {clean(str(peer))}; say "
-            "whose rows in the file, by peer or peers"
+            f"request: --request takes no --peer, got {clean(str(peer))}; set peer or "
+            "peers in the file"
         )
     if file is not None:
         from dfl_unlearn._base.strict import read_strict
@@ -244,6 +268,6 @@ def parse_requests(
         rows = [int(part) for part in indices.split(",")]
     except ValueError:
         raise InvalidArgumentError(
-            f"--indices: must be integers with commas between, got {show(indices)}"
+            f"--indices: must be comma-separated integers, got {show(indices)}"
         ) from None
     return [ForgetRequest.samples(peer, indices=rows)]

@@ -1,1 +1,1 @@
-"""The parts of a run's page."""
+"""Sections of a run's HTML report."""

@@ -1,4 +1,4 @@
-"""Certificates in words, with all they rest on; audits; what nothing here proves."""
+"""Report sections on certificates and their assumptions, audits, and limitations."""
 
 from dataclasses import replace
 from textwrap import shorten
@@ -23,37 +23,41 @@ from dfl_unlearn.results.view import ResultsView
 from dfl_unlearn.unlearning.certificates.parties import training_rounds
 from dfl_unlearn.unlearning.contracts import Outcome
 
-_LINE = 90  # letters of a reason in a folded certificate
+_LINE = 90  # characters of a reason in a collapsed certificate
 _MEANING = {
-    "exact": "The result is distributed exactly as if the data had never been there.",
-    "certified": "Every constant behind the claim is proven, enforced, or measured "
-    "against a public cap.",
-    "certified_conditional": "The claim holds if the assumptions marked below hold; "
-    "this program could not prove them.",
-    "heuristic": "This is not a guarantee: the numbers below are what would hold if "
-    "the stated reasons did not stand against it.",
-    "pending": "Some peers have not been corrected yet; nothing is claimed so far.",
-    "none": "This protocol makes no claim. What it achieves can only be measured.",
+    "exact": "The result is distributed exactly as if the forget set had never been "
+    "used.",
+    "certified": "Every constant behind the guarantee is proven, enforced, or checked "
+    "against a public bound.",
+    "certified_conditional": "The guarantee holds if the assumptions marked below "
+    "hold; this program could not prove them.",
+    "heuristic": "This is not a guarantee: the numbers below are nominal and do not "
+    "hold, for the reasons stated.",
+    "pending": "Some peers have not been corrected yet, so there is no guarantee so "
+    "far.",
+    "none": "This protocol has no certificate. Its effect can only be measured.",
 }
 
 
 _VERDICTS = {
-    "consistent": "Nothing contradicts the claim, and releases that were broken on "
-    "purpose were refuted.",
-    "refuted": "The claim is wrong: the releases are told apart better than it allows, "
-    "or their noise or shift is not as stated.",
-    "powerless": "This audit is too small to contradict the claim and says nothing.",
-    "invalid": "This audit did not refute what was broken on purpose and says nothing.",
+    "consistent": "Nothing contradicts the guarantee, and deliberately broken "
+    "releases were refuted.",
+    "refuted": "The guarantee is false: the releases can be distinguished better than "
+    "it allows, or their noise or sensitivity is not as stated.",
+    "powerless": "This audit is too small to refute the guarantee, so it is "
+    "uninformative.",
+    "invalid": "This audit failed to refute deliberately broken releases, so it is "
+    "uninformative.",
 }
 
 
-# Beside what every certificate says of itself.
+# In addition to the limitations that every certificate states.
 _LIMITS = (
-    "verification by outsiders: models and logs alone cannot prove that unlearning was "
-    "executed; the certificate is about the algorithm as this program ran it",
+    "third-party verification: models and logs alone cannot prove that unlearning "
+    "was executed; the certificate covers the algorithm as this program ran it",
     "side channels: timing, traffic, and the fact that a request took place",
-    "membership scores are indicators, not proofs; they mean something only beside "
-    "the retrained network's",
+    "membership inference scores are indicators, not proofs; they are meaningful "
+    "only in comparison with the retrained model's",
 )
 
 
@@ -63,16 +67,16 @@ def guarantees(view: ResultsView) -> Html:
         return Html()
     stated = any(c and (c.epsilon or c.nominal_epsilon) for c in view.certificates)
     words = h.tag("p", glossary.PRIVACY) if stated else Html()
-    return h.section("What is guaranteed", words, claims(view))
+    return h.section("Guarantees", words, claims(view))
 
 
 def claims(view: ResultsView) -> Html:
-    """Return the certificates, each folded to three lines."""
+    """Return the certificates, each collapsed to three lines."""
     return h.join(*map(_claim, view.labels, view.outcomes))
 
 
 def audits(view: ResultsView) -> Html:
-    """Return what trying to refute the certificates gave, where it was tried."""
+    """Return the section on the outcomes' audits; empty if there are none."""
     mine = {(o.request.request_id, o.label) for o in view.outcomes}
     blocks: list[object] = []
     for outcome, audit in load_audits(view.run):
@@ -82,19 +86,19 @@ def audits(view: ResultsView) -> Html:
         blocks.append(h.tag("h3", f"{name[1]} on request {name[0]}: {audit.verdict}"))
         blocks.append(h.tag("p", _VERDICTS[audit.verdict]))
         blocks.append(
-            h.folded("The audit in full", h.text_block(str(audit)), class_="printed")
+            h.folded("Full audit", h.text_block(str(audit)), class_="printed")
         )
     if not blocks:
         return Html()
     lead = (
-        "An audit trains networks with and without the data many times and guesses "
-        "which is which. It can refute a certificate and cannot prove one."
+        "An audit trains many times with and without the forget set and tries to "
+        "distinguish the results. It can refute a certificate, but cannot prove one."
     )
     return h.section("Audit", h.tag("p", lead), *blocks)
 
 
 def limits(view: ResultsView) -> Html:
-    """Return what no certificate and no measurement on the page proves."""
+    """Return the section on what the certificates and measurements do not prove."""
     if not view.outcomes:
         return Html()
     claims = [o.certificate for o in view.outcomes if o.certificate is not None]
@@ -106,7 +110,7 @@ def limits(view: ResultsView) -> Html:
 
 
 def _claim(label: str, outcome: Outcome) -> Html:
-    """Return one protocol's certificate in words, with everything it rests on."""
+    """Return one protocol's certificate with its assumptions and ledger."""
     certificate = outcome.certificate
     status = claim_status(certificate)
     summary = h.join(
@@ -126,17 +130,17 @@ def _claim(label: str, outcome: Outcome) -> Html:
             groups.setdefault(replace(row, observer=""), []).append(row.observer)
         parts.append(
             h.table(
-                "Ledger: what each observer can tell about each owner, in total",
+                "Ledger: total privacy loss per data owner and observer",
                 (
                     "owner",
                     "request",
                     "observer",
                     "messages before the request",
-                    "releases with the rows still in",
+                    "releases that still depend on the forget set",
                     "releases",
                     "ε",
                     "δ",
-                    "ε left",
+                    "ε remaining",
                     "status",
                 ),
                 [
@@ -149,7 +153,7 @@ def _claim(label: str, outcome: Outcome) -> Html:
                         row.releases,
                         f"{round_up(row.epsilon, 4):g}",
                         f"{row.delta:g}",
-                        "no cap"
+                        "no limit"
                         if row.remaining is None
                         else f"{-round_up(-row.remaining, 4):g}",
                         CLAIM_WORDS.get(row.status, row.status or "-"),
@@ -166,35 +170,37 @@ def _claim(label: str, outcome: Outcome) -> Html:
 
 
 def _promise(certificate: Certificate | None) -> str:
-    """Return what is promised, and against whom, in a line."""
+    """Return one line on the guarantee and the adversary it holds against."""
     if certificate is None or certificate.status not in CLAIMED:
         return "Nothing is guaranteed."
     whom = wording.SCOPES.get(certificate.scope)
     against = f", against {whom}" if whom else ""
     if certificate.status == "exact":
-        return f"As if the data had never been there{against}."
+        return f"As if the forget set had never been used{against}."
     it = "It" if certificate.status == "certified" else "Under assumptions it"
     return f"{it} is certified at {wording.privacy(certificate)}{against}."
 
 
 def _ground(certificate: Certificate | None) -> str:
-    """Return what a claim rests on, or the first thing against it, in a line."""
+    """Return one line on the assumptions, or the first reason for a weaker status."""
     if certificate is None:
-        return "The measurements are all there is to go by."
+        return "Only the measurements are available."
     if certificate.reasons:
         first, *others = certificate.reasons
         more = f" (and {len(others)} more)" if others else ""
-        return f"Why not higher: {shorten(first, _LINE, placeholder=' …')}{more}"
+        return (
+            f"Reason for this status: {shorten(first, _LINE, placeholder=' …')}{more}"
+        )
     if certificate.status not in ("exact", "certified"):
         return _MEANING[certificate.status]
     count = len(certificate.assumptions)
-    rests = "Its condition is" if count == 1 else f"All {count} conditions are"
+    rests = "Its assumption is" if count == 1 else f"All {count} assumptions are"
     met = f"{rests} proven or enforced. " if count else ""
-    return f"{met}What was sent before the request is not recalled."
+    return f"{met}Messages sent before the request cannot be recalled."
 
 
 def _evidence(evidence: Evidence) -> Html:
-    """Return what was measured on the forgotten rows, folded away and marked."""
+    """Return the measurements on the forget set, collapsed and labelled."""
     lines = str(evidence).splitlines()[1:]
     if not lines:
         return Html()
@@ -202,7 +208,7 @@ def _evidence(evidence: Evidence) -> Html:
 
 
 def _sent(outcome: Outcome) -> Sent | None:
-    """Return what the owners in the ledger sent in training, before any request."""
+    """Return the messages that the ledger's owners sent before any request."""
     run = outcome.run
     owners = {entry.owner for entry in outcome.ledger.entries}
     return sent_in_training(run.topology, run.config, owners, training_rounds(run))
@@ -226,9 +232,9 @@ def _certificate(certificate: Certificate) -> list[object]:
         )
     if certificate.noise_std:
         kind = (
-            "a shift of at most"
+            "a sensitivity of at most"
             if certificate.status in CLAIMED
-            else "a nominal shift of"
+            else "a nominal sensitivity of"
         )
         law = (
             "Gaussian" if certificate.numerics == "idealized" else "Gaussian on a grid"
@@ -247,7 +253,10 @@ def _certificate(certificate: Certificate) -> list[object]:
         facts.append(("Not corrected", ", ".join(map(str, certificate.pending_peers))))
     parts: list[object] = [h.facts(facts)] if facts else []
     if certificate.reasons:
-        parts += [wording.heading("Why not higher"), h.items(certificate.reasons)]
+        parts += [
+            wording.heading("Reasons for this status"),
+            h.items(certificate.reasons),
+        ]
     if certificate.assumptions:
         parts.append(
             h.table(
@@ -257,7 +266,7 @@ def _certificate(certificate: Certificate) -> list[object]:
             )
         )
     if certificate.exposure:
-        parts += [wording.heading("What stays exposed"), h.items(certificate.exposure)]
+        parts += [wording.heading("Remaining exposure"), h.items(certificate.exposure)]
     if certificate.notes:
         parts += [wording.heading("Notes"), h.items(certificate.notes)]
     return parts

@@ -1,4 +1,4 @@
-"""The first screen: what was forgotten, and every protocol beside before."""
+"""Top of a run's report: the headline and the comparison table of the protocols."""
 
 import re
 from typing import NamedTuple
@@ -19,11 +19,11 @@ from dfl_unlearn.results.side_by_side import (
 from dfl_unlearn.results.view import ResultsView
 
 Example = tuple[str, str, str, ResultsView]
-"""A further result for a page: title, a few sentences, the code, and what it gave."""
+"""An additional result for a report: title, description, source code and view."""
 
 
 class Lead(NamedTuple):
-    """An ``Example`` that opens the page; the run's own result follows it."""
+    """An ``Example`` that opens the report, ahead of the run's own result."""
 
     title: str
     text: str
@@ -32,7 +32,7 @@ class Lead(NamedTuple):
 
 
 def opening(lead: Lead, view: ResultsView) -> Html:
-    """Return a leading example as the page's head, and then the run's comparison."""
+    """Return the leading example as the header, then the run's own comparison."""
     (table,) = side_by_side(lead.view)
     return h.join(
         h.tag(
@@ -49,7 +49,7 @@ def opening(lead: Lead, view: ResultsView) -> Html:
 
 
 def result(view: ResultsView) -> Html:
-    """Return headline and comparison, of each request if there are several."""
+    """Return the header, with a headline and a comparison table per request."""
     tables = side_by_side(view)
     if not tables:
         lead = (
@@ -60,7 +60,7 @@ def result(view: ResultsView) -> Html:
     elif len(tables) == 1:
         title, body = _title(tables[0]), _compared(view, tables[0])
     else:
-        title = f"{len(tables)} requests to forget"
+        title = f"{len(tables)} forget requests"
         body = h.join(
             *(h.join(h.tag("h3", _title(t)), _compared(view, t)) for t in tables)
         )
@@ -68,7 +68,7 @@ def result(view: ResultsView) -> Html:
 
 
 def example(title: str, text: str, code: str, view: ResultsView) -> Html:
-    """Return another run in short: its code, comparison and folded certificates."""
+    """Return a section on another run: code, comparison and certificates."""
     return h.section(
         title,
         h.tag("p", text) if text else Html(),
@@ -106,13 +106,13 @@ def _setting(view: ResultsView) -> Html:
 
 def _compared(view: ResultsView, table: SideBySide) -> Html:
     lead = wording.sentence(table.headline.removeprefix(f"{_title(table)}: "))
-    head = ["network", *(c.title for c in table.columns), *COSTS]
-    rows = (_cells(table, row) for row in table.rows)
+    head = ["model", *(c.title for c in table.columns), *COSTS]
+    rows = (_cells(table, row) for row in table.displayed_rows)
     notes = (*_departures(view, table), *table.notes)
     return h.tag(
         "div",
         h.tag("p", _stressed(lead), class_="lead"),
-        h.table("", [*head, "claim"], rows, range(1, len(head))),
+        h.table("", [*head, "guarantee"], rows, range(1, len(head))),
         *(h.tag("p", note, class_="remark") for note in notes),
         _legend(table),
         class_="comparison",
@@ -120,7 +120,7 @@ def _compared(view: ResultsView, table: SideBySide) -> Html:
 
 
 def _stressed(sentence: str) -> Html:
-    """Return a sentence with bold percentages, and no break inside a short name."""
+    """Set percentages in bold and prevent line breaks inside short names."""
     parts = re.split(r"(\d+ %|\b\w{1,12}-\w{1,12}\b)", sentence)
     parts[1::2] = [
         h.tag("b" if part.endswith("%") else "span", part, class_="whole")
@@ -146,7 +146,7 @@ def _cells(table: SideBySide, row: Row) -> list[object]:
 
 
 def _score(column: Column, value: float | None, *, first: bool) -> Html:
-    """Return a number; a fraction with a bar, in colour where the headline tells it."""
+    """Return a metric cell; a fraction gets a bar, coloured in the first column."""
     if column.unit != "fraction" or value is None or not 0 <= value <= 1:
         return h.as_html(column.shown(value))
     kind = "bar forgotten" if first else "bar"
@@ -161,21 +161,19 @@ def _departures(view: ResultsView, table: SideBySide) -> list[str]:
     who = wording.several([view.called(peer) for peer in sorted(left)])
     words = (
         f"{who} {'has' if len(left) == 1 else 'have'} left the network. Every row is "
-        f"a mean over the {view.topology.n - len(left)} peers that stay"
+        f"a mean over the {view.topology.n - len(left)} remaining peers"
     )
     return [wording.sentence(words)]
 
 
 def _legend(table: SideBySide) -> Html:
     terms = [(column.title, column.meaning) for column in table.columns]
-    if any(row.world == "reference" for row in table.rows):
-        terms.append(("retrained", "trained anew without the data, which is the aim"))
-    terms += COSTS.items()
+    terms += (COSTS | table.row_legend).items()
     if any(row.status in CLAIMED for row in table.rows):
         claim = (
-            "what is guaranteed; a smaller ε is stronger, and none covers whoever kept "
-            "a model from before the request"
+            "a smaller ε is stronger; no guarantee covers an observer who kept a "
+            "model from before the request"
         )
-        terms.append(("claim", claim))
+        terms.append(("guarantee", claim))
     told = (h.join(" ", h.tag("b", word), f": {meaning}.") for word, meaning in terms)
-    return h.tag("p", "Scores are means over the peers.", *told, class_="gloss")
+    return h.tag("p", "Metrics are means over the peers.", *told, class_="gloss")

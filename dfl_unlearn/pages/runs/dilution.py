@@ -1,4 +1,4 @@
-"""What gossip left of a local correction, where rounds of it followed one."""
+"""Report section on how gossip dilutes a local correction."""
 
 import numpy as np
 
@@ -18,12 +18,12 @@ from dfl_unlearn.results.view import ResultsView
 
 
 def dilution(view: ResultsView) -> Html:
-    """Return the section; nothing where no gossip followed a local correction."""
+    """Return the section; empty unless gossip followed a local correction."""
     losses = forget_losses(view)
     if losses is None:
         return Html()
     charts = (_left(view), _forgetting(view, losses))
-    return h.section("What gossip left of a local correction", abreast(*charts))
+    return h.section("Dilution of a local correction by gossip", abreast(*charts))
 
 
 def _left(view: ResultsView) -> Chart:
@@ -38,34 +38,35 @@ def _left(view: ResultsView) -> Chart:
     limit = level(f"1/N = {percent(even)}", even, [0, max(source.x[-1], 1)])
     return Chart(
         name="dilution",
-        title=f"What is left of {who}'s change{shown.caveat}",
-        alt=f"Of the change at {who}, {percent(np.nan_to_num(source.y[-1]))} is left "
-        f"there after {source.x[-1]} rounds of mixing; even is {percent(even)}.",
+        title=f"Remaining fraction of {who}'s correction{shown.caveat}",
+        alt=f"Of the correction at {who}, {percent(np.nan_to_num(source.y[-1]))} "
+        f"remains there after {source.x[-1]} mixing rounds; uniform is "
+        f"{percent(even)}.",
         data=[*data, guide(limit, "var(--soft)", ".2p")],
         layout={
-            "xaxis": axis("round of mixing after the correction"),
-            "yaxis": share_axis("share of the change", *shown.log_range),
+            "xaxis": axis("mixing rounds after the correction"),
+            "yaxis": share_axis("fraction of the correction", *shown.log_range),
         },
-        caption="Lines are the powers of the mixing matrix, which fall to 1/N of the "
-        "change at every peer; dots are what was really left.",
+        caption="Lines are predicted by powers of the mixing matrix and converge to "
+        "1/N at every peer; dots are measured.",
     )
 
 
 def _forgetting(view: ResultsView, shown: ForgetLosses) -> Chart:
     who, source = view.called(shown.source), shown.curves[0]
     data = hop_curves(shown.curves, ".4g")
-    told = [f"{source.y[0]:.3g} right after", f"{source.y[-1]:.3g} at last"]
+    told = [f"{source.y[0]:.3g} after the correction", f"{source.y[-1]:.3g} at the end"]
     for (name, value), dash in zip(shown.levels.items(), ("dot", "dash"), strict=False):
         told.append(f"{value:.3g} {name}")
         line = level(f"{name}, {who}", value, [0, max(source.x[-1], 1)])
         data.append(guide(line, "var(--ink)", ".4g", dash))
     return Chart(
         name="forgetting",
-        title=f"Loss on the forgotten rows: {shown.name}",
-        alt=f"Loss on the forgotten rows at {who}: {', '.join(told)}.",
+        title=f"Loss on the forget set: {shown.name}",
+        alt=f"Loss on the forget set at {who}: {', '.join(told)}.",
         data=data,
         layout={
-            "xaxis": axis("round of gossip after the correction"),
-            "yaxis": axis("loss on forgotten rows"),
+            "xaxis": axis("gossip rounds after the correction"),
+            "yaxis": axis("loss on the forget set"),
         },
     )

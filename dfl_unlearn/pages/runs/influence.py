@@ -1,4 +1,4 @@
-"""Where the influence of the data went: over peers, over hops, and how fast."""
+"""Interactive figures of a peer's influence: by peer, by hop, and by arrival round."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -38,26 +38,26 @@ _ROW_LABELS = 40
 
 
 def charts(view: ResultsView, trace: InfluenceTrace) -> tuple[Chart, ...]:
-    """Return the heat map, the curves by hop and the arrivals of one peer's data."""
+    """Return the heat map, hop curves and arrival chart of one peer's influence."""
     return heat_map(view, trace), by_hop(view, trace), _front(view, trace)
 
 
 def hop_curves(
     curves: Sequence[Series], digits: str, rows: Integers | None = None
 ) -> list[Trace]:
-    """Return lines from near to far, in colours visible on light and dark paper."""
+    """Return curves from near to far, in colours that suit both themes."""
     shades = INFLUENCE(np.linspace(0.76, 0.42, len(curves)))
     return [curve(one, to_hex(shades[k]), digits, rows) for k, one in enumerate(curves)]
 
 
 def share_axis(title: str, low: float, high: float) -> dict[str, Any]:
-    """Return a logarithmic axis of shares, in percent."""
+    """Return a logarithmic axis of fractions, labelled in percent."""
     ends = np.log10([low, high]).round(3).tolist()
     return axis(title, type="log", tickformat="~p", dtick=1, range=ends)
 
 
 def heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
-    """Return the share of every peer over the rounds."""
+    """Return a heat map of every peer's fraction of the influence by round."""
     n, who = view.topology.n, view.called(trace.source)
     shown = share_map(trace, MOST_FRAMES)
     edges = shown.edges.tolist()
@@ -69,7 +69,7 @@ def heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
             for i in order
         ]
         short = [plot_text(number_and_name(view.topology.labels, i)) for i in order]
-        title, side = f"Who holds {who}'s influence", "peer, nearest first"
+        title, side = f"Influence of {who} on every peer", "peer, nearest first"
         if n > _ROW_LABELS:
             short = [str(hop) for hop in trace.hops[order]]
             side = f"hops from {who}"
@@ -77,31 +77,30 @@ def heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
         shares = trace.by_hop()[spaced_rows(trace, MOST_FRAMES)].T
         short = [str(hop) for hop in range(farthest + 1)]
         names = [f"mean at {hops_apart(hop)}" for hop in range(farthest + 1)]
-        title, side = f"How far {who}'s influence is", f"hops from {who}"
-    # Where labels repeat or are many, only the first of each is written.
+        title, side = f"Influence of {who} by hop distance", f"hops from {who}"
+    # If labels repeat or are many, show only the first of each.
     step = max(1, len(set(short)) // _ROW_LABELS + (len(set(short)) > _ROW_LABELS))
     firsts: list[int] = []
     for text in [*dict.fromkeys(short)][::step]:
         if not firsts or (short.index(text) - firsts[-1]) * _ROW_LABELS >= len(short):
-            firsts.append(short.index(text))  # else two labels would touch
+            firsts.append(short.index(text))  # otherwise labels would overlap
     end = trace.shares()[-1]
     empty = "no message can have carried the data yet"
     if trace.mode == "leave_out":
-        empty = "the model is the same without the data, to the last bit"
+        empty = "the model is bitwise identical without the data"
     cells, extra = {}, None
     if trace.source == view.source_peer:
         cells["z"] = heights(shares, n).tolist()
         cells["customdata"] = [numbers(line, 3) for line in shares]
-    else:  # there is a map per peer: a byte for each cell keeps the page small
+    else:  # one heat map per peer: one byte per cell keeps the report small
         extra = byte_scale(n) | {"cells": packed(shares, n)}
     return Chart(
         name="influence-heatmap",
         title=title,
         alt=(
-            f"Heat map of {who}'s influence over "
-            f"{trace.rounds[-1]} rounds and up to {hops_apart(farthest)}. At the end "
-            "shares lie between "
-            f"{percent(float(end.min()))} and {percent(float(end.max()))}; even is "
+            f"Heat map of {who}'s influence over {trace.rounds[-1]} rounds and up to "
+            f"{hops_apart(farthest)}. The final fractions range from "
+            f"{percent(float(end.min()))} to {percent(float(end.max()))}; uniform is "
             f"{percent(1 / n)}."
         ),
         data=[
@@ -136,34 +135,35 @@ def heat_map(view: InfluenceView, trace: InfluenceTrace) -> Chart:
 
 
 def _distance(hops: int) -> str:
-    return hops_apart(hops) if hops >= 0 else "not linked"
+    return hops_apart(hops) if hops >= 0 else "not connected"
 
 
 def by_hop(view: InfluenceView, trace: InfluenceTrace) -> Chart:
-    """Return the mean share over the rounds, a curve per hop distance."""
+    """Return a chart of the mean fraction by round, one curve per hop distance."""
     n, who = view.topology.n, view.called(trace.source)
     profile = trace.by_hop()
     ends = [int(trace.rounds[0]), max(int(trace.rounds[-1]), int(trace.rounds[0]) + 1)]
-    even = level(f"even {percent(1 / n)}", 1 / n, ends)
+    even = level(f"uniform {percent(1 / n)}", 1 / n, ends)
     data = hop_curves(hop_shares(trace), ".2p", spaced_rows(trace, 2 * MOST_FRAMES))
     data.append(guide(even, "var(--soft)", ".2p"))
     return Chart(
         name="influence-hops",
-        title=f"Share by distance from {who}",
+        title=f"Influence by distance from {who}",
         alt=(
-            f"Curves of the mean share per peer over the rounds. At the end {who} "
+            f"Mean fraction of the influence per peer, by round. At the end {who} "
             f"holds {percent(float(profile[-1, 0]))} and a peer at "
             f"{hops_apart(int(trace.hops.max()))} holds "
-            f"{percent(float(profile[-1, -1]))} on average; even is {percent(1 / n)}."
+            f"{percent(float(profile[-1, -1]))} on average; uniform is "
+            f"{percent(1 / n)}."
         ),
         data=data,
         layout={
             "xaxis": axis("round", **log_axis(*ends)),
-            "yaxis": share_axis("mean share per peer", lowest_share(n), 1.3),
+            "yaxis": share_axis("mean fraction per peer", lowest_share(n), 1.3),
         },
         height=380,
-        caption="A hop is one link. A curve starts when a message can have come that "
-        "far, and ends at the even share once gossip has mixed completely.",
+        caption="A hop is one edge. A curve starts in the first round in which a "
+        "message can have travelled that far, and converges to 1/N as gossip mixes.",
     )
 
 
@@ -183,32 +183,32 @@ def _front(view: ResultsView, trace: InfluenceTrace) -> Chart:
         cone = guide(shown.cone, "var(--ink)", "d")
         data.append(cone | {"hovertemplate": "", "hoverinfo": "skip"})
         caption = (
-            "Nothing can arrive before the dashed line: a hop takes a round. The "
-            "spectral gap, which says how fast a network mixes (0 never, 1 at once), "
-            f"is {view.topology.spectral_gap:.4g}."
+            "Nothing can arrive before the dashed line, because each hop takes one "
+            "round. The spectral gap, which measures mixing speed (0: never, 1: in "
+            f"one round), is {view.topology.spectral_gap:.4g}."
         )
     elif is_closed_form(view.run.config, 0):
-        caption = "Training was one sum over all peers, which reaches everybody."
+        caption = "Training was a single all-reduce, which reaches every peer."
     elif view.run.config.schedule is None:
         caption = (
-            "Peers sent at their own times. A round is one period of the clock, in "
-            "which the data may cross several links, or none."
+            "Peers sent asynchronously. A round is one clock period, in which "
+            "influence may cross several edges or none."
         )
     else:
         caption = (
-            "Every round had a network of its own. Hops are those of the network drawn "
-            "above, which the data need not have followed."
+            "The topology changed every round. Hops refer to the graph drawn above, "
+            "which messages need not have followed."
         )
     ticks = {"dtick": 1} if far <= 12 else {}
     return Chart(
         name="influence-front",
-        title=f"When {who}'s influence arrives",
-        alt=f"First rounds by hop distance from {who}: {'; '.join(told)}. The farthest "
-        f"peer is {hops_apart(far)} away.",
+        title=f"Arrival of {who}'s influence",
+        alt=f"Arrival round by hop distance from {who}: {'; '.join(told)}. The "
+        f"farthest peer is {hops_apart(far)} away.",
         data=data,
         layout={
             "xaxis": axis(f"hops from {who}", range=[-0.4, far + 0.4], **ticks),
-            "yaxis": axis("first round", **log_axis(*shown.log_range)),
+            "yaxis": axis("arrival round", **log_axis(*shown.log_range)),
         },
         height=380,
         caption=caption,

@@ -1,4 +1,4 @@
-"""Protocols side by side: gap to retraining, and work."""
+"""Report section that compares protocols by their gap to retraining and their cost."""
 
 import math
 from typing import Any
@@ -14,7 +14,7 @@ from dfl_unlearn.results.view import ResultsView
 
 
 def methods(view: ResultsView) -> Html:
-    """Return the protocols compared by gap to retraining and by cost."""
+    """Return the section; empty without outcomes."""
     if not view.outcomes:
         return Html()
     rows = []
@@ -44,18 +44,18 @@ def methods(view: ResultsView) -> Html:
         )
     head = (
         "protocol",
-        "claim",
-        "test gap to retrained",
+        "guarantee",
+        "test gap to retraining",
         "gradient evaluations",
         "messages",
         "bytes sent",
-        "peers that compute",
+        "computing peers",
         "rounds",
         "seconds",
         "simulated seconds",
     )
     return h.section(
-        "Distance to retraining, and cost",
+        "Gap to retraining and cost",
         abreast(
             _gap_and_cost(view, retraining_gaps(view, "test")),
             _forgotten(retraining_gaps(view, "forget")),
@@ -67,7 +67,7 @@ def methods(view: ResultsView) -> Html:
 
 
 def _gap_and_cost(view: ResultsView, shown: RetrainingGaps) -> Chart:
-    """Return the gap to retraining (without one: the score) against gradients."""
+    """Plot the gap to retraining (or the metric itself) against gradient count."""
     counts = [outcome.cost.gradient_evaluations for outcome in view.outcomes]
     places = [max(count, 1) for count in counts]  # a logarithmic axis has no 0
     data, told = [], []
@@ -83,7 +83,7 @@ def _gap_and_cost(view: ResultsView, shown: RetrainingGaps) -> Chart:
     work = "gradient evaluations" + (" (0 drawn at 1)" if 0 in counts else "")
     return Chart(
         name="methods",
-        title="Gap to retraining against work",
+        title="Gap to retraining against computation",
         alt=f"{shown.metric}: {'; '.join(told)}.",
         data=data,
         layout={
@@ -92,8 +92,9 @@ def _gap_and_cost(view: ResultsView, shown: RetrainingGaps) -> Chart:
             "hovermode": "closest",
         },
         height=300 + 20 * len(data),
-        caption="Whiskers reach from the lowest to the highest peer. A full blue mark "
-        "is certified; open marks are conditional, heuristic or without a claim.",
+        caption="Whiskers span the lowest to the highest peer. A filled blue marker is "
+        "certified; open markers are conditional, heuristic or without a "
+        "certificate.",
     )
 
 
@@ -101,7 +102,7 @@ def _forgotten(shown: RetrainingGaps) -> Chart:
     told = "; ".join(f"{gap.name} {_text(shown, gap)}" for gap in shown.gaps)
     return Chart(
         name="forgotten",
-        title="What is still known of the forgotten data",
+        title="Gap to retraining on the forget set",
         alt=f"{shown.metric}: {told}.",
         data=[
             whiskers(gap, "x", at=k, place=k, hover=_hover(shown, gap))
@@ -113,7 +114,7 @@ def _forgotten(shown: RetrainingGaps) -> Chart:
             "showlegend": False,
         },
         height=max(300 + 20 * len(shown.gaps), 110 + 38 * len(shown.gaps)),
-        caption="Zero is what a network knows that was retrained without the data.",
+        caption="Zero is the value of the model retrained without the forget set.",
     )
 
 

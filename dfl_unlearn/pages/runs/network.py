@@ -1,4 +1,4 @@
-"""The network drawn, with a slider over the rounds and every peer to be asked."""
+"""Interactive figure of the topology, with a round slider and selectable peers."""
 
 import base64
 from typing import Any
@@ -24,27 +24,26 @@ from dfl_unlearn.results.view import ResultsView
 
 MOST_FRAMES = 120
 MOST_SOURCES = 200
-_MOST_BYTES = 2_500_000  # of shares between all peers, one byte each
-_MOST_LINKS = 5_000  # all are drawn again in every round
-_MOST_NAMES = 32  # are written below the peers; the others when one points at them
+_MOST_BYTES = 2_500_000  # for the fractions of all pairs, one byte each
+_MOST_LINKS = 5_000  # all edges are redrawn in every frame
+_MOST_NAMES = 32  # larger networks show names on hover only
 _LETTERS = 14
-_LEVELS = 254  # of a share in a byte; 0 is exactly nothing
-_BAND = 0.06  # of the colour scale, for peers that were not reached
+_LEVELS = 254  # quantization levels per byte; 0 is exactly zero
+_BAND = 0.06  # part of the colour scale reserved for unreached peers
 _MEASURED = {
     "exact": "the exact derivative of each model",
     "norm_bound": "an upper bound for each model",
     "mixing_power": "the mixing weights alone",
-    "leave_out": "training again without the data",
+    "leave_out": "retraining without the data",
 }
 
 
 def network_chart(view: InfluenceView, pairs: PairwiseInfluence | None) -> Chart:
-    """Return the network with influence as colour; the page's script moves it.
+    """Return the topology coloured by influence; ``network.js`` animates it.
 
-    Shares are kept as a byte on a logarithmic scale, in error by at most 2.3 % of
-    themselves for a thousand peers; arrival rounds come from all rounds, exactly.
-
-    - pairs: At the rounds of ``frames``; None keeps the influence of one source only.
+    Fractions are quantized to one byte on a logarithmic scale, with a relative error of
+    at most 2.3 % for 1,000 peers; arrival rounds are exact. ``pairs`` holds the rounds
+    of ``frames``; with None, only one source's influence is included.
     """
     network, trace = view.topology, view.influence()
     n, source = network.n, trace.source
@@ -96,32 +95,32 @@ def network_chart(view: InfluenceView, pairs: PairwiseInfluence | None) -> Chart
 
 
 def frames(trace: InfluenceTrace) -> NDArray[np.int64]:
-    """Return the rows of a trace that the slider moves through."""
+    """Return the rows of a trace that the slider steps through."""
     n = len(trace.hops)
     room = max(2, _MOST_BYTES // n**2) if n <= MOST_SOURCES else MOST_FRAMES
     return spaced_rows(trace, min(MOST_FRAMES, room))
 
 
 def described(view: InfluenceView, trace: InfluenceTrace) -> dict[str, str]:
-    """Return the figure's name, and its title and finding for a source."""
-    title = f"The network, seen from {view.called(trace.source)}"
+    """Return the figure's id, title and alternative text for a source."""
+    title = f"Topology, coloured by the influence of {view.called(trace.source)}"
     return {"name": "network", "title": title, "alt": _finding(view, trace)}
 
 
 def gone(view: InfluenceView) -> set[int]:
-    """Return the peers that have left, before or by one of the requests."""
+    """Return the peers that have left, before or through one of the requests."""
     outcomes = view.outcomes if isinstance(view, ResultsView) else ()
     leaving = (o.request for o in outcomes if o.request.departure == "leave")
     return {*view.topology.left, *(peer for each in leaving for peer in each.peers)}
 
 
 def influence_colours(n: int) -> list[list[Any]]:
-    """Return the scale of influence for plotly, from ``scale_floor`` to 0 = log10(1).
+    """Return plotly's colour stops for influence, from ``scale_floor`` to log10(1).
 
-    - returns: Stops; the first band is for peers that nothing has reached.
+    The first band is for peers that have not been reached.
     """
     stops = np.linspace(0, 1, 11)
-    # The band ends below the lowest share, which rounding would else push into it.
+    # End the band below the lowest fraction, which rounding could push into it.
     edge, empty = round(0.9 * _BAND, 4), "var(--unreached)"
     first: list[list[Any]] = [[0, empty], [edge, empty], [edge, to_hex(INFLUENCE(0.0))]]
     return first + [
@@ -137,7 +136,7 @@ def influence_bar(n: int, **more: Any) -> dict[str, Any]:
     nothing = scale_floor(n) * (1 - _BAND / 2)
     return {
         "tickvals": [nothing, *np.log10([*ticks, 1 / n]).round(4).tolist()],
-        "ticktext": ["none", *map(percent, ticks), f"even {percent(1 / n)}"],
+        "ticktext": ["none", *map(percent, ticks), f"uniform {percent(1 / n)}"],
         "outlinewidth": 0.5,
         "outlinecolor": "var(--soft)",
         "thickness": 12,
@@ -146,23 +145,23 @@ def influence_bar(n: int, **more: Any) -> dict[str, Any]:
 
 
 def scale_floor(n: int) -> float:
-    """Return the lowest value on the scale: what is drawn for a share of exactly 0."""
+    """Return the bottom of the colour scale, which represents exactly 0."""
     return round(float(np.log10(lowest_share(n))) / (1 - _BAND), 4)
 
 
 def heights(shares: NDArray[np.float64], n: int) -> NDArray[np.float64]:
-    """Return shares as places on the scale of colours, log10; 0 at its lowest end."""
+    """Return the log10 of fractions for the colour scale; 0 maps to its bottom."""
     logs = np.log10(np.maximum(shares, lowest_share(n)))
     return np.where(shares > 0, logs, scale_floor(n)).round(3)
 
 
 def byte_scale(n: int) -> dict[str, Any]:
-    """Return what the page's script needs to read ``packed`` shares."""
+    """Return the parameters that the script needs to decode ``packed`` fractions."""
     return {"low": lowest_share(n), "levels": _LEVELS, "band": scale_floor(n)}
 
 
 def packed(shares: NDArray[np.float64], n: int) -> str:
-    """Return shares as base64 of a byte each: 0 is 0, else on a logarithmic scale."""
+    """Encode fractions as base64, one byte each: 0 for 0, else a logarithmic level."""
     low = lowest_share(n)
     logs = 1 - np.log(np.maximum(shares, low)) / np.log(low)
     levels = np.where(shares > 0, 1 + np.rint(_LEVELS * logs), 0).astype(np.uint8)
@@ -244,7 +243,7 @@ def _traces(
                 "mode": "markers+text",
                 "x": places[:, 0].tolist(),
                 "y": places[:, 1].tolist(),
-                "marker": {"size": size, "color": "rgba(0,0,0,0)"},  # keeps them apart
+                "marker": {"size": size, "color": "rgba(0,0,0,0)"},  # offsets the names
                 "text": [plot_text(_cut(name)) for name in names],
                 "textposition": "bottom center",
                 "textfont": {"size": 10, "color": "var(--ink)"},
@@ -259,8 +258,8 @@ def _cut(name: str) -> str:
 
 
 def _controls(count: int, *, of_all: bool) -> Html:
-    """Return button, slider and the choice of a direction; the script shows them."""
-    ways = [("out", "where its influence went"), ("in", "whose influence it holds")]
+    """Return the play button, slider and direction menu, which the script reveals."""
+    ways = [("out", "its influence on others"), ("in", "others' influence on it")]
     if not of_all:
         ways = ways[:1]
     options = (h.tag("option", text, value=way) for way, text in ways)
@@ -274,7 +273,7 @@ def _controls(count: int, *, of_all: bool) -> Html:
         slider,
         h.tag(
             "label",
-            "Colours ",
+            "Colour by ",
             h.tag("select", *options, class_="way", autocomplete="off"),
         ),
         h.tag("span", "", class_="now"),
@@ -284,13 +283,13 @@ def _controls(count: int, *, of_all: bool) -> Html:
 
 
 def _finding(view: InfluenceView, trace: InfluenceTrace) -> str:
-    """Return what the network shows, in numbers."""
+    """Return the figure's alternative text, with its key numbers."""
     network, n = view.topology, view.topology.n
     spread, front = trace.effective_spread(), trace.front(0.1)
     first = int((spread > 0).argmax())
     reached = np.isfinite(front)
     words = (
-        f"A network of {n} peers and {len(network.edges):,} links. The influence of "
+        f"A network of {n} peers and {len(network.edges):,} edges. The influence of "
         f"{view.called(trace.source)} was spread over {spread[first]:.1f} peers after "
         f"round {trace.rounds[first]} and over {spread[-1]:.1f} after round "
         f"{trace.rounds[-1]}. "
@@ -298,33 +297,35 @@ def _finding(view: InfluenceView, trace: InfluenceTrace) -> str:
     if reached.all():
         last = int(front.argmax())
         return words + (
-            f"The last to hold a tenth of its even share was {view.called(last)}, "
-            f"{trace.hops[last]} hops away, in round {front[last]:.0f}."
+            "The last peer to reach 10 % of the uniform fraction 1/N was "
+            f"{view.called(last)}, {trace.hops[last]} hops away, in round "
+            f"{front[last]:.0f}."
         )
     return words + (
-        f"{int(reached.sum())} of {n} peers came to hold a tenth of their even share."
+        f"{int(reached.sum())} of {n} peers reached 10 % of the uniform fraction 1/N."
     )
 
 
 def _caption(view: InfluenceView, *, of_all: bool) -> str:
     n, links = view.topology.n, len(view.topology.edges)
     words = (
-        "The chosen peer is circled. Empty peers have not been reached by any message "
+        "The selected peer is circled. Unfilled peers have not received any message "
         "that could carry its data; the scale is logarithmic. "
     )
     if gone(view):
         words += "A diamond is a peer that has left the network. "
     if links > _MOST_LINKS:
-        words += f"The {links:,} links are too many to be drawn. "
+        words += f"The {links:,} edges are too many to draw. "
     if of_all:
         return words + (
-            "Click a peer, or choose it above, to see whom it reached and who reached "
-            "it. Shares are rounded to a few percent of themselves."
+            "Click a peer, or select it above, to see whom it influenced and who "
+            "influenced it. Fractions have a relative rounding error of a few "
+            "percent."
         )
     if n <= MOST_SOURCES or not isinstance(view, ResultsView):
-        return words + "Click a peer to see what reached it."
+        return words + "Click a peer to see how much influence reached it."
     return words + (
-        f"Of more than {MOST_SOURCES} peers this page keeps the influence of one only; "
-        "click a peer to see what reached it. In Python, plot(run, name, peer=...) "
-        "follows any other."
+        f"With more than {MOST_SOURCES} peers, this report stores the influence of "
+        "only one; click a peer to see how much reached it. In Python, plot(run, "
+        "name, peer=...) shows any other."
     )

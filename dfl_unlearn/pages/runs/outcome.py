@@ -1,4 +1,4 @@
-"""What was asked, and every number that was measured afterwards."""
+"""Report sections on the forget request and on all measured metrics."""
 
 from dfl_unlearn._base import html as h
 from dfl_unlearn._base.html import Html
@@ -7,15 +7,15 @@ from dfl_unlearn.pages import glossary, wording
 from dfl_unlearn.results.view import ResultsView
 from dfl_unlearn.store.table import Summary
 
-_COSTS = "cost-"  # in the table of protocols
+_COSTS = "cost-"  # shown in the protocols' cost table instead
 _DEPARTURES = {
-    "relay": "the peer stays in the network and passes others' models along",
-    "leave": "the peer has left the network with its links",
+    "relay": "the peer stays in the network and relays the models of others",
+    "leave": "the peer has left the network and its edges are removed",
 }
 
 
 def question(view: ResultsView) -> Html:
-    """Return what was to be forgotten, where, and compared with what."""
+    """Return the section that describes each request and its retrained reference."""
     if not view.outcomes:
         return Html()
     parts = []
@@ -26,7 +26,7 @@ def question(view: ResultsView) -> Html:
             continue
         shown.add(request)
         if request.is_nothing:
-            parts.append(h.tag("p", "No request: the network is as it was trained."))
+            parts.append(h.tag("p", "No request: the models are unchanged."))
             continue
         size, held = request.size(view.run.data), view.run.data.retained
         owned = int(held[list(request.peers)].sum())
@@ -34,17 +34,17 @@ def question(view: ResultsView) -> Html:
             ("Request", request.request_id),
             ("Forget", wording.what_goes(outcome)),
             (
-                "Records",
-                f"{size:,} of the {owned:,} held there ({100 * size / owned:.1f} %)",
+                "Samples",
+                f"{size:,} of the {owned:,} stored there ({100 * size / owned:.1f} %)",
             ),
             ("Requester", _requester(view, request)),
             (
                 "Compared with",
-                "retraining on what is left, each peer's loss averaged over "
+                "retraining on the retain set, each peer's loss averaged over "
                 + (
-                    "its remaining records"
+                    "its remaining samples"
                     if request.normalization == "local_mean"
-                    else "its original number of records"
+                    else "its original number of samples"
                 ),
             ),
         ]
@@ -64,21 +64,21 @@ def question(view: ResultsView) -> Html:
             facts.append(("Reason", request.reason))
         parts.append(h.facts(facts))
     names = ", ".join(view.labels)
-    return h.section("What was asked", *parts, h.tag("p", f"Carried out by: {names}."))
+    return h.section("Forget request", *parts, h.tag("p", f"Protocols: {names}."))
 
 
 def _requester(view: ResultsView, request: ForgetRequest) -> str:
     many, n, who = len(request.peers), view.topology.n, view.called(request.requester)
     if many == 1:
         return f"{who} of {n}"
-    return f"{many} of {n} peers; figures of influence begin with {who}"
+    return f"{many} of {n} peers; influence figures start with {who}"
 
 
 def measured(view: ResultsView) -> Html:
-    """Return the metrics before, after and of the retrained network."""
+    """Return the section with all metrics before, after and for retraining."""
     if not view.outcomes:
         return Html()
-    head = ("metric", "on", "before", "after", "retrained", "worst peer", "spread", "")
+    head = ("metric", "set", "before", "after", "retrained", "worst peer", "spread", "")
     tables = [
         h.table(
             f"{label}: mean over peers; spread is the standard deviation over peers",
@@ -100,7 +100,7 @@ def measured(view: ResultsView) -> Html:
 
 
 def _summary_cells(line: Summary) -> tuple[object, ...]:
-    # An area under a curve is a fraction, but nobody reads it in percent.
+    # An AUC is a fraction, but is not conventionally shown in percent.
     unit = "" if line.metric.endswith("-auc") else line.unit
     worst = wording.number(line.worst, unit)
     if line.worst_peer is not None:

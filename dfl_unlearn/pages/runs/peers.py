@@ -1,7 +1,7 @@
-"""The section on influence, and what it says when another peer is chosen.
+"""Report section on influence, with a selector for the source peer.
 
-The figures and sentences of every peer are made here by the same functions, and kept in
-the page deflated; ``peer.js`` only exchanges them.
+The figures and text for every peer are generated here and embedded in compressed form;
+``peer.js`` only swaps them.
 """
 
 import base64
@@ -21,24 +21,25 @@ from dfl_unlearn.record.influence import InfluenceTrace
 from dfl_unlearn.results.figures.sources import pairwise_influence
 from dfl_unlearn.results.view import ResultsView
 
-_TITLE = "Where the influence went"
+_TITLE = "Spread of influence"
 MEASURES = {
-    "exact": "Influence is how much a model moves when those data count a little more "
-    "(the length of the exact derivative), not what leaving all of them out does.",
-    "norm_bound": "Influence is here an upper bound on how much a model moves when "
-    "those data count a little more.",
-    "leave_out": "Influence is here the distance between a peer's model and the one "
-    "that it has after the same training without those data.",
-    "mixing_power": "Influence is here estimated from the weights with which peers "
-    "average their models, without a look at the data.",
+    "exact": "Influence is the change in a model when these data are weighted slightly "
+    "more (the norm of the exact derivative), not the effect of removing them "
+    "entirely.",
+    "norm_bound": "Here, influence is an upper bound on the change in a model when "
+    "these data are weighted slightly more.",
+    "leave_out": "Here, influence is the distance between a peer's models trained "
+    "with and without these data.",
+    "mixing_power": "Here, influence is estimated from the mixing weights alone, "
+    "without using the data.",
 }
 
 
 def influence_section(view: ResultsView) -> Html:
-    """Return the choice of a peer, the network, and that peer's curves."""
+    """Return the section: peer selector, topology, and that peer's figures."""
     own = view.influence()
     if not np.isfinite(own.norms).all():
-        why = "Training diverged: the influence is not a finite number, and not drawn."
+        why = "Training diverged: the influence is not finite and cannot be drawn."
         return h.section(_TITLE, h.tag("p", why))
     of_peers: dict[int, str] = {}
 
@@ -64,18 +65,18 @@ def influence_section(view: ResultsView) -> Html:
 
 
 def _words(view: ResultsView, trace: InfluenceTrace) -> Mapping[str, str]:
-    """Return the sentences about a peer, by their ids on the page."""
+    """Return the sentences about a peer, keyed by element id."""
     n, who = view.topology.n, view.called(trace.source)
     spread = (
-        f"An even share is 1/{n} of the whole. When training ended, the influence of "
-        f"{who}'s data was spread over {trace.effective_spread()[-1]:.1f} of {n} "
-        f"peers; its distance to an even spread was "
-        f"{trace.distance_to_uniform()[-1]:.3g} (0 is even, 1 is one place). "
-        f"{MEASURES[trace.mode]}"
+        f"A uniform spread gives each peer 1/{n} of the influence. At the end of "
+        f"training, the influence of {who}'s data was spread over "
+        f"{trace.effective_spread()[-1]:.1f} of {n} peers; its distance from uniform "
+        f"was {trace.distance_to_uniform()[-1]:.3g} (0 is uniform, 1 is all at one "
+        f"peer). {MEASURES[trace.mode]}"
     )
     if not trace.norms[-1].any():
         spread = (
-            f"When training ended, no model held any influence of {who}'s data. "
+            f"At the end of training, no model was influenced by {who}'s data. "
             f"{MEASURES[trace.mode]}"
         )
     if trace.source in network.gone(view):
@@ -85,7 +86,7 @@ def _words(view: ResultsView, trace: InfluenceTrace) -> Mapping[str, str]:
 
 
 def _deflated(view: ResultsView, trace: InfluenceTrace) -> str:
-    """Return all that changes when the source of a trace is chosen."""
+    """Return a source peer's figures and text as deflated, base64-encoded JSON."""
     charts = (*influence.charts(view, trace), *training.of_peer(view, trace.source))
     figures = [network.described(view, trace), *map(_parts, charts)]
     content = {"words": _words(view, trace), "figures": figures}
@@ -110,8 +111,8 @@ def _choice(view: ResultsView, peers: Iterable[int], first: int) -> Html:
     )
     return h.tag(
         "div",
-        h.tag("label", "Follow the data of", for_="peer"),
-        # A browser that restored the choice would show it above another peer's figures.
+        h.tag("label", "Show the influence of", for_="peer"),
+        # A selection restored by the browser would not match the figures shown.
         h.tag("select", *options, id="peer", class_="peer", autocomplete="off"),
         class_="controls chooser",
         hidden="hidden",

@@ -1,4 +1,4 @@
-"""What was run, on what, and how to tell that a repetition is the same."""
+"""Report section on the configuration, the environment and the run's digest."""
 
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -44,29 +44,29 @@ def settings(view: ResultsView) -> Html:
 
 
 def footer() -> Html:
-    """Return the last line of the page."""
+    """Return the report's footer."""
     return h.tag(
         "footer",
-        f"Written by dfl_unlearn {dfl_unlearn.__version__}. Equal settings give the "
-        "same digest again.",
+        f"Written by dfl_unlearn {dfl_unlearn.__version__}. The same settings "
+        "reproduce the same digest.",
     )
 
 
 def _faults(run: TrainedRun) -> list[tuple[str, str]]:
-    """Return what went wrong in the simulated network in training; mostly nothing."""
+    """Return the simulated network faults of training; [] if none were configured."""
     if not run.config.faults:
         return []
     seen = run.info.get("faults", {"totals": {}})["totals"]
     counts = ", ".join(f"{name.replace('_', ' ')} {n}" for name, n in seen.items())
     broken = run.config.faults.breaks(run.config.trainer)
     return [
-        ("Faults of the network", counts or "none happened"),
-        ("What they change", "; ".join(broken) or "nothing in the results"),
+        ("Network faults", counts or "none occurred"),
+        ("Effect", "; ".join(broken) or "none on the results"),
     ]
 
 
 def _fact(value: object) -> object:
-    """Return a list of tables, such as the BLAS libraries, as words."""
+    """Format a list of dictionaries, such as the BLAS libraries, as a string."""
     if not isinstance(value, list):
         return value
     return "; ".join(

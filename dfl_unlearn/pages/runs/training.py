@@ -1,4 +1,4 @@
-"""Accuracy and consensus over the rounds, and after each protocol."""
+"""Report section on accuracy and consensus during training and after unlearning."""
 
 from dfl_unlearn._base import html as h
 from dfl_unlearn._base.html import Html
@@ -9,12 +9,12 @@ from dfl_unlearn.results.figures.series import Series, evenly_spaced
 from dfl_unlearn.results.figures.training import Scores, consensus_curve, score_curves
 from dfl_unlearn.results.view import ResultsView
 
-_MOST_POINTS = 600  # of a curve: a page has to stay small
+_MOST_POINTS = 600  # per curve, to keep the report small
 _BLUE = "var(--link)"
 
 
 def training(view: ResultsView) -> Html:
-    """Return the section about training; nothing without a history."""
+    """Return the section; empty without a training history."""
     history = view.run.history
     if history is None or not len(history.rounds):
         return Html()
@@ -25,7 +25,7 @@ def training(view: ResultsView) -> Html:
 
 
 def of_peer(view: ResultsView, peer: int) -> list[Chart]:
-    """Return the figures of training that show a peer; none without a history."""
+    """Return the training figures that highlight a peer; [] without a history."""
     history = view.run.history
     if history is None or not len(history.rounds):
         return []
@@ -47,7 +47,7 @@ def _accuracy(scores: Scores, own: list[Series]) -> Chart:
     what = scores.name.capitalize()
     return Chart(
         name="accuracy",
-        title=f"{what} in training",
+        title=f"{what} during training",
         alt=f"{what} over {scores.mean.x[-1]} rounds: it ends at {end} on average, "
         f"from {low} at the worst peer to {high} at the best{told}.",
         data=[
@@ -77,7 +77,7 @@ def _in_the_end(scores: Scores) -> Chart:
     return Chart(
         name="final-accuracy",
         title="Before, after and retrained",
-        alt=f"Mean test score over peers: {'; '.join(told)}.",
+        alt=f"Mean test metric over peers: {'; '.join(told)}.",
         data=data,
         layout={
             "xaxis": axis(scores.name, tickformat=ticks, nticks=6),
@@ -85,9 +85,9 @@ def _in_the_end(scores: Scores) -> Chart:
             "showlegend": False,
         },
         height=80 + 32 * len(data),
-        caption="Dots are means over peers, lines reach from the worst to the best "
-        "peer. An open mark is no certificate, or a conditional one."
-        + (scores.sampled and f" Scores of training are {scores.sampled}."),
+        caption="Dots are means over peers; lines span the worst to the best peer. An "
+        "open marker has no guarantee, or a conditional one."
+        + (scores.sampled and f" Training scores are {scores.sampled}."),
     )
 
 
@@ -103,8 +103,8 @@ def _consensus(view: ResultsView, history: History) -> Chart:
     scale = log_axis(*shown.log_range) if shown.log_range else linear
     return Chart(
         name="consensus",
-        title="Distance of the peers to their average",
-        alt="Mean squared distance of the peers to their average: "
+        title="Consensus distance",
+        alt="Mean squared distance of the peers' models from their average: "
         f"{history.consensus[0]:.3g} after round {history.rounds[0]}, "
         f"{history.consensus[-1]:.3g} after round {history.rounds[-1]}{after}.",
         data=data,

@@ -1,1 +1,1 @@
-"""The parts of a sweep's page."""
+"""Sections of a sweep's HTML report."""

@@ -1,6 +1,6 @@
-"""Any metric of a sweep against anything that varies: drawn in the browser.
+"""Interactive explorer that plots any metric of a sweep against any axis.
 
-The summary goes into the page once, as JSON; ``sweep.js`` draws what is chosen.
+The summary is embedded once as JSON; ``sweep.js`` draws the reader's selection.
 """
 
 from collections import Counter
@@ -32,18 +32,18 @@ from dfl_unlearn.results.figures.sweep_lines import (
 from dfl_unlearn.store.table import WORLDS
 
 MOST_VALUES = 30_000
-"""Values in the explorer: about 1 MB of the page."""
+"""Maximum number of values in the explorer, about 1 MB of the report."""
 _WORLD_WORDS = ("before", "after", "retrained")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Explorer:
-    """Two figures with choices, and their data.
+    """The explorer's two figures with their controls and data.
 
     Attributes:
-        explorer: The one of points.
-        heat: The one over two axes, or nothing.
-        left_out: How many metrics did not fit.
+        explorer: The scatter plot.
+        heat: The heat map over two axes; may be empty.
+        left_out: Number of metrics omitted for size.
     """
 
     explorer: Html
@@ -52,10 +52,7 @@ class Explorer:
 
 
 def build_explorer(sweep: SweepLines) -> Explorer | None:
-    """Return the figures in which a reader chooses what is drawn.
-
-    - returns: The figures, or None without any value.
-    """
+    """Return the explorer's figures, or None if the sweep has no values."""
     kinds = _kinds(sweep.lines)
     if not kinds:
         return None
@@ -71,15 +68,15 @@ def build_explorer(sweep: SweepLines) -> Explorer | None:
     start = _start(kept)
     figure = Chart(
         name="explorer",
-        title="Any metric against anything that varies",
+        title="Any metric against any axis",
         alt=_alt(kinds[kept[start]], names[start]),
         data=[],
         layout={},
         height=460,
         hook="sweepExplorer",
-        caption="One mark per point, protocol and request: the mean over the seeds, "
-        "bars are their standard deviation. The form of a mark says what is claimed, "
-        "and grey that no guarantee is.",
+        caption="One marker per point, protocol and request shows the mean over seeds; "
+        "error bars are standard deviations. The shape shows the certificate's "
+        "status, and grey means no guarantee.",
         controls=_controls(sweep, names, start),
         below=h.tag("figcaption", "", id="explorer-words", aria_live="polite"),
     )
@@ -92,7 +89,7 @@ def build_explorer(sweep: SweepLines) -> Explorer | None:
 
 
 def reading_order(metric: str) -> tuple[int, str]:
-    """Return what sorts metrics: what readers ask for first comes first."""
+    """Return a sort key that puts the most commonly read metrics first."""
     for rank, start in enumerate(_FIRST):
         if metric.startswith(start):
             return rank, metric
@@ -117,7 +114,7 @@ _FIRST = (
 def _kinds(
     lines: Sequence[SummaryLine],
 ) -> dict[tuple[str, str, str], list[SummaryLine]]:
-    """Return the lines by metric, set and unit, in the order that readers want."""
+    """Group the lines by metric, set and unit, in display order."""
     found: dict[tuple[str, str, str], list[SummaryLine]] = {}
     for line in lines:
         if line.worlds:
@@ -128,11 +125,11 @@ def _kinds(
 
 
 def _in_words(kinds: Sequence[tuple[str, str, str]]) -> list[str]:
-    """Return the metrics' names, with their rows where that tells two apart."""
+    """Return the metrics' display names, with their set where it is ambiguous."""
     counts = Counter(metric for metric, _, _ in kinds)
     return [
         metric.replace("cost-", "cost in ").replace("-", " ")
-        + (f" on {over} rows" if over and counts[metric] > 1 else "")
+        + (f" on the {over} set" if over and counts[metric] > 1 else "")
         for metric, over, _ in kinds
     ]
 
@@ -196,7 +193,7 @@ def _data(
 
 
 def _plain(value: Any) -> Any:
-    """Return an axis value as the figures take it: a number, or a text."""
+    """Return an axis value as a number or a string."""
     if isinstance(value, bool) or not isinstance(value, int | float):
         return cell_text(value)
     return value
@@ -204,7 +201,7 @@ def _plain(value: Any) -> Any:
 
 def _controls(sweep: SweepLines, names: Sequence[str], start: int) -> Html:
     across = ["protocol", "epsilon of the certificate", *sweep.axis_names, *names]
-    colours = ["protocol", "claim", *sweep.axis_names]
+    colours = ["protocol", "guarantee", *sweep.axis_names]
     return h.tag(
         "div",
         h.tag("span", select("explorer-metric", "Metric", names, start)),
@@ -221,7 +218,7 @@ def _controls(sweep: SweepLines, names: Sequence[str], start: int) -> Html:
 def _heat(
     sweep: SweepLines, names: Sequence[str], start: int, lines: Sequence[SummaryLine]
 ) -> Html:
-    """Return a map over two axes, where two have several values."""
+    """Return the heat map; empty unless two axes have several values."""
     varied = [
         k
         for k in range(len(sweep.axes))
@@ -232,14 +229,14 @@ def _heat(
     protocols = list(dict.fromkeys(line.group[1] for line in lines))
     figure = Chart(
         name="heat",
-        title="Over two axes",
+        title="Heat map over two axes",
         alt=_alt(lines, names[start]),
         data=[],
         layout={},
         height=420,
         hook="sweepHeat",
-        caption="Means over the seeds; where other axes vary too, or a protocol has "
-        "several requests, a cell is the mean of its points and says how many.",
+        caption="Means over seeds. If other axes also vary or a protocol has several "
+        "requests, a cell is the mean of its points and shows their number.",
         controls=h.tag(
             "div",
             h.tag("span", select("heat-metric", "Metric", names, start)),
@@ -255,7 +252,7 @@ def _heat(
 
 
 def _alt(lines: Sequence[SummaryLine], name: str) -> str:
-    """Return the range of a metric per protocol, in words."""
+    """Describe the range of a metric for each protocol."""
     ranges: dict[str, list[float]] = {}
     for line in lines:
         value = line.after or next(iter(line.worlds.values()))

@@ -1,4 +1,4 @@
-"""How a sweep's figures tell claims apart, and numbers and choices in their words."""
+"""Markers, colours, number formats and menus for a sweep's interactive figures."""
 
 import textwrap
 from collections.abc import Iterable, Mapping, Sequence
@@ -25,7 +25,7 @@ COLOURS = tuple(
         "olive",
     )
 )
-"""Of protocols whose claims hold; all others are grey, exact ones as the text."""
+"""Colours of protocols with a guarantee; exact ones use ``INK``, others ``GREY``."""
 GREY = "var(--heuristic)"
 INK = "var(--ink)"
 
@@ -41,9 +41,9 @@ DASHES: Mapping[str, str] = {"exact": "solid", "certified": "solid"} | {
     "certified_conditional": "dash"
 }
 LEGEND = (
-    "Filled diamonds are certified, open ones certified under assumptions that this "
-    "program could not prove, squares exact. Grey crosses are heuristic and grey "
-    "circles make no claim: neither is a guarantee."
+    "Filled diamonds are certified, open diamonds are certified under assumptions "
+    "that this program could not prove, and squares are exact. Grey crosses are "
+    "heuristic and grey circles have no certificate: neither is a guarantee."
 )
 
 
@@ -58,7 +58,7 @@ def sweep_layout(**more: Any) -> dict[str, Any]:
 
 
 def error_bars(spreads: Iterable[float | None], colour: str) -> dict[str, Any]:
-    """Return bars of one spread to both sides."""
+    """Return symmetric error bars of one standard deviation."""
     bars = [rounded(spread) for spread in spreads]
     return {"array": bars, "thickness": 1, "width": 3, "color": colour}
 
@@ -66,7 +66,7 @@ def error_bars(spreads: Iterable[float | None], colour: str) -> dict[str, Any]:
 def with_choice(
     choice: str, variants: Sequence[Mapping[str, Any]], **fields: Any
 ) -> Chart:
-    """Return a chart of the first variant, with a choice where there are several."""
+    """Return a chart of the first variant, with a menu if there are several."""
     if len(variants) > 1:
         menu = select(f"{fields['name']}-choice", choice, [v["name"] for v in variants])
         fields |= {"hook": "variants", "extra": {"variants": variants}}
@@ -75,7 +75,7 @@ def with_choice(
 
 
 def marker(status: str, colour: str, size: int = 10) -> dict[str, Any]:
-    """Return a plotly marker: its form says what is claimed, and so does grey."""
+    """Return a plotly marker whose shape and colour show a certificate's status."""
     if status == "exact":
         colour = INK
     elif status not in CLAIMED:
@@ -100,12 +100,12 @@ def percent(value: float) -> str:
 
 
 def score_text(value: float, unit: str) -> str:
-    """Return an accuracy in percent, an error with four digits."""
+    """Format an accuracy as a percentage, an error with four digits."""
     return percent(value) if unit == "fraction" else f"{value:.4g}"
 
 
 def points_words(value: OverSeeds, unit: str = "fraction") -> str:
-    """Return a score with its spread and the number of seeds behind it."""
+    """Format a score with its standard deviation and number of seeds."""
     mean = score_text(value.mean, unit)
     if value.spread is None:
         return f"{mean} (a single seed)"
@@ -114,7 +114,7 @@ def points_words(value: OverSeeds, unit: str = "fraction") -> str:
 
 
 def claim_words(claim: Guarantee) -> str:
-    """Return a claim's status with its epsilon, never rounded down."""
+    """Format a guarantee's status and epsilon, which is never rounded down."""
     words = CLAIM_WORDS[claim.status]
     if claim.status == "exact":
         return words
@@ -126,20 +126,20 @@ def claim_words(claim: Guarantee) -> str:
 
 
 def hover(*lines: str) -> str:
-    """Return lines of user text for a hover label."""
+    """Escape and join lines for a hover label."""
     return "<br>".join(plot_text(line) for line in lines if line)
 
 
 def legend_name(name: str) -> str:
-    """Return a name for a legend, on several lines where it is long."""
+    """Escape and wrap a name for a legend."""
     return "<br>".join(map(plot_text, textwrap.wrap(name, _LEGEND_LETTERS) or [""]))
 
 
-_LEGEND_LETTERS = 36  # of a line: what a small screen shows
+_LEGEND_LETTERS = 36  # per line; fits a small screen
 
 
 def number_text(value: float | None, unit: str) -> str:
-    """Return a value as tables show it; "-" without one."""
+    """Format a value for a table; None becomes "-"."""
     if value is None:
         return "-"
     if unit == "fraction":
@@ -150,12 +150,12 @@ def number_text(value: float | None, unit: str) -> str:
 
 
 def rounded(value: float | None) -> float | None:
-    """Return a number for a figure: six digits are more than a screen shows."""
+    """Round a value to six digits for a figure's data."""
     return None if value is None else float(f"{value:.6g}")
 
 
 def select(name: str, text: str, options: Sequence[str], chosen: int = 0) -> Html:
-    """Return a labelled choice; the value of an option is its place in the list."""
+    """Return a labelled drop-down menu whose option values are list indices."""
     inner = (
         h.tag(
             "option", option, value=str(k), **({"selected": ""} if k == chosen else {})

@@ -1,4 +1,4 @@
-"""What the protocols of a sweep leave of the gap to retraining, and what they cost."""
+"""Interactive figure of the protocols' gap to retraining against their cost."""
 
 import math
 from collections.abc import Sequence
@@ -24,21 +24,18 @@ from dfl_unlearn.results.figures.sweep_lines import Group, SweepLines, with_clai
 COSTS = (
     ("cost-gradient-evaluations", "gradient evaluations"),
     ("cost-payload-bytes", "bytes sent"),
-    ("cost-computing-peers", "peers that compute"),
+    ("cost-computing-peers", "computing peers"),
     ("cost-simulated-seconds", "seconds, simulated"),
     ("cost-wall-seconds", "seconds, measured"),
 )
 MOST_TOLD = 600
-"""With more marks, those have no hover text but their place."""
+"""With more markers than this, hover labels show only the coordinates."""
 LEAST_GAP = 1e-3
-"""A smaller gap is drawn there: the axis is logarithmic."""
+"""Smaller gaps are drawn at this value, because the axis is logarithmic."""
 
 
 def methods_chart(sweep: SweepLines) -> Chart | None:
-    """Return the distance to retraining against the cost, with a choice of the cost.
-
-    - returns: The figure, or None without test accuracy, a reference or a cost.
-    """
+    """Return the chart, or None without test accuracy, a reference or a cost."""
     variants = [variant for cost in COSTS if (variant := _variant(sweep, *cost))]
     if not variants:
         return None
@@ -46,13 +43,13 @@ def methods_chart(sweep: SweepLines) -> Chart | None:
         "Cost",
         variants,
         name="methods",
-        title="Distance to retraining, and what it took",
+        title="Gap to retraining against cost",
         height=440,
-        caption="One mark per point of the sweep. The gap is the absolute difference "
-        "of test accuracy to the network that was retrained without the data, taken "
-        "seed by seed and then averaged; bars are the standard deviation over seeds. A "
-        "cost of 0 stands at the left edge, a gap below 0.1 points at 0.1. "
-        f"{LEGEND}",
+        caption="One marker per point of the sweep. The gap is the absolute difference "
+        "in test accuracy from the model retrained without the forget set, "
+        "computed per seed and then averaged; error bars are standard deviations "
+        "over seeds. A cost of 0 is drawn at the left edge, and a gap below 0.1 "
+        f"points at 0.1. {LEGEND}",
     )
 
 

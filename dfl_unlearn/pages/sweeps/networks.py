@@ -1,4 +1,4 @@
-"""How fast influence crosses the networks of a sweep, against their spectral gaps."""
+"""Interactive figure of how fast influence spreads, against the spectral gap."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -19,18 +19,18 @@ _FORMS = ("circle", "square", "diamond", "triangle-up", "cross", "star", "hexago
 
 
 def rank_words(panels: Sequence[GapPanel]) -> str:
-    """Return the rank correlations with the spectral gap in a sentence, or ""."""
+    """Describe the rank correlations with the spectral gap in a sentence, or ""."""
     words = []
     for panel in panels:
         if panel.correlation is None:
             continue
         said = f"{panel.name} and spectral gap have a rank correlation of "
-        said += f"{_signed(panel.correlation)} over {len(panel.points)} networks"
+        said += f"{_signed(panel.correlation)} over {len(panel.points)} topologies"
         if panel.left_out:
-            said += f" (left out: {panel.left_out} without a value in every seed)"
+            said += f" (omitted: {panel.left_out} without a value in every seed)"
         if within := panel.by_size.values():
             said += f", and of {_signed(min(within))} to {_signed(max(within))} among "
-            said += "those of one size"
+            said += "those of equal size"
         words.append(said)
     return f"{'; '.join(words).capitalize()}." if words else ""
 
@@ -57,11 +57,11 @@ def front_chart(panels: Sequence[GapPanel]) -> Chart | None:
         layout[f"xaxis{n}"] = x | {"anchor": f"y{n}", "domain": domain}
         layout[f"yaxis{n}"] = y | {"anchor": f"x{n}"}
     caption = (
-        "One mark per network, larger with more peers. A larger gap mixes faster. The "
-        "front time is the round in which the farthest peer holds half its even share "
-        "of the requester's influence."
+        "One marker per topology, sized by its number of peers. A larger spectral "
+        "gap means faster mixing. The front time is the round in which the farthest "
+        "peer reaches half of the uniform fraction 1/N of the requester's influence."
     )
-    words = rank_words(panels) or "Too few networks for a rank correlation."
+    words = rank_words(panels) or "Too few topologies for a rank correlation."
     return Chart(
         name="front-against-gap",
         title="How fast influence spreads, against the spectral gap",

@@ -1,4 +1,4 @@
-"""The curves of a sweep between privacy and utility: accuracy against epsilon."""
+"""Interactive privacy-utility curves of a sweep: accuracy against epsilon."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -33,7 +33,7 @@ _YARDSTICKS: tuple[tuple[World, str, str, bool | str], ...] = (
 
 
 def privacy_chart(panels: Sequence[PrivacyPanel]) -> Chart | None:
-    """Return the figure, with a choice of the setting; None without two epsilons."""
+    """Return the chart with a menu of settings; None with fewer than two epsilons."""
     shown = worth_drawing(panels)
     if not shown:
         return None
@@ -45,11 +45,10 @@ def privacy_chart(panels: Sequence[PrivacyPanel]) -> Chart | None:
         name="privacy-utility",
         title=f"{what} against epsilon",
         height=420,
-        caption="Mean over the seeds; bars are one standard deviation over them, and "
-        "absent with a single seed; where they would hide each other, curves stand a "
-        f"little apart. {LEGEND} Their epsilon is nominal. Protocols "
-        "without any stand at the right. A click on a name hides it, and the axis then "
-        "fits what is left.",
+        caption="Means over seeds; error bars are one standard deviation and are "
+        "omitted for a single seed. Curves are offset slightly where they would "
+        f"overlap. {LEGEND} Their epsilon is nominal. Protocols without an epsilon are "
+        "shown on the right. Click a name to hide it and rescale the axis.",
     )
 
 
@@ -66,12 +65,12 @@ def _variant(panel: PrivacyPanel, colours: Mapping[str, str]) -> dict[str, Any]:
         data.append(_trace(curve, colours[curve.name]) | aside)
     exact = {"tickvals": panel.ticks, "ticktext": [f"{x:g}" for x in panel.ticks]}
     layout = sweep_layout(
-        xaxis=axis("epsilon (smaller guarantees more)", type="log", domain=[0, 1]),
+        xaxis=axis("epsilon (smaller is stronger)", type="log", domain=[0, 1]),
         yaxis=axis(panel.metric.replace("-", " "), tickformat=ticks),
     )
     layout["xaxis"] |= exact if panel.ticks else {"dtick": "D2"}
     layout["legend"]["y"] = -0.3
-    if panel.name:  # in print, where no choice is shown
+    if panel.name:  # for print, where the menu is hidden
         layout["margin"]["t"] = 30
         layout["title"] = {
             "text": plot_text(panel.name),
@@ -113,7 +112,7 @@ def _hover(name: str, line: SummaryLine) -> str:
 
 
 def _words(panel: PrivacyPanel) -> str:
-    """Return what a panel shows, in numbers."""
+    """Return a panel's alternative text, with its key numbers."""
 
     def score(line: SummaryLine) -> str:
         return score_text(line.worlds["after"].mean, panel.unit)

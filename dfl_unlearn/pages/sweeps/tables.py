@@ -1,4 +1,4 @@
-"""The tables of a sweep's page, and the words around what is not complete."""
+"""Tables of a sweep's report: summary, cases, failures and rejected requests."""
 
 import os
 from collections import Counter
@@ -24,14 +24,14 @@ from dfl_unlearn.store.table import WORLDS
 MOST_LINES = 5000
 MOST_CASES = 1000
 OPEN = 20
-"""A table with more rows is folded away until it is asked for."""
-_MESSAGE = 600  # letters of an error
+"""Tables with more rows than this start collapsed."""
+_MESSAGE = 600  # maximum characters of an error message
 
 
 def summary_table(sweep: SweepLines, *, room: int) -> Html:
-    """Return the summary: a row per point, protocol, request, metric and set.
+    """Return the summary table: a row per point, protocol, request, metric and set.
 
-    - room: Most bytes; whole metrics are left out where it is exceeded.
+    Whole metrics are omitted to keep it within ``room`` bytes.
     """
     lines, left_out = _fitting(sweep.lines, MOST_LINES)
     table = _summary(sweep, lines, left_out)
@@ -48,10 +48,10 @@ def _summary(sweep: SweepLines, lines: Sequence[SummaryLine], left_out: str) -> 
     head = [
         *sweep.axis_names,
         "protocol",
-        "claim",
+        "guarantee",
         *(["request"] if requests else []),
         "metric",
-        "on",
+        "set",
         "before",
         "after",
         "retrained",
@@ -65,15 +65,15 @@ def _summary(sweep: SweepLines, lines: Sequence[SummaryLine], left_out: str) -> 
     rows = [_summary_row(sweep, line, requests) for line in lines]
     where = ", ".join(f"{folder.name}/table.csv" for folder in sweep.view.folders)
     more = (
-        f" Left out of this table: {left_out}. All of it is in {where}."
+        f" Omitted from this table: {left_out}. The full data are in {where}."
         if left_out
         else f" Also in {where}."
     )
     words = h.tag(
         "p",
-        "Means over the seeds after the request, beside the networks before it and "
-        "retrained without the data; of epsilon the largest, since it is a bound. ± is "
-        "the sample standard deviation over the seeds of the value after." + more,
+        "Means over seeds before the request, after it, and for the retrained model. "
+        "For epsilon, which is a bound, the maximum is shown. ± is the sample "
+        "standard deviation over seeds of the value after the request." + more,
     )
     numbers = [*range(first, first + 6), len(head) - 1]
     table = _framed("summary-table", h.table("", head, rows, numbers))
@@ -81,10 +81,7 @@ def _summary(sweep: SweepLines, lines: Sequence[SummaryLine], left_out: str) -> 
 
 
 def cases_table(sweep: SweepLines, page_folder: Path | None) -> Html:
-    """Return the cases.
-
-    - page_folder: Where the page will lie; cases below it are linked. None is nowhere.
-    """
+    """Return the table of cases, linking those stored below ``page_folder``."""
     cases = sweep.view.cases[:MOST_CASES]
     head = [*sweep.axis_names, "seed", "case", "status", "seconds", "digest"]
     rows = [
@@ -100,7 +97,7 @@ def cases_table(sweep: SweepLines, page_folder: Path | None) -> Html:
     ]
     left = len(sweep.view.cases) - len(cases)
     words = (
-        h.tag("p", f"Left out of this table: {left:,} cases. All are in cases.csv.")
+        h.tag("p", f"Omitted from this table: {left:,} cases. All are in cases.csv.")
         if left
         else Html()
     )
@@ -110,7 +107,7 @@ def cases_table(sweep: SweepLines, page_folder: Path | None) -> Html:
 
 
 def failures(sweep: SweepLines) -> Html:
-    """Return what failed and how to try it again; nothing if nothing did."""
+    """Return the failed cases and how to retry them; empty if none failed."""
     failed = [case for case in sweep.view.cases if case.status == "failed"]
     if not failed:
         return Html()
@@ -124,7 +121,7 @@ def failures(sweep: SweepLines) -> Html:
         ]
         for case in failed[:MOST_CASES]
     ]
-    head = [*sweep.axis_names, "seed", "case", "error", "seconds until then"]
+    head = [*sweep.axis_names, "seed", "case", "error", "seconds until failure"]
     again = [
         h.tag(
             "p",
@@ -142,7 +139,7 @@ def failures(sweep: SweepLines) -> Html:
 
 
 def refusals(sweep: SweepLines) -> Html:
-    """Return which protocols refused, with the reasons; nothing if none did."""
+    """Return the rejected requests with their reasons; empty if there are none."""
     counts: Counter[tuple[str, str, str]] = Counter()
     for case in sweep.view.cases:
         for refused in case.refused:
@@ -159,16 +156,16 @@ def refusals(sweep: SweepLines) -> Html:
         shown = [f"{message} ({count})" for message, count in messages[:_REASONS]]
         more = len(messages) - len(shown)
         if more:
-            shown.append(f"and {more} more like it")
+            shown.append(f"and {more} similar reasons")
         rows.append([protocol, error, total, h.items(shown)])
     words = (
-        "A protocol that refuses says that its assumptions do not hold there. That is "
-        "no failure of the case: the protocol has no row at that point."
+        "A protocol rejects a request when its assumptions do not hold. The case "
+        "does not count as failed; the protocol just has no row at that point."
     )
     return h.join(
-        h.tag("h3", "Refused by protocols"),
+        h.tag("h3", "Rejected by protocols"),
         h.tag("p", words),
-        h.table("", ("protocol", "refusal", "times", "reasons"), rows, [2]),
+        h.table("", ("protocol", "error", "count", "reasons"), rows, [2]),
     )
 
 
@@ -208,7 +205,7 @@ def _seeds(value: OverSeeds) -> str:
 
 
 def _fitting(lines: Sequence[SummaryLine], most: int) -> tuple[list[SummaryLine], str]:
-    """Return lines that fit on a page, whole metrics, and words for the others."""
+    """Select whole metrics up to ``most`` lines, and describe those omitted."""
     counts = Counter(line.metric for line in lines)
     kept: set[str] = set()
     used = 0

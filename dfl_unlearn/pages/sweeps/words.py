@@ -1,4 +1,4 @@
-"""The result of a sweep in a sentence or two, no more than its seeds carry."""
+"""Short verbal summary of a sweep, limited to what its seeds support."""
 
 import math
 from collections import Counter
@@ -12,12 +12,12 @@ from dfl_unlearn.results.figures.sweep_lines import Guarantee, OverSeeds, SweepL
 from dfl_unlearn.results.figures.sweep_networks import GapPanel
 from dfl_unlearn.results.figures.sweep_privacy import PrivacyPanel
 
-# A setting, and the protocols that claim the same epsilon there.
+# A setting, and the protocols that guarantee the same epsilon there.
 _Rivals = tuple[PrivacyPanel, dict[str, tuple[Guarantee, OverSeeds]]]
 
 
 def progress_words(sweep: SweepLines) -> str:
-    """Return how many cases are complete, and what became of the others."""
+    """Describe how many cases are complete, failed, started and not started."""
     cases = sweep.view.cases
     counts: Counter[str] = Counter(case.status for case in cases)
     if counts["done"] == len(cases):
@@ -26,8 +26,8 @@ def progress_words(sweep: SweepLines) -> str:
         f"{counts[status]} {words}"
         for status, words in (
             ("failed", "failed"),
-            ("partial", "begun"),
-            ("missing", "not begun"),
+            ("partial", "started"),
+            ("missing", "not started"),
         )
         if counts[status]
     ]
@@ -37,10 +37,10 @@ def progress_words(sweep: SweepLines) -> str:
 def result_words(
     sweep: SweepLines, panels: Sequence[PrivacyPanel], networks: Sequence[GapPanel]
 ) -> tuple[str, ...]:
-    """Return the result, computed from the data.
+    """Summarize the sweep's result in a few sentences.
 
-    A protocol is called better only where it is so in every setting, by more than the
-    standard deviations over seeds of both together.
+    A protocol is called better only if it leads in every setting by more than the sum
+    of both standard deviations over seeds.
     """
     accuracies = [panel for panel in panels if panel.metric == "test-accuracy"]
     said = (*_privacy_words(accuracies), rank_words(networks))
@@ -59,14 +59,14 @@ def _privacy_words(panels: Sequence[PrivacyPanel]) -> tuple[str, ...]:
     panel, protocol, epsilon, claim, value = min(claimed, key=lambda c: c[2])
     setting = f"with {panel.name}, " if panel.name else ""
     return (
-        f"At the smallest epsilon that is claimed, ε = {round_up(epsilon):g}, "
-        f"{setting}{protocol} {_verb(claim)} {points_words(value)} test accuracy"
-        f"{_retrained(panel, protocol)}.",
+        f"At the smallest guaranteed epsilon, ε = {round_up(epsilon):g}, "
+        f"{setting}{protocol} {_verb(claim)} {points_words(value)} test "
+        f"accuracy{_retrained(panel, protocol)}.",
     )
 
 
 def _claimed(panel: PrivacyPanel) -> list[tuple[str, float, Guarantee, OverSeeds]]:
-    """Return protocol, epsilon, claim and accuracy of the guarantees above 0."""
+    """Return (protocol, epsilon, guarantee, accuracy) for guarantees with ε > 0."""
     return [
         (name, line.claim.epsilon, line.claim, line.worlds["after"])
         for name, lines in panel.protocols.items()
@@ -76,7 +76,7 @@ def _claimed(panel: PrivacyPanel) -> list[tuple[str, float, Guarantee, OverSeeds
 
 
 def _compared(panels: Sequence[PrivacyPanel]) -> tuple[float, list[_Rivals]] | None:
-    """Return the epsilon at which most protocols claim, the smallest of such."""
+    """Find the smallest epsilon that most protocols share, with their results."""
     found: dict[float, list[_Rivals]] = {}
     for panel in panels:
         at: dict[float, dict[str, tuple[Guarantee, OverSeeds]]] = {}
@@ -96,7 +96,7 @@ def _compared(panels: Sequence[PrivacyPanel]) -> tuple[float, list[_Rivals]] | N
 
 
 def _key(epsilon: float) -> float:
-    """Return an epsilon as it is compared: two that print alike are one."""
+    """Round an epsilon so that values that print alike compare equal."""
     return round_up(epsilon, 3)
 
 
@@ -130,14 +130,14 @@ def _ranking(epsilon: float, compared: Sequence[_Rivals]) -> tuple[str, ...]:
     settings = len(compared)
     if any(v.spread is None for _, of in compared for _, v in of.values()):
         verdict = (
-            "Some values rest on a single seed, which says nothing on how they vary, "
-            "so no protocol is called better."
+            "Some values come from a single seed, so their variation is unknown and "
+            "no protocol is called better."
         )
     elif everywhere and all(clear):
         among = "" if settings == 1 else f" in each of {settings} settings"
         verdict = (
-            f"{winner} keeps the most of the protocols with a claim{among}, by more "
-            "than the standard deviations over seeds of both."
+            f"{winner} is the most accurate protocol with a guarantee{among}, by more "
+            "than the sum of the standard deviations over seeds."
         )
     elif everywhere:
         here = "" if settings == 1 else f" in each of {settings} settings"
@@ -150,12 +150,12 @@ def _ranking(epsilon: float, compared: Sequence[_Rivals]) -> tuple[str, ...]:
         counts = ", ".join(
             f"{name} in {count}" for name, count in Counter(best).items()
         )
-        verdict = f"Which is ahead depends on the setting: {counts} of {settings}."
+        verdict = f"The best protocol depends on the setting: {counts} of {settings}."
     return text, verdict, _observers(compared)
 
 
 def _observers(compared: Sequence[_Rivals]) -> str:
-    """Return a warning where the claims guard against different observers."""
+    """Return a warning if the guarantees hold against different observers."""
     names: dict[str, dict[str, None]] = {}
     for _, protocols in compared:
         for name, (claim, _) in protocols.items():
@@ -164,7 +164,7 @@ def _observers(compared: Sequence[_Rivals]) -> str:
     if len(names) < 2:
         return ""
     words = "; ".join(f"{SCOPES[s]} ({', '.join(of)})" for s, of in names.items())
-    return f"Their claims guard against different observers: {words}."
+    return f"Their guarantees hold against different observers: {words}."
 
 
 def _apart(one: OverSeeds, other: OverSeeds) -> bool:
@@ -175,7 +175,7 @@ def _apart(one: OverSeeds, other: OverSeeds) -> bool:
 
 def _verb(claim: Guarantee) -> str:
     words = {"certified_conditional": " (certified under assumptions)"}
-    return f"keeps{words.get(claim.status, '')}"
+    return f"reaches{words.get(claim.status, '')}"
 
 
 def _retrained(panel: PrivacyPanel, protocol: str) -> str:
@@ -186,7 +186,7 @@ def _retrained(panel: PrivacyPanel, protocol: str) -> str:
 
 
 def _plain_words(sweep: SweepLines) -> str:
-    """Return what can be said where no protocol claims anything."""
+    """Summarize a sweep in which no protocol gives a guarantee."""
     lines = [line for line in sweep.accuracy if line.after is not None]
     if not lines:
         return "There is no result to report yet." if not sweep.lines else ""
@@ -196,4 +196,4 @@ def _plain_words(sweep: SweepLines) -> str:
         span = percent(low)
     else:
         span = f"between {percent(low)} and {percent(high)}"
-    return f"No protocol makes a claim that holds; test accuracy afterwards is {span}."
+    return f"No protocol gives a guarantee; test accuracy after unlearning is {span}."

@@ -1,1 +1,1 @@
-"""What all figures stand on: sizes, fonts, labels that fit, and files."""
+"""Infrastructure for publication-quality figures: sizes, fonts, layout and files."""

@@ -1,6 +1,6 @@
-"""A Matplotlib figure that keeps its size, its letters and the data behind it.
+"""A Matplotlib figure that retains its size, its font and its underlying data.
 
-Painters are given any figure, so they reach these through the functions below.
+Plot functions may receive any figure, so they use the functions below for access.
 """
 
 import logging
@@ -38,16 +38,24 @@ if TYPE_CHECKING:
 
 _LOG = logging.getLogger(__name__)
 MARGIN = 0.06
-"""Inches between a figure's edge and what is in it."""
+"""Margin between a figure's edge and its content, in inches."""
 
 Rows = Iterable[Mapping[str, Any]]
 
 
 class PaperFigure(Figure):
-    """What ``plot`` returns: a Matplotlib figure with ``save`` and ``frame``."""
+    """The Matplotlib figure that ``plot`` returns, with ``save`` and ``frame``.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, plot, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> figure = plot(simulate("ring", data, "logistic", rounds=2), "consensus")
+        >>> list(figure.frame().columns)
+        ['claim', 'series', 'round', 'distance']
+    """
 
     def __init__(self, sheet: Sheet) -> None:
-        """Make an empty figure, not tied to any window."""
+        """Create an empty figure that is not attached to any window."""
         super().__init__(layout=FittingLayout(), dpi=DPI)
         FigureCanvasAgg(self)
         self.sheet = sheet
@@ -56,10 +64,10 @@ class PaperFigure(Figure):
             resize(self, sheet.width, 0.75 * min(sheet.width, NARROW))
 
     def frame(self) -> "pd.DataFrame":
-        """Return the data behind the figure, a row per point, not rounded.
+        """Return the plotted data, unrounded, with one row per point.
 
         Raises:
-            MissingInputError: If the function that drew it named no data.
+            MissingInputError: If the plot function did not call ``keep_rows``.
         """
         import pandas as pd
 
@@ -71,19 +79,19 @@ class PaperFigure(Figure):
         return pd.DataFrame(list(self.rows()))
 
     def save(self, path: str | Path, *, dpi: int = 300) -> Path:
-        """Write the figure at exactly its size, whole or not at all.
+        """Save the figure atomically, at exactly its size.
 
-        Logs a warning that names the labels for which the size has no room.
+        Logs a warning if labels are clipped or overlap at that size.
 
         Args:
-            path: Ends in ``.pdf``, ``.svg`` or ``.png``; its folder is made.
-            dpi: Dots per inch of a PNG, and of a heat map's cells in the others.
+            path: A ``.pdf``, ``.svg`` or ``.png`` file; its folder is created.
+            dpi: Resolution of a PNG, and of rasterized heat maps in the other formats.
 
         Returns:
             The path.
 
         Raises:
-            InvalidArgumentError: If the path has another ending.
+            InvalidArgumentError: If the path has another suffix.
         """
         validate.of_type((str, Path), path=path)
         validate.integer(dpi=dpi, at_least=30, at_most=1200)
@@ -97,11 +105,11 @@ class PaperFigure(Figure):
         data = render(self, format, dpi)
         make_folder(path.parent)
         write_file(path, data)
-        self.draw_without_rendering()  # texts are measured where they were last drawn
+        self.draw_without_rendering()  # text is measured where it was last drawn
         if crowded := misfits(self):
             _LOG.warning(
-                "%s: %d labels are cut or overlap, e.g. %s; give a larger size or a "
-                "smaller font_size, or a width alone to let the height follow",
+                "%s: %d labels are clipped or overlap, e.g. %s; give a larger size "
+                "or a smaller font_size, or only a width so that the height is fitted",
                 validate.clean(path.name),
                 len(crowded),
                 validate.show(crowded[0]),
@@ -109,7 +117,7 @@ class PaperFigure(Figure):
         return path
 
     def draw(self, renderer: RendererBase) -> None:
-        """Draw in the figure's own style: ticks are made while drawing."""
+        """Draw in the figure's style, since ticks are created while drawing."""
         with rc_context(self.sheet.style):
             super().draw(renderer)
 
@@ -119,45 +127,52 @@ class PaperFigure(Figure):
             super().savefig(fname, **options)
 
     def _repr_png_(self) -> bytes:
-        """Return the picture for a notebook."""
+        """Return a PNG for notebooks."""
         return render(self)
 
 
 def keep_rows(figure: Figure, rows: Callable[[], Rows]) -> None:
-    """Name the data behind a figure, for its ``frame()``.
+    """Attach the plotted data to a figure, for its ``frame()`` method.
 
     Args:
-        figure: The figure that a plot was given.
-        rows: Gives a dictionary per row of the frame; called only when asked for.
+        figure: The figure passed to a plot function.
+        rows: Returns one dictionary per row of the frame; called lazily.
+
+    Example:
+        >>> from dfl_unlearn import keep_rows
+        >>> def peer_sizes(view, figure):
+        ...     sizes = view.run.data.sizes.tolist()
+        ...     figure.subplots().plot(sizes)
+        ...     keep_rows(figure, lambda: [{"samples": size} for size in sizes])
     """
     if isinstance(figure, PaperFigure):
         figure.rows = rows
 
 
 def sheet_of(figure: Figure) -> Sheet:
-    """Return what is asked of a figure."""
+    """Return the size and font settings requested for a figure."""
     return figure.sheet if isinstance(figure, PaperFigure) else Sheet()
 
 
 def room(figure: Figure, usual: float = WIDTH) -> tuple[float, bool]:
-    """Return the width to fill, and whether it is too narrow for panels in a row."""
+    """Return the figure's width, and whether panels must be stacked vertically."""
     width = sheet_of(figure).width or scaled(usual)
     return width, width < scaled(NARROW)
 
 
 def resize(figure: Figure, width: float, height: float) -> None:
-    """Set a figure's size, as far as its author left it open."""
+    """Set the dimensions of a figure that the user has not fixed."""
     sheet = sheet_of(figure)
     figure.set_size_inches(sheet.width or width, sheet.height or round(height, 2))
 
 
 def grow(figure: Figure, height: float) -> None:
-    """Make a figure higher, unless its author set the height."""
+    """Increase a figure's height unless the user has fixed it."""
     resize(figure, figure.get_figwidth(), figure.get_figheight() + height)
 
 
 def heading(figure: Figure, text: str) -> float:
-    """Write a title, or the author's, over the figure; return by how much it grows."""
+    """Add a title (the user's takes precedence) and return the height it adds."""
     asked, width = sheet_of(figure).title, figure.get_figwidth()
     if not (text := text if asked is None else asked):
         return 0.0
@@ -171,11 +186,11 @@ def heading(figure: Figure, text: str) -> float:
 
 
 def legend_below(figure: Figure, keys: Sequence[Artist]) -> None:
-    """Put a legend of as many columns as fit under the figure, which grows by it."""
+    """Add a legend below the figure, in as many columns as fit, and grow it."""
     if not keys:
         return
     dashed = sum(isinstance(key, Line2D) and key.is_dashed() for key in keys)
-    em, sample = small() / 72, 3.2 if dashed > 2 else 1.8  # to tell dashes apart
+    em, sample = small() / 72, 3.2 if dashed > 2 else 1.8  # to distinguish dashes
     width, mark = figure.get_figwidth() - 1.5 * em, (1.5 + sample) * em
     names = [wrapped(str(key.get_label()), width - mark, small()) for key in keys]
     widths = np.array([width_of(name, small()) + mark for name in names])

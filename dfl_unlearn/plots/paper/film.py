@@ -1,7 +1,7 @@
-"""Pictures as a film: a GIF by Pillow, an MP4 by the program ffmpeg.
+"""Encoding of frames as a GIF (with Pillow) or an MP4 (with ffmpeg).
 
-A GIF has 256 colours. All frames share one palette, half of it samples of the scale of
-influence, so that a colour means the same share in every frame and nothing flickers.
+A GIF has 256 colours. All frames share one palette, half of it sampled from the
+influence colour map, so colours are consistent across frames and do not flicker.
 """
 
 import io
@@ -22,11 +22,11 @@ from dfl_unlearn._base import validate
 from dfl_unlearn.errors import DependencyError
 from dfl_unlearn.plots._style import INFLUENCE, INK
 
-_TICK = 20  # milliseconds of a frame of an MP4; a picture is repeated for its time
+_TICK = 20  # milliseconds per MP4 frame; an image is repeated to fill its duration
 
 
 def gif(pictures: Iterable[NDArray[np.uint8]], times: Sequence[int]) -> bytes:
-    """Return an endless GIF of pictures ``(H, W, 3)``, each for its milliseconds."""
+    """Encode ``(H, W, 3)`` images as a looping GIF; ``times`` are in milliseconds."""
     from PIL import Image
 
     colours, frames = _palette(), []
@@ -49,19 +49,19 @@ def gif(pictures: Iterable[NDArray[np.uint8]], times: Sequence[int]) -> bytes:
 
 
 def ffmpeg() -> str:
-    """Return the program that writes an MP4, where Matplotlib would look for it."""
+    """Return the path of ffmpeg, looked up as Matplotlib does."""
     name = str(rcParams["animation.ffmpeg_path"])
     if (program := shutil.which(name)) is None:
         raise DependencyError(
             f"path: an .mp4 needs the program ffmpeg, got no {validate.show(name)} on "
             "the PATH; install it (apt install ffmpeg, brew install ffmpeg or conda "
-            "install -c conda-forge ffmpeg), or write a .gif, which needs nothing"
+            "install -c conda-forge ffmpeg), or write a .gif instead"
         )
     return program
 
 
 def mp4(pictures: Iterable[NDArray[np.uint8]], times: Sequence[int]) -> bytes:
-    """Return the same as ``gif`` in H.264, which slides play; H and W are even."""
+    """Encode images like ``gif``, but as H.264; H and W must be even."""
     rest = iter(pictures)
     first = next(rest)
     options = (
@@ -74,7 +74,7 @@ def mp4(pictures: Iterable[NDArray[np.uint8]], times: Sequence[int]) -> bytes:
         film = Path(folder) / "film.mp4"
         command = [ffmpeg(), *options.split(), str(film)]
         process = subprocess.Popen(command, stdin=subprocess.PIPE, stderr=log)
-        with suppress(BrokenPipeError), process:  # its own message says more
+        with suppress(BrokenPipeError), process:  # ffmpeg's own message is more useful
             assert process.stdin is not None
             for picture, count in zip(chain([first], rest), repeats, strict=True):
                 process.stdin.writelines([picture.tobytes()] * count)
@@ -90,9 +90,9 @@ def mp4(pictures: Iterable[NDArray[np.uint8]], times: Sequence[int]) -> bytes:
 
 
 def _palette() -> NDArray[np.uint8]:
-    """Return 256 colours: white, the scale of influence, and greys for lines and text.
+    """Return 256 colours: white, the influence colour map, and greys.
 
-    The scale comes also mixed with white, for the smooth edges of letters.
+    The colour map is also included blended with white, for anti-aliased text.
     """
     scale = INFLUENCE(np.linspace(0, 1, 144))[:, :3]
     pale = 0.5 + INFLUENCE(np.linspace(0.3, 1, 47))[:, :3] / 2
@@ -102,11 +102,11 @@ def _palette() -> NDArray[np.uint8]:
 
 
 class _Nearest:
-    """Finds each pixel's nearest colour, exactly; Pillow's own search is not exact."""
+    """Exact nearest-colour lookup; Pillow's own is approximate."""
 
     def __init__(self, colours: NDArray[np.uint8]) -> None:
         self._colours = colours.astype(np.int32)
-        # Pictures repeat few colours of the 2**24: what was found once is kept.
+        # Frames use few of the 2**24 colours, so lookups are cached.
         self._known = np.full(2**24, -1, dtype=np.int16)
 
     def __call__(self, picture: NDArray[np.uint8]) -> NDArray[np.uint8]:

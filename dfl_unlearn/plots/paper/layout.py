@@ -1,4 +1,4 @@
-"""A layout that also fits what Matplotlib's leaves alone: long titles, dense ticks."""
+"""Constrained layout that also wraps long titles and thins dense ticks."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,16 +17,16 @@ from dfl_unlearn.plots._style import spread_out
 from dfl_unlearn.plots.paper.text import height_of, wrapped
 
 LINE_NAME = "line name"
-"""The label of annotations at a panel's right edge that are to be kept apart."""
+"""Label that marks right-edge annotations which must not overlap."""
 _PASSES = 3
 _EDGE = 0.03  # inches
 
 
 class FittingLayout(ConstrainedLayoutEngine):
-    """Places the panels, then fits their texts into the room that they got."""
+    """Layout engine that places the panels and then fits their text."""
 
     def execute(self, fig: Figure) -> Any:
-        """Lay the figure out, again where a text took another line."""
+        """Lay out the figure, repeating while wrapping changes any text."""
         for _ in range(_PASSES):
             grids = super().execute(fig)
             if not sum(_wrap_labels(axes, fig) for axes in fig.axes):
@@ -41,7 +41,7 @@ class FittingLayout(ConstrainedLayoutEngine):
 
 @contextmanager
 def laid_out(figure: Figure) -> Iterator[None]:
-    """Lay a figure out and hold it so: saving would draw it once more for that."""
+    """Lay out a figure and freeze the layout, which spares saving an extra draw."""
     engine = figure.get_layout_engine()
     if not isinstance(engine, FittingLayout | PlaceHolderLayoutEngine):
         yield
@@ -55,7 +55,7 @@ def laid_out(figure: Figure) -> Iterator[None]:
 
 
 def misfits(figure: Figure) -> list[str]:
-    """Return the upright and level texts that leave the figure or touch another."""
+    """Return the horizontal and vertical labels that are clipped or overlap."""
     texts = [
         text
         for text in _texts(figure)
@@ -83,7 +83,7 @@ def _texts(figure: Figure) -> Iterator[Text]:
 
 
 def _wrap_labels(axes: Axes, figure: Figure) -> bool:
-    """Break a panel's titles and axis labels; tell whether any changed."""
+    """Wrap a panel's titles and axis labels; return whether any changed."""
     width, height = figure.get_size_inches()
     box = axes.get_position().transformed(figure.transFigure - figure.dpi_scale_trans)
     here = axes.get_position()
@@ -118,7 +118,7 @@ def _part_names(axes: Axes, dpi: float) -> None:
 
 
 def _ticks(axis: Axis) -> dict[float, Text]:
-    """Return the labels that are drawn along an axis, by ascending place."""
+    """Return the visible tick labels of an axis, by ascending position."""
     low, high = sorted(axis.get_view_interval())
     slack = 1e-10 * (high - low)
     pairs = dict(
@@ -128,7 +128,7 @@ def _ticks(axis: Axis) -> dict[float, Text]:
 
 
 def _thin_ticks(axis: Axis, gap: float) -> None:
-    """Leave out the numbers that would touch the one before; names all stay."""
+    """Drop numeric ticks that overlap their predecessor; named ticks all stay."""
     ticks = _ticks(axis)
     if isinstance(axis.get_major_formatter(), FixedFormatter) or any(
         text.get_text()[:1].isalpha() or text.get_rotation() for text in ticks.values()

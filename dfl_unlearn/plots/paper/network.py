@@ -1,4 +1,4 @@
-"""A network in one panel: where its peers stand, and as many labels as have room."""
+"""Drawing of a topology in one panel: node positions, and labels where they fit."""
 
 import logging
 from collections.abc import Iterator, Sequence
@@ -33,18 +33,14 @@ _LOG = logging.getLogger(__name__)
 _LABELLED = 64
 _KAMADA = 100
 _SPRING = 1500
-_TINY = 4.5  # points; smaller numbers are left out
+_TINY = 4.5  # points; smaller labels are omitted
 
 
 def layout(topology: Topology, top: int) -> NDArray[np.float64]:
-    """Place the peers where their graph has them, else the same way every time.
+    """Return ``(N, 2)`` peer positions in [-1, 1].
 
-    Args:
-        topology: The network.
-        top: Peer at the top of a circle.
-
-    Returns:
-        Positions in the unit square's scale, shape ``(N, 2)``.
+    Uses the graph's own positions if it has any, else a deterministic layout. In a
+    circular layout, peer ``top`` is at the top.
     """
     if topology.positions is not None:
         return _centred(topology.positions)
@@ -67,20 +63,20 @@ def layout(topology: Topology, top: int) -> NDArray[np.float64]:
         found = nx.spring_layout(plain, seed=0, iterations=60)
     else:
         found = nx.spectral_layout(plain, weight=None)
-    # A peer that has left has no link, and stands below the others.
+    # A peer that has left has no edges and is placed below the others.
     places = _centred(np.array([found.get(i, (2 * i / n - 1, -1.2)) for i in range(n)]))
     return _parted(places, 1.45 / np.sqrt(n)) if n <= _LABELLED else places
 
 
 def _centred(places: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Move and scale places, both directions alike, to reach from -1 to 1."""
+    """Centre positions and scale them to [-1, 1], preserving the aspect ratio."""
     places = places - (places.max(axis=0) / 2 + places.min(axis=0) / 2)
     centred: NDArray[np.float64] = places / (float(np.abs(places).max()) or 1.0)
     return centred
 
 
 def _parted(places: NDArray[np.float64], least: float) -> NDArray[np.float64]:
-    """Push apart the peers that are nearer to each other than ``least``."""
+    """Push apart peers that are closer to each other than ``least``."""
     turn = np.arange(len(places))
     places = places + 1e-6 * np.stack([np.cos(turn), np.sin(turn)], axis=1)
     for _ in range(60):
@@ -102,13 +98,11 @@ def draw_network(
     inches: tuple[float, float],
     named: bool = False,
 ) -> None:
-    """Draw the network once, every peer coloured by its share.
+    """Draw the topology with each peer coloured by its fraction of the influence.
 
-    - places: As ``layout`` gives them, shape ``(N, 2)``.
-    - shares: Of the influence, shape ``(N,)``; exactly 0 is drawn white.
-    - source: The peer that gets a ring.
-    - inches: Width and height that the empty panel has at least.
-    - named: Whether peers' names stand beside their numbers.
+    ``places`` is ``(N, 2)``, from ``layout``. ``shares`` is ``(N,)``; exactly 0 is
+    white. ``source`` is circled. ``inches`` is the panel's minimum width and height.
+    With ``named``, peers' names are shown next to their numbers.
     """
     n, edges, half = network.n, network.edges, 36 * np.array(inches)
     names = peer_labels(network.labels) if named and n <= _LABELLED else ()
@@ -121,9 +115,9 @@ def draw_network(
     thin = float(np.clip(3.5 * dot / max(len(edges), 1), 0.15, 1.0))
     lines = LineCollection(list(places[edges]), colors="#aab1bb", linewidths=thin)
     axes.add_collection(lines).set_zorder(1)
-    # A share below the scale still was reached; 0 is where no message has come.
+    # Clip tiny fractions to the scale; white is only for peers not reached.
     levels = norm(np.where(shares > 0, np.maximum(shares, norm.vmin or 0), 1e-300))
-    # The most influenced last, so that a crowd does not hide them.
+    # Draw the most influenced peers last so that others do not hide them.
     order = np.argsort(shares, kind="stable")
     x, y = places.T
     dots = axes.scatter(x[order], y[order], dot**2, INFLUENCE(levels)[order], zorder=2)
@@ -157,9 +151,9 @@ def _name_places(
     half: NDArray[np.float64],
     source: int,
 ) -> Iterator[tuple[str, NDArray[np.float64]]]:
-    """Yield the names that have room on a side of their dot, with their middles.
+    """Yield the names that fit next to their node, with their centres.
 
-    Lengths are in points from the middle of the panel, whose corner is at ``half``.
+    Lengths are in points from the panel's centre; its corner is at ``half``.
     """
     taken = [Bbox([point - dot / 2, point + dot / 2]) for point in at]
     for i in sorted(range(len(names)), key=lambda peer: peer != source):

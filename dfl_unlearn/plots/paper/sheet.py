@@ -1,4 +1,4 @@
-"""Size and letters of a figure, as its author asks for them."""
+"""User-requested size and font of a figure."""
 
 import difflib
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from dfl_unlearn.plots import Size
 from dfl_unlearn.plots._style import COLUMN, STYLE, TWO_COLUMNS
 
 NARROW = 5.0
-"""Inches below which letters are smaller, and panels stand above each other."""
+"""Width in inches below which fonts shrink and panels are stacked vertically."""
 _WIDTHS = {"column": COLUMN, "page": TWO_COLUMNS}
 _GENERIC = ("serif", "sans-serif", "monospace")
 _SCALED = (
@@ -30,7 +30,7 @@ _SCALED = (
 
 @dataclass(frozen=True, kw_only=True)
 class Sheet:
-    """What is asked of a figure, in inches and points; None leaves it to the figure."""
+    """Requested size (inches), font (points) and title; None lets the plot decide."""
 
     width: float | None = None
     height: float | None = None
@@ -47,7 +47,7 @@ class Sheet:
         font_size: float | None = None,
         title: str | None = None,
     ) -> "Sheet":
-        """Return the sheet for the arguments of ``plot``, after checking them."""
+        """Validate the arguments of ``plot`` and return them as a ``Sheet``."""
         width, height = _inches(size)
         if font_size is None:
             font_size = 8 if width and width < NARROW else cls.font_size
@@ -64,17 +64,17 @@ class Sheet:
 
     @property
     def style(self) -> Any:
-        """Matplotlib's settings."""
+        """The Matplotlib rcParams."""
         scale = self.font_size / STYLE["font.size"]
         faces = [f for f in font_manager.fontManager.ttflist if f.name == self.font]
         bold = not faces or any(face.weight in (700, "bold") for face in faces)
         return {
             **STYLE,
             **{key: scale * STYLE[key] for key in _SCALED},
-            # The second font has the signs that the first one lacks.
+            # The second font is a fallback for missing glyphs.
             "font.family": list(dict.fromkeys([self.font, STYLE["font.family"]])),
             "axes.titleweight": "bold" if bold else "normal",
-            "text.hinting": "no_hinting",  # a text is as wide in every format
+            "text.hinting": "no_hinting",  # same text width in every format
             "figure.autolayout": False,
             "figure.constrained_layout.use": False,
             "savefig.bbox": "standard",  # "tight" would change the width
@@ -101,7 +101,7 @@ def _inches(size: Any) -> tuple[float | None, float | None]:
 
 
 def _family(font: str | Path) -> str:
-    """Return the name of an installed font, or of the one in a file."""
+    """Return the family name of an installed font or a font file."""
     validate.of_type((str, Path), why="e.g. 'serif' or 'mine.ttf'", font=font)
     manager = font_manager.fontManager
     if isinstance(font, Path) or font.lower().endswith((".ttf", ".otf", ".ttc")):
@@ -118,9 +118,9 @@ def _family(font: str | Path) -> str:
     known = {name.lower(): name for name in (*manager.get_font_names(), *_GENERIC)}
     if font.lower() not in known:
         near = difflib.get_close_matches(font.lower(), known, n=1, cutoff=0.7)
-        hint = f"did you mean {known[near[0]]!r}? Else " if near else ""
+        hint = f"did you mean {known[near[0]]!r}? Otherwise " if near else ""
         raise InvalidArgumentError(
             f"font: must be installed, got {validate.show(font)}; {hint}give the path "
-            "of its .ttf file, 'serif', or 'STIXGeneral', which goes with Times"
+            "of its .ttf file, 'serif', or 'STIXGeneral', which matches Times"
         )
     return known[font.lower()]

@@ -1,4 +1,4 @@
-"""Texts measured in the figure's font, and broken into lines that fit; in inches."""
+"""Measuring and wrapping of text in the figure's font; lengths are in inches."""
 
 import re
 from collections.abc import Iterable, Iterator
@@ -11,27 +11,27 @@ from matplotlib.textpath import text_to_path
 from dfl_unlearn.plots._style import SMALLEST, STYLE, label
 
 Font = FontProperties | float
-"""A font, or a size in points of the figure's own."""
+"""A font, or a size in points for the figure's default font."""
 
-_LONGEST = 400  # letters of a user's text
+_LONGEST = 400  # maximum characters of user-supplied text
 _LEADING = 1.25
 _WORD = re.compile(r"\S+(?: %| = \S+)? *")
 _PART = re.compile(r".+?(?:[-_/=,]|\.(?!\d)|$) *")
-_LETTER = re.compile(r"\\\$|.")  # an escaped dollar sign is one letter
+_LETTER = re.compile(r"\\\$|.")  # an escaped dollar sign is one character
 
 
 def scaled(length: float) -> float:
-    """Return a length that suits letters of 9 points, for those of this figure."""
+    """Scale a length designed for a 9-point font to the current font size."""
     return float(length * rcParams["font.size"] / STYLE["font.size"])
 
 
 def small() -> float:
-    """Return the size of legends and notes, in points."""
+    """Return the font size of legends and notes, in points."""
     return scaled(SMALLEST)
 
 
 def whole(text: str) -> str:
-    """Return a user's text fit for a figure that will break it into lines."""
+    """Escape user-supplied text that will be wrapped rather than truncated."""
     return label(text, _LONGEST)
 
 
@@ -42,14 +42,14 @@ def width_of(text: str, font: Font) -> float:
 
 
 def height_of(texts: Iterable[str], size: float) -> float:
-    """Return the height of the text with most lines."""
+    """Return the height of the text with the most lines."""
     lines = max((text.count("\n") + 1 for text in texts), default=0)
     leading = _leading(findfont(FontProperties())) if lines > 1 else _LEADING
     return lines * leading * size / 72
 
 
 def wrapped(text: str, width: float, font: Font) -> str:
-    """Break a text between words, else after hyphens and dots, else between letters."""
+    """Wrap text at spaces, else after hyphens and dots, else between characters."""
     if width_of(text, font) <= width:
         return text
     lines = []
@@ -65,7 +65,7 @@ def wrapped(text: str, width: float, font: Font) -> str:
 
 
 def row_names(names: Iterable[str], width: float) -> tuple[list[str], float]:
-    """Return users' names for the rows of a panel, and the height of a row."""
+    """Return wrapped, escaped row labels and the height of one row."""
     size = FontProperties(size=rcParams["ytick.labelsize"]).get_size()
     texts = [wrapped(whole(name), width, size) for name in names]
     return texts, height_of(texts, size) + scaled(0.07)
@@ -83,7 +83,7 @@ def _pieces(
 
 @lru_cache
 def _leading(file: str) -> float:
-    """Return how far apart a font sets its lines at most, in units of its size."""
+    """Return a font's maximum line spacing, relative to its size."""
     font = get_font(file)
     return max(_LEADING, font.height / font.units_per_EM)
 

@@ -1,11 +1,10 @@
-"""Figures of a sweep: what changes along its axes, over the seeds.
+"""Figures of a sweep: metrics along its axes, summarized over seeds.
 
-Not registered plots: those draw one run, these draw a ``SweepView``. Each fills an
-empty figure as wide as one or two columns of a journal. Points are means over seeds,
-bands reach one sample standard deviation to both sides, and the number of seeds is
-written in the figure. Filled marks have a guarantee that rests on nothing assumed,
-hollow coloured ones a conditional guarantee; grey crosses (heuristic) and hollow grey
-marks (no claim) have none.
+These are not registered plots: they draw a ``SweepView``, not a run. Each fills an
+empty figure one or two journal columns wide. Points are means over seeds, bands are one
+sample standard deviation, and the figure states the number of seeds. Filled markers
+have an unconditional guarantee and hollow coloured ones a conditional guarantee; grey
+crosses (heuristic) and hollow grey markers (no certificate) have none.
 """
 
 import logging
@@ -44,19 +43,19 @@ _LOG = logging.getLogger(__name__)
 def save_sweep_figures(
     view: SweepView, folder: str | Path, formats: Sequence[Format] = ("png",)
 ) -> tuple[Path, ...]:
-    """Draw what the sweep's data can feed into a folder, ``<name>.<format>`` each.
+    """Save every figure that the sweep's data support as ``<name>.<format>``.
 
-    ``privacy-utility``, ``front-against-gap``; of test accuracy (or error)
-    ``<metric>-by-<axis>`` along each axis, and ``<metric>-heat-<axis>-<axis>`` over
-    each two with one value per cell.
+    These are ``privacy-utility``, ``front-against-gap``, and for test accuracy (or
+    error) ``<metric>-by-<axis>`` for each axis and ``<metric>-heat-<axis>-<axis>`` for
+    each pair of axes with one value per cell.
 
     Args:
         view: The sweep.
-        folder: Where they go; made if it does not exist.
+        folder: Output folder; created if missing.
         formats: Any of ``png`` (150 dpi), ``svg`` and ``pdf``.
 
     Returns:
-        The files. None where nothing is complete.
+        The files written; empty if no case is complete.
     """
     for format in formats:
         validate.one_of(FORMATS, format=format)
@@ -67,7 +66,7 @@ def save_sweep_figures(
         try:
             figure = draw_sweep(partial(entry, view))
         except (MissingInputError, InvalidArgumentError) as error:
-            _LOG.info("%s: left out, %s", name, error)
+            _LOG.info("%s: skipped, %s", name, error)
             continue
         for format in formats:
             path = folder / f"{name}.{format}"
@@ -83,13 +82,13 @@ def draw_sweep(entry: Callable[[Figure], None]) -> Figure:
         entry: E.g. ``partial(privacy_utility, view)``.
 
     Returns:
-        The figure, not tied to any window; ``plots.render`` makes a file of it.
+        The figure, not attached to any window; ``plots.render`` converts it to bytes.
     """
     return filled(entry)
 
 
 def sweep_plot(view: SweepView, name: str) -> Callable[..., None]:
-    """Return the function ``(view, figure, **options)`` of a figure's name."""
+    """Look up a sweep's plot function ``(view, figure, **options)`` by name."""
     known: dict[str, Callable[..., None]] = {"lines": _lines, "heat": _heat}
     known.update(_drawable(view))
     if name not in known:
@@ -130,7 +129,7 @@ def _chosen_axes(
     where: Mapping[str, Any] | None,
     count: int,
 ) -> tuple[list[str], dict[str, Any]]:
-    """Return the axes to draw and to fix by their full names; None takes the first."""
+    """Return the full names of the axes to draw (default: the first) and to fix."""
     validate.of_type(Mapping, why="e.g. {'n': 8}", where=where or {})
     fixed = {_full_name(view, axis): value for axis, value in (where or {}).items()}
     if axes is None:
@@ -144,7 +143,7 @@ def _chosen_axes(
 
 
 def _full_name(view: SweepView, name: str) -> str:
-    """Return the one axis that ends in a name, e.g. ``epsilon``; else the name."""
+    """Expand a suffix such as ``epsilon`` to its axis if unique, else return it."""
     meant = [axis for axis in view.axes if axis.endswith(f".{name}")]
     return meant[0] if len(meant) == 1 and name not in view.axes else name
 
@@ -160,7 +159,7 @@ def _scores(view: SweepView) -> list[str]:
 
 
 def _drawable(view: SweepView) -> Iterator[tuple[str, Callable[..., None]]]:
-    """Yield name and function of everything that may be drawn of a sweep."""
+    """Yield the name and function of every candidate figure for a sweep."""
     yield "privacy-utility", privacy_utility
     yield "front-against-gap", front_against_gap
     varied = _varied(view)
@@ -174,5 +173,5 @@ def _drawable(view: SweepView) -> Iterator[tuple[str, Callable[..., None]]]:
 
 
 def _file(axis: str) -> str:
-    """Return an axis as a part of a file's name."""
+    """Sanitize an axis name for use in a file name."""
     return "".join(c if c.isalnum() or c in "_-" else "-" for c in axis)[:60]

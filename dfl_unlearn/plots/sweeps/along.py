@@ -1,4 +1,4 @@
-"""Any metric of a sweep along one of its axes, or over two."""
+"""Line plots and heat maps of a sweep's metrics along one or two axes."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -63,17 +63,17 @@ def axis_lines(
     axis: str,
     where: Mapping[str, Any] | None = None,
 ) -> None:
-    """Draw a metric along an axis, a line per protocol.
+    """Draw a metric along an axis, with one line per protocol.
 
-    A line is split by the other axes where they tell its points apart. Values with
-    even ratios stand on a logarithmic scale, names side by side.
+    A line is split by any other axes that distinguish its points. Geometrically spaced
+    values get a logarithmic scale; names get a categorical one.
 
     Args:
         view: The sweep.
         figure: The figure to fill.
         metric: The metric.
         axis: The axis.
-        where: Other axis -> the only value to be drawn, as tables show it.
+        where: Fixes other axes: maps an axis to one value, as shown in tables.
 
     Raises:
         InvalidArgumentError: If the sweep has no such axis.
@@ -91,7 +91,7 @@ def axis_lines(
     axes = figure.subplots()
     names, handles = scale.kind == "names", []
     for k, line in enumerate(lines):
-        # Between names there is nothing, so marks stand side by side there.
+        # Categories are not joined by lines, so their markers are offset.
         shift = 0.7 * ((k + 0.5) / len(lines) - 0.5) if names else None
         handles.append(draw_curve(axes, line, k, shift))
     if again := shown.retrained:
@@ -126,14 +126,14 @@ def heat(
     axes: tuple[str, str],
     where: Mapping[str, Any] | None = None,
 ) -> None:
-    """Draw a metric over two axes, a panel per protocol.
+    """Draw a heat map of a metric over two axes, with one panel per protocol.
 
     Args:
         view: The sweep.
         figure: The figure to fill.
         metric: The metric.
-        axes: The axes to the right and upwards.
-        where: Other axis -> the only value to be drawn, as tables show it.
+        axes: The horizontal and the vertical axis.
+        where: Fixes other axes: maps an axis to one value, as shown in tables.
 
     Raises:
         InvalidArgumentError: If an axis is unknown, or a cell has several values.
@@ -191,7 +191,7 @@ def heat(
 def _in_cells(
     panel: Axes, grid: Any, low: float, high: float, fraction: bool, width: float
 ) -> None:
-    """Write each value into its cell, light on dark, if a panel so wide has room."""
+    """Write each value into its cell if the panel is wide enough."""
     texts = np.char.mod("%.1f", 100 * grid) if fraction else np.char.mod("%.3g", grid)
     cell = width / grid.shape[1] - 0.03
     if grid.size > 36 or any(width_of(text, small()) > cell for text in texts.flat):
@@ -215,7 +215,7 @@ def _texts(scale: Scale) -> list[str]:
 
 
 def _scale_axis(axes: Axes, scale: Scale, width: float) -> float:
-    """Set a panel's horizontal axis; return the height that names along it take."""
+    """Set up the horizontal axis and return the height of its category labels."""
     places = [scale.place(value) for value in scale.values]
     axes.set_xlabel(whole(scale.name))
     if scale.kind == "names":
@@ -230,7 +230,7 @@ def _scale_axis(axes: Axes, scale: Scale, width: float) -> float:
 
 
 def _name_places(axes: Axes, scale: Scale, width: float) -> float:
-    """Name the places below a panel, upright if they must; return the names' height."""
+    """Label the categories, rotated if necessary, and return the labels' height."""
     size, texts = scaled(8.5), list(map(whole, _texts(scale)))
     slot = width / len(texts) - 0.03
     words = (word for text in texts for word in text.replace("-", "- ").split())

@@ -1,4 +1,4 @@
-"""Fronts of influence against the spectral gap of the networks of a sweep."""
+"""Figure of influence propagation against the spectral gap of a sweep's topologies."""
 
 from typing import Any
 
@@ -30,33 +30,34 @@ from dfl_unlearn.results.figures.sweep_networks import GapPanel, gap_panels
 from dfl_unlearn.results.sweep import SweepView
 
 _AXES = {
-    "rounds": "rounds until influence has arrived",
-    "peers": "peers that share the influence",
+    "rounds": "rounds until influence arrives",
+    "peers": "peers holding the influence",
 }
 
 
 def front_against_gap(view: SweepView, figure: Figure) -> None:
-    """Draw front time and effective spread against the spectral gap of the network.
+    """Draw front time and effective spread against the topology's spectral gap.
 
-    A mark is a network: its family has a colour and a shape, its number of peers a
-    size. Spearman's rank correlation stands above, from four networks on. Points of the
-    sweep that differ in what does not touch the network count once, and one without a
-    value in every seed, as of a front that did not cross in time, is left out.
+    Each marker is a topology: colour and shape show its family, size its number of
+    peers. Spearman's rank correlation is shown for four or more topologies. Sweep
+    points that share a topology count once. A topology without a value in every seed,
+    e.g. because influence did not arrive in time, is omitted.
 
     Args:
-        view: Has ``spectral-gap``, and ``front-time`` or ``effective-spread``.
+        view: A sweep with ``spectral-gap``, and ``front-time`` or ``effective-spread``.
         figure: The figure to fill.
 
     Raises:
-        MissingInputError: If these metrics, or different gaps, are absent.
+        MissingInputError: If these metrics are missing, or there are fewer than two
+            topologies.
     """
     panels = gap_panels(SweepLines(view))
     networks = len(panels[0].points) + panels[0].left_out if panels else 0
     if networks < 2:
         raise MissingInputError(
-            "front-against-gap: needs spectral-gap and one of front-time and "
-            f"effective-spread of at least two networks, got {networks} with a gap "
-            "and one of them; name these metrics under evaluation.metrics"
+            "front-against-gap: needs spectral-gap and either front-time or "
+            f"effective-spread for at least two topologies, got {networks}; list "
+            "these metrics under evaluation.metrics"
         )
     width, narrow = room(figure, TWO_COLUMNS if len(panels) > 1 else COLUMN)
     down = len(panels) if narrow else 1
@@ -108,11 +109,11 @@ def _rows(panel: GapPanel) -> Rows:
 
 def _correlations(panel: GapPanel) -> str:
     rank = "?" if panel.correlation is None else f"{panel.correlation:.2f}"
-    words = [f"rank correlation {rank} ({len(panel.points)} networks)"]
+    words = [f"rank correlation {rank} ({len(panel.points)} topologies)"]
     if panel.left_out:
-        words.append(f"left out: {panel.left_out} without a value in every seed")
+        words.append(f"omitted: {panel.left_out} without a value in every seed")
     if panel.by_size:
         parts = [f"{rank:.2f} (N={n})" for n, rank in panel.by_size.items()]
         pairs = (", ".join(parts[k : k + 2]) for k in range(0, len(parts), 2))
-        words.append("at one size: " + ",\n".join(pairs))
+        words.append("at equal size: " + ",\n".join(pairs))
     return "\n".join(words)

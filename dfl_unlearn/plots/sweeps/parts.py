@@ -1,4 +1,4 @@
-"""What figures of sweeps share: curves with their spread, marks by claim, axes."""
+"""Shared parts of sweep figures: curves with error bands, markers and axes."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -23,16 +23,16 @@ _DASHES = ((2, 2), (0.8, 1.2), (4, 1, 1, 1), (1, 3), (3.5, 1))
 
 
 def ink_and_shape(number: int) -> tuple[str, str]:
-    """Return the look of one among several curves or families."""
+    """Return the colour and marker of the k-th curve or family."""
     return _PALETTE[number % len(_PALETTE)], SHAPES[number % len(SHAPES)]
 
 
 def draw_curve(
     axes: Axes, curve: SweepCurve, number: int, shift: float | None = None
 ) -> Line2D:
-    """Draw a curve with one spread to both sides, and return its key for a legend.
+    """Draw a curve with one standard deviation, and return its legend handle.
 
-    With a ``shift`` its marks stand alone, that far beside their places.
+    With ``shift``, markers are offset by that amount and not joined by a line.
     """
     ink, shape = ink_and_shape(number)
     claims, coloured = np.array(curve.claims), {"", *CLAIMED} & {*curve.claims}
@@ -64,7 +64,7 @@ def draw_curve(
 
 
 def claim_mark(claim: str, ink: str, shape: str) -> dict[str, Any]:
-    """Return the marker of a claim: filled, hollow, a cross, or hollow and grey."""
+    """Return the marker style of a certificate's status."""
     return {
         "marker": "x" if claim in ("heuristic", "pending") else shape,
         "markersize": 4.6,
@@ -75,7 +75,7 @@ def claim_mark(claim: str, ink: str, shape: str) -> dict[str, Any]:
 
 
 def curve_rows(curves: Iterable[SweepCurve], **same: object) -> Rows:
-    """Yield a row per point; ``epsilon`` is empty where no guarantee is claimed."""
+    """Yield one row per point; ``epsilon`` is empty without a guarantee."""
     for curve in curves:
         for line, value, claim in zip(
             curve.lines, curve.values, curve.claims, strict=True
@@ -95,7 +95,7 @@ def curve_rows(curves: Iterable[SweepCurve], **same: object) -> Rows:
 
 
 def seeds_in(curves: Iterable[SweepCurve]) -> str:
-    """Return in words how many seeds are behind some curves."""
+    """Format the number of seeds behind the curves."""
     counts = [value.count for curve in curves for value in curve.values]
     low, high = min(counts), max(counts)
     if low == high:
@@ -104,7 +104,7 @@ def seeds_in(curves: Iterable[SweepCurve]) -> str:
 
 
 def value_axis(axes: Axes, metric: str, unit: str) -> None:
-    """Name a panel's vertical axis and show fractions as percentages."""
+    """Label a panel's vertical axis and show fractions as percentages."""
     words = metric.replace("-", " ")
     if unit == "fraction":
         percent_axis(axes)

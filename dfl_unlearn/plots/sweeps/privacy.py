@@ -1,4 +1,4 @@
-"""What a sweep's protocols keep against what they guarantee."""
+"""Privacy-utility figure of a sweep."""
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
@@ -42,21 +42,20 @@ from dfl_unlearn.results.figures.sweep_privacy import (
 )
 from dfl_unlearn.results.sweep import SweepView
 
-_DASHES = ((5, 2), (6, 2, 1, 2), (2.5, 1.5), (10, 2))  # of retrained networks
+_DASHES = ((5, 2), (6, 2, 1, 2), (2.5, 1.5), (10, 2))  # for retrained models
 
 
 def privacy_utility(view: SweepView, figure: Figure) -> None:
-    """Draw what is kept against the guarantee: accuracy over epsilon, per protocol.
+    """Draw accuracy against epsilon for each protocol.
 
-    Epsilon is the certificates' (the largest of the seeds'). What is heuristic stands
-    in grey at the epsilon that would follow if its assumptions held; a protocol
-    without any epsilon is a dotted line over the whole width. An axis that changes the
-    results at one epsilon makes a panel per value, each with its own accuracies before
-    forgetting and after retraining. Protocols that train privately (``dp-gossip``)
-    have long dashes.
+    Epsilon is the largest over the seeds' certificates. Heuristic results are drawn in
+    grey at their nominal epsilon; a protocol without an epsilon is a dotted horizontal
+    line. An axis that changes the results at a fixed epsilon gets one panel per value,
+    each with its own original and retrained accuracy. Private training (``dp-gossip``)
+    has long dashes.
 
     Args:
-        view: Has ``test-accuracy``, ``test-mse`` or ``test-loss``.
+        view: A sweep with ``test-accuracy``, ``test-mse`` or ``test-loss``.
         figure: The figure to fill.
 
     Raises:
@@ -65,8 +64,8 @@ def privacy_utility(view: SweepView, figure: Figure) -> None:
     measured = privacy_panels(SweepLines(view))
     if not measured:
         raise MissingInputError(
-            f"sweep: needs one of the metrics {' and '.join(UTILITY)}, got no value of "
-            "a complete case; run the sweep, or measure it"
+            f"sweep: needs one of the metrics {' and '.join(UTILITY)}, got no value "
+            "from a complete case; run the sweep, or add one of these metrics"
         )
     panels = worth_drawing(measured)
     if not panels:
@@ -101,7 +100,7 @@ def privacy_utility(view: SweepView, figure: Figure) -> None:
         _name_axes(axes, panel)
     resize(figure, width, scaled(2.4) * down)
     score = panels[0].metric.replace("-", " ").capitalize()
-    heading(figure, f"{score} against the guarantee ({seeds_in(curves)})")
+    heading(figure, f"{score} against epsilon ({seeds_in(curves)})")
     legend_below(figure, list(keys.values()))
     keep_rows(figure, lambda: (row for panel in panels for row in _rows(panel)))
 
@@ -115,7 +114,7 @@ def _rows(panel: PrivacyPanel) -> Rows:
 
 def _legend_name(curve: SweepCurve) -> str:
     name, status = whole(curve.name), curve.claims[0]
-    if status in ("exact", "certified"):  # on paper no caption explains the marks
+    if status in ("exact", "certified"):  # no caption explains the markers here
         return f"{name} ({status})"
     return with_claim(
         name if curve.x else f"{name}, no ε", status, nominal=bool(curve.x)
@@ -123,7 +122,7 @@ def _legend_name(curve: SweepCurve) -> str:
 
 
 def _draw_levels(axes: Axes, curve: SweepCurve, number: int) -> Line2D:
-    """Draw results without an epsilon as lines over the whole width."""
+    """Draw results without an epsilon as horizontal lines."""
     mark = claim_mark(curve.claims[0], *ink_and_shape(number))
     mark |= {"color": mark["markeredgecolor"], "lw": 1.1, "ls": (0, (1, 2))}
     end = min(0.96 + 0.015 * curve.aside, 0.995)

@@ -1,5 +1,6 @@
-"""What each figure shows, as data: ``plots`` paints it on paper, ``pages`` on a page.
+"""Data behind each figure, rendered by ``plots`` (Matplotlib) and ``pages`` (HTML).
 
-Values, names and claims are decided here. A painter chooses colours, marks and ticks,
-may leave out points of a long curve, and escapes every name: names are users' text.
+Values, names and certificate statuses are determined here. A renderer chooses colours,
+markers and ticks, may subsample long curves, and must escape every name, since names
+are user-supplied.
 """

@@ -1,4 +1,4 @@
-"""What gossip leaves of a correction that one peer took, and of its forgetting."""
+"""Figure data on how gossip dilutes one peer's local correction and its unlearning."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -23,10 +23,10 @@ _LOWEST = 1e-4
 
 @dataclass(frozen=True, kw_only=True)
 class ChangeShares:
-    """What mixing leaves of the change at ``source``, a curve per hop distance.
+    """Remaining fraction of the correction at ``source``, one curve per hop.
 
-    ``predicted`` are the powers of the mixing matrix; ``measured`` may be empty.
-    ``caveat`` follows a title where training itself does not mix by that matrix.
+    ``predicted`` comes from powers of the mixing matrix; ``measured`` may be empty.
+    ``caveat`` is appended to the title if training does not mix with that matrix.
     """
 
     source: int
@@ -38,7 +38,7 @@ class ChangeShares:
 
 @dataclass(frozen=True, kw_only=True)
 class ForgetLosses:
-    """Loss on the forgotten rows, a curve per hop distance from ``source``.
+    """Loss on the forget set, one curve per hop distance from ``source``.
 
     ``levels`` are the losses at the source ``before`` and, if known, ``retrained``.
     """
@@ -50,12 +50,12 @@ class ForgetLosses:
 
 
 def change_shares(view: ResultsView) -> ChangeShares:
-    """Return what is left of one peer's change over the rounds of mixing."""
+    """Return the remaining fraction of one peer's correction by mixing round."""
     source, measured = view.source_peer, None
     if outcome := _followed_by_gossip(view):
         source = outcome.request.requester
         change = outcome.trace.get("peers_change")
-        # Where several peers changed, no single power of W is the answer.
+        # If several peers changed, no single power of W describes the result.
         if change is not None and np.count_nonzero(change[0]) == 1:
             source = int(change[0].argmax())
             measured = change / change[0].max()
@@ -80,7 +80,7 @@ def change_shares(view: ResultsView) -> ChangeShares:
 
 
 def forget_losses(view: ResultsView) -> ForgetLosses | None:
-    """Return the losses in the gossip after a local correction; None without one."""
+    """Return the forget loss during gossip after a local correction, or None."""
     outcome = _followed_by_gossip(view)
     if outcome is None:
         return None

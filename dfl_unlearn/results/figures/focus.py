@@ -1,4 +1,4 @@
-"""A run seen from a peer of one's choice, with the peers where one wants them."""
+"""Views of a run with a user-selected source peer or custom peer positions."""
 
 from dataclasses import dataclass, fields
 
@@ -9,26 +9,26 @@ from dfl_unlearn.topology.positions import Positions
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class FocusedView(ResultsView):
-    """A view with another source of influence, or other positions of the peers."""
+    """A view with a different source of influence or different peer positions."""
 
     chosen: int | None
     network: Topology
 
     @property
     def topology(self) -> Topology:
-        """Who talks to whom, and where they stand."""
+        """The communication graph, with the custom positions."""
         return self.network
 
     @property
     def source_peer(self) -> int:
-        """Whose influence is shown."""
+        """The peer whose influence is shown."""
         return super().source_peer if self.chosen is None else self.chosen
 
 
 def focused(
     view: ResultsView, peer: int | str | None, positions: Positions | None = None
 ) -> ResultsView:
-    """Return the view with this source and these positions; None keeps its own."""
+    """Return the view with this source and positions; None leaves either as is."""
     if peer is None and positions is None:
         return view
     network = view.topology
@@ -37,10 +37,10 @@ def focused(
         chosen=chosen_peer(view) if peer is None else network.member(peer),
         network=network if positions is None else network.with_positions(positions),
     )
-    vars(new).update(vars(view) | vars(new))  # what was computed holds for both
+    vars(new).update(vars(view) | vars(new))  # cached results are valid for both
     return new
 
 
 def chosen_peer(view: ResultsView) -> int | None:
-    """Return the peer that was asked for; None if the choice was left to figures."""
+    """Return the peer that the user selected, or None."""
     return view.chosen if isinstance(view, FocusedView) else None

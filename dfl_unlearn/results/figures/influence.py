@@ -1,4 +1,4 @@
-"""How the requester's influence travels: by hop, by peer, and when it arrives."""
+"""Figure data on the requester's influence: by hop, by peer, and by arrival round."""
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -13,30 +13,30 @@ from dfl_unlearn.results.view import ResultsView
 from dfl_unlearn.topology.graph import Topology
 
 _MOST_CURVES = 12
-_FRONTS = {0.1: -0.08, 0.5: 0.08}  # part of the even share -> shift beside the hop
+_FRONTS = {0.1: -0.08, 0.5: 0.08}  # threshold relative to 1/N -> x offset
 
 
 class InfluenceView(Protocol):
-    """What pictures of influence ask of a run, be it the engine's or a Flower app's."""
+    """Interface that influence figures need, for simulator and Flower runs alike."""
 
     @property
     def topology(self) -> Topology:
-        """Who talks to whom."""
+        """The communication graph."""
 
     @property
     def source_peer(self) -> int:
-        """Whose influence is shown."""
+        """The peer whose influence is shown."""
 
     def called(self, peer: int) -> str:
-        """Return what texts call a peer."""
+        """Return a peer's display name."""
 
     def influence(self) -> InfluenceTrace:
-        """Return how far the source's data had travelled in each round."""
+        """Return the influence of the source peer's data in each round."""
 
 
 @dataclass(frozen=True, eq=False)
 class ShareMap:
-    """Shares ``(N, K)`` of ``peers``, nearest first, between K + 1 rounds ``edges``."""
+    """Fractions ``(N, K)`` of ``peers``, nearest first; K + 1 round ``edges``."""
 
     edges: Integers
     peers: Integers
@@ -45,12 +45,12 @@ class ShareMap:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Arrivals:
-    """First rounds in which peers hold a part of their even share, by hop distance.
+    """First rounds in which peers reach a threshold of influence, by hop distance.
 
     Attributes:
-        fronts: For a tenth and for half: the peers that got there, and their points.
-        cone: The earliest possible rounds; None where a hop need not take a round.
-        log_range: Ends of the axis of rounds.
+        fronts: For 10 % and 50 % of 1/N: the peers that reached it, and their points.
+        cone: The earliest possible rounds; None if a hop need not take a round.
+        log_range: Limits of the round axis.
     """
 
     fronts: tuple[tuple[Integers, Series], ...]
@@ -59,12 +59,12 @@ class Arrivals:
 
 
 def lowest_share(n: int) -> float:
-    """Return where the scale of influence begins: a fiftieth of the even share."""
+    """Return the lower end of the influence scale, 2 % of the uniform fraction."""
     return 0.02 / n
 
 
 def spaced_rows(trace: InfluenceTrace, most: int) -> Integers:
-    """Return rows of a trace at even ratios, the first and the last among them."""
+    """Return geometrically spaced rows of a trace, including the first and last."""
     count = len(trace.rounds)
     if count <= most:
         return np.arange(count)
@@ -72,7 +72,7 @@ def spaced_rows(trace: InfluenceTrace, most: int) -> Integers:
 
 
 def share_rows(view: InfluenceView, rows: Iterable[int]) -> Iterator[dict[str, Any]]:
-    """Yield every peer's share in some rows of the view's trace."""
+    """Yield every peer's fraction of the influence in the given trace rows."""
     trace = view.influence()
     shares = trace.shares()
     for row in rows:
@@ -87,13 +87,13 @@ def share_rows(view: InfluenceView, rows: Iterable[int]) -> Iterator[dict[str, A
 
 
 def hop_shares(trace: InfluenceTrace) -> tuple[Series, ...]:
-    """Return the mean share per peer over the rounds, a curve per hop distance."""
+    """Return the mean fraction per peer by round, one curve per hop distance."""
     lowest = lowest_share(len(trace.hops)) / 10
     return hop_means(trace.rounds, trace.shares(), trace.hops, _MOST_CURVES, lowest)
 
 
 def share_map(trace: InfluenceTrace, most_rounds: int) -> ShareMap:
-    """Return every peer's share; it is 0 outside the light cone."""
+    """Return every peer's fraction by round; it is 0 outside the light cone."""
     rows, peers = spaced_rows(trace, most_rounds), np.argsort(trace.hops, kind="stable")
     peers = peers[trace.hops[peers] >= 0]  # without those that have left
     edges = np.append(trace.rounds[rows], trace.rounds[-1] + 1)
@@ -101,13 +101,13 @@ def share_map(trace: InfluenceTrace, most_rounds: int) -> ShareMap:
 
 
 def arrivals(view: ResultsView, trace: InfluenceTrace | None = None) -> Arrivals:
-    """Return when an influence arrives at each peer; None is the view's source's."""
+    """Return each peer's arrival rounds; the default trace is the view's."""
     trace = trace or view.influence()
     fronts = []
     for part, shift in _FRONTS.items():
         rounds = trace.front(part)
         peers = np.flatnonzero(np.isfinite(rounds))
-        name = f"{100 * part:g} % of the even share"
+        name = f"{100 * part:g} % of the uniform fraction"
         places = trace.hops[peers].astype(np.float64) + shift
         fronts.append((peers, Series(name, places, rounds[peers])))
     hops = np.arange(trace.hops.max() + 1)

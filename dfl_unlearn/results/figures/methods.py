@@ -1,4 +1,4 @@
-"""Protocols side by side: how far each one ends from the retrained network."""
+"""Figure data on each protocol's gap to the retrained model."""
 
 from dataclasses import dataclass
 
@@ -15,12 +15,12 @@ from dfl_unlearn.results.view import ResultsView
 
 @dataclass(frozen=True, kw_only=True)
 class RetrainingGaps:
-    """A metric of every outcome minus the retrained network's, peer by peer.
+    """Per-peer difference between each outcome's metric and the retrained model's.
 
     Attributes:
-        metric: Its name.
+        metric: The metric's name.
         percent: Whether values are in percent.
-        compared: False where nothing was retrained: gaps are then the metric itself.
+        compared: False without a retrained model; gaps are then the metric itself.
         gaps: One per outcome; NaN where it was not measured.
         scores: The metric itself, mean over the peers, one per outcome.
     """
@@ -33,14 +33,14 @@ class RetrainingGaps:
 
     @property
     def unit(self) -> str:
-        """Of the gaps, or ""."""
+        """The unit of the gaps, or ""."""
         if self.compared:
             return f"{'points' if self.percent else 'error'} above retrained"
         return "percent" if self.percent else ""
 
 
 def retraining_gaps(view: ResultsView, rows: str) -> RetrainingGaps:
-    """Return the gaps in the run's score on the ``test`` or the ``forget`` rows."""
+    """Return the gaps in the run's metric on the ``test`` or the ``forget`` set."""
     metric, percent = f"{rows}-{view.run.score}", view.run.score == "accuracy"
     scale = 100.0 if percent else 1.0
     references = [scale * peer_values(t, metric, "reference") for t in view.tables]

@@ -1,4 +1,4 @@
-"""What figures are made of: curves, ranges over the peers, and words for claims."""
+"""Building blocks of figure data: curves, ranges over peers, and status labels."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -18,13 +18,13 @@ CLAIM_WORDS: Mapping[str, str] = {
     "certified_conditional": "certified, conditional",
     "heuristic": "heuristic",
     "pending": "pending",
-    "none": "no claim",
+    "none": "no certificate",
 }
 
 
 @dataclass(frozen=True, eq=False)
 class Series:
-    """Named points, shape ``(K,)`` each; ``y`` is NaN where none is drawn."""
+    """A named curve; ``x`` and ``y`` have shape ``(K,)``, and NaN is not drawn."""
 
     name: str
     x: Floats | Integers
@@ -33,7 +33,7 @@ class Series:
 
 @dataclass(frozen=True)
 class PeerRange:
-    """Mean, lowest and highest peer of a network; ``claim`` is "" for a yardstick."""
+    """Mean, minimum and maximum over peers; ``claim`` is "" for a reference model."""
 
     name: str
     claim: str
@@ -45,7 +45,7 @@ class PeerRange:
 def series_rows(
     curves: Iterable[Series], x: str, y: str, **same: object
 ) -> Iterator[dict[str, object]]:
-    """Yield a row per point: ``same``, the ``series``, and the columns x and y."""
+    """Yield one row per point, with ``same``, ``series`` and the columns x and y."""
     for curve in curves:
         for at, value in zip(curve.x.tolist(), curve.y.tolist(), strict=True):
             yield {**same, "series": curve.name, x: at, y: value}
@@ -66,24 +66,24 @@ def peer_values(table: ResultsTable, metric: str, world: str) -> Floats:
 
 
 def claim_status(certificate: Certificate | None) -> str:
-    """Return a certificate's status, ``none`` where no claim is made."""
+    """Return a certificate's status, or ``none`` without a certificate."""
     return "none" if certificate is None else certificate.status
 
 
 def hops_apart(hops: int) -> str:
-    """Return a distance in words."""
+    """Format a hop count, e.g. ``2 hops``."""
     return f"{hops} hop{'' if hops == 1 else 's'}"
 
 
 def evenly_spaced(count: int, most: int) -> Integers:
-    """Return at most ``most`` of the numbers below ``count``, with first and last."""
+    """Return up to ``most`` even-spaced indices below ``count``, with both ends."""
     return np.unique(np.linspace(0, count - 1, min(count, most)).astype(np.int64))
 
 
 def hop_means(
     rounds: Integers, values: Floats, hops: Integers, most: int, above: float = -np.inf
 ) -> tuple[Series, ...]:
-    """Return means of ``(T', N)`` values by hop distance, where above a threshold."""
+    """Average ``(T', N)`` values by hop distance; means up to ``above`` become NaN."""
     curves = []
     for hop in evenly_spaced(int(hops.max()) + 1, most):
         mean = values[:, hops == hop].mean(axis=1)
@@ -93,7 +93,7 @@ def hop_means(
 
 
 def spans_magnitudes(values: ArrayLike) -> bool:
-    """Tell whether values are positive and far enough apart for a logarithmic axis."""
+    """Return whether values are positive and spread enough for a logarithmic axis."""
     array = np.asarray(values)
     return bool(array.size and 0 < 20 * array.min() <= array.max())
 

@@ -1,4 +1,4 @@
-"""Everyone's influence on everyone, at chosen rounds of a run."""
+"""Influence of every peer on every other peer, in selected rounds of a run."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -14,20 +14,20 @@ from dfl_unlearn.engine.tracing.influence import (
 )
 from dfl_unlearn.record.influence import InfluenceMode, InfluenceTrace
 
-_MOST_REPLAYED = 500  # rounds, over all sources: every source is a replay of its own
+_MOST_REPLAYED = 500  # total rounds; each source needs its own replay
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class PairwiseInfluence:
-    """How the influence of every peer is spread over all peers.
+    """Distribution of every peer's influence over all peers.
 
     Attributes:
         mode: How it was measured, as in ``InfluenceTrace``; the same for all sources.
-        shares: ``shares[f, i, j]`` is the part of peer i's influence that peer j holds
-            in the chosen round f, shape ``(F, N, N)`` float64; sums over j are 1, or 0
-            before anything happened.
-        arrival: ``arrival[i, j]`` is the first round in which that part was above 0,
-            shape ``(N, N)``; inf where it never was.
+        shares: ``shares[f, i, j]`` is the fraction of peer i's influence that peer j
+            holds in the f-th selected round, shape ``(F, N, N)`` float64. Sums over j
+            are 1, or 0 before there is any influence.
+        arrival: ``arrival[i, j]`` is the first round in which that fraction was
+            positive, shape ``(N, N)``; inf if it never was.
     """
 
     mode: InfluenceMode
@@ -42,10 +42,10 @@ def pairwise_influence(
 ) -> PairwiseInfluence:
     """Return the influence of every peer on every peer.
 
-    - rounds: Which rounds to keep, ascending from 1 on, shape ``(F,)``.
-    - each: Is given every peer's whole trace in turn; all together are too large.
-    - returns: What a replay gives where it costs little for all peers together, else
-      what the mixing matrices alone say, round by round.
+    Training is replayed if that is cheap for all peers together; otherwise influence is
+    estimated from the mixing matrices. ``rounds`` has shape ``(F,)``, ascending and at
+    least 1. ``each`` receives every peer's full trace in turn, since all of them
+    together would be too large.
     """
     shares, arrival = [], []
     for trace in _traces(run, rounds):
@@ -59,7 +59,7 @@ def pairwise_influence(
 
 
 def first_rounds(trace: InfluenceTrace) -> NDArray[np.float64]:
-    """Return the round in which each peer first holds any of an influence, or inf."""
+    """Return the first round in which each peer holds any influence, or inf."""
     held = trace.norms > 0
     return np.where(held.any(axis=0), trace.rounds[held.argmax(axis=0)], np.inf)
 

@@ -1,4 +1,4 @@
-"""Any metric of a sweep along one of its axes, or over two."""
+"""Figure data for a sweep's metric along one axis or over two."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -20,26 +20,26 @@ from dfl_unlearn.results.figures.sweep_lines import (
 from dfl_unlearn.store.table import World
 
 Where = Mapping[str, Any] | None
-"""Axis -> the only value to be shown."""
+"""Maps an axis to the single value to show."""
 _PREFERRED: tuple[World, ...] = ("after", "before", "reference")
 
 
 @dataclass(frozen=True)
 class Scale:
-    """The values of an axis in their order, how they are spaced, and its name."""
+    """An axis's ordered values, their spacing, and its display name."""
 
     values: tuple[Any, ...]
     kind: Literal["log", "linear", "names"]
     name: str = ""
 
     def place(self, value: Any) -> float:
-        """Return where a value stands."""
+        """Return the coordinate of a value."""
         return float(self.values.index(value) if self.kind == "names" else value)
 
 
 @dataclass(frozen=True)
 class AxisCurves:
-    """A metric along an axis; ``retrained`` is None unless it holds for all curves."""
+    """A metric along an axis; ``retrained`` is None unless all curves share it."""
 
     scale: Scale
     curves: tuple[SweepCurve, ...]
@@ -48,7 +48,7 @@ class AxisCurves:
 
 @dataclass(frozen=True, eq=False)
 class HeatGrids:
-    """A metric over two axes: by name, means of shape ``(up, across)``, or NaN."""
+    """A metric over two axes: a named grid of means ``(up, across)``, or NaN."""
 
     across: Scale
     up: Scale
@@ -57,7 +57,7 @@ class HeatGrids:
 
 
 def fitting_scale(values: Iterable[Any], name: str = "") -> Scale:
-    """Return the scale that suits values: logarithmic where ratios are more even."""
+    """Choose a scale: logarithmic if ratios are more even than differences."""
     distinct = tuple(dict.fromkeys(values))
     if any(isinstance(v, bool) or not isinstance(v, int | float) for v in distinct):
         return Scale(distinct, "names", name)
@@ -68,7 +68,7 @@ def fitting_scale(values: Iterable[Any], name: str = "") -> Scale:
 
 
 def axis_curves(sweep: SweepLines, metric: str, axis: str, where: Where) -> AxisCurves:
-    """Return a curve per protocol, split by the axes that tell its points apart."""
+    """Return a curve per protocol, split by the axes that distinguish its points."""
     world, lines = _selected(sweep, metric, [axis], where)
     lines = [line for line in lines if world in line.worlds]
     scale = _scale_of(sweep, lines, axis)
@@ -130,7 +130,7 @@ def _unevenness(numbers: Floats) -> float:
 def _selected(
     sweep: SweepLines, metric: str, axes: Sequence[str], where: Where
 ) -> tuple[World, list[SummaryLine]]:
-    """Return the world in which a metric is shown, and its lines."""
+    """Return which model's values (``world``) to show, and the metric's lines."""
     names = ", ".join(sweep.view.axes)
     for axis in axes:
         if axis not in sweep.view.axes:
@@ -155,7 +155,7 @@ def _selected(
         if any(world in line.worlds for line in lines):
             return world, lines
     raise MissingInputError(
-        f"{metric}: must be measured in a complete case, got no value; name it under "
+        f"{metric}: must be measured in a complete case, got no value; list it under "
         "evaluation.metrics and run the sweep"
     )
 
@@ -167,10 +167,10 @@ def _split(
     along: list[str],
     others: Sequence[str],
 ) -> Iterable[tuple[str, list[SummaryLine]]]:
-    """Yield named parts with one line per place ``along``, as far as ``others`` tell.
+    """Yield named groups, split by ``others`` until positions ``along`` are unique.
 
-    A part is one protocol's, also where several have equal values: their claims may
-    differ. Before a request and after retraining the first stands for all.
+    Protocols are never merged, even with equal values, since their guarantees may
+    differ. For the original and the retrained model, the first protocol represents all.
     """
     protocols = list(_grouped(lines, ["protocol"]).items())
     for protocol, own in protocols if world == "after" else [((), protocols[0][1])]:

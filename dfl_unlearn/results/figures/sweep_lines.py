@@ -1,7 +1,7 @@
-"""A sweep for its figures: a line per point, protocol, request and metric.
+"""A sweep's summary for figures: one line per point, protocol, request and metric.
 
-The numbers come from ``SweepView.summary``; here the three worlds of one quantity stand
-beside each other, and the claims of a point's replicates become one.
+The numbers come from ``SweepView.summary``. A line holds a metric's values for the
+original, unlearned and retrained model, and one guarantee merged over the seeds.
 """
 
 import math
@@ -24,28 +24,28 @@ if TYPE_CHECKING:
     import pandas as pd
 
 UTILITY = ("test-accuracy", "test-mse", "test-loss")
-"""What says how good the networks are, of classes and of numbers."""
+"""Utility metrics for classification and regression."""
 BASELINES = ("dp-gossip",)
-"""Protocols that train privately instead of forgetting."""
+"""Protocols that train with differential privacy instead of unlearning."""
 
 Place = tuple[Any, ...]
-"""A point of the sweep: one value per axis shown, texts or numbers."""
+"""A point of the sweep: one string or number per displayed axis."""
 Group = tuple[Place, str, str]
 """Point, protocol, request."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class OverSeeds:
-    """A quantity over the seeds of a point.
+    """Statistics of a quantity over the seeds of a point.
 
     Attributes:
-        mean: Over the seeds; the largest where the summary says so.
-        spread: Sample standard deviation over the seeds, or None below two.
-        worst: The worst seed's, or None.
-        count: Seeds with a finite value.
-        asked: Seeds that were asked for.
+        mean: Mean over the seeds, or the maximum for a bound such as epsilon.
+        spread: Sample standard deviation; None for fewer than two seeds.
+        worst: Value of the worst seed, or None.
+        count: Number of seeds with a finite value.
+        asked: Number of seeds requested.
         peer_spread: Standard deviation over the peers, mean over the seeds, or None.
-        peer_worst: The worst peer's of all seeds, or None.
+        peer_worst: Value of the worst peer over all seeds, or None.
     """
 
     mean: float
@@ -59,15 +59,15 @@ class OverSeeds:
 
 @dataclass(frozen=True, kw_only=True)
 class Guarantee:
-    """What the certificates of a point's replicates say together.
+    """The combined guarantee of the certificates of a point's seeds.
 
     Attributes:
-        status: The least of the seeds'.
-        epsilon: The largest, where every seed claims one; else None.
-        nominal: The largest that would hold if the reasons against it did not; None
-            for a claim and without a certificate.
-        scopes: Who is guarded against, all that occur.
-        reasons: Why the status is not higher, each once.
+        status: The weakest status over the seeds.
+        epsilon: The largest epsilon if every seed guarantees one, else None.
+        nominal: The largest nominal epsilon; None if there is a guarantee or no
+            certificate.
+        scopes: All adversary scopes that occur.
+        reasons: The distinct reasons why the status is not stronger.
     """
 
     status: str
@@ -78,28 +78,28 @@ class Guarantee:
 
     @property
     def holds(self) -> bool:
-        """Whether a guarantee is claimed."""
+        """Whether the status is a guarantee."""
         return self.status in CLAIMED
 
     @property
     def position(self) -> float | None:
-        """Where it stands on an axis of epsilon; None without any or at 0."""
+        """Its coordinate on an epsilon axis; None if absent, zero or infinite."""
         found = self.epsilon if self.epsilon is not None else self.nominal
         return found if found is not None and 0 < found < math.inf else None
 
 
 @dataclass(frozen=True, kw_only=True)
 class SummaryLine:
-    """One metric of one protocol at one point, in the worlds where it has a value.
+    """One metric of one protocol at one point: before, after and retrained.
 
     Attributes:
         group: Point, protocol and request.
-        setting: The same by name: ``sweep``, the axes, ``protocol``, ``request``.
-        claim: What is claimed after the request.
+        setting: The same as a mapping: ``sweep``, the axes, ``protocol``, ``request``.
+        claim: The guarantee after the request.
         metric: Registered name.
-        set: Rows it is measured on, or "".
-        unit: Of the values.
-        worlds: ``before``, ``after``, ``reference`` -> the value there.
+        set: The data it is measured on, or "".
+        unit: Unit of the values.
+        worlds: The values under ``before``, ``after`` and ``reference``, if present.
         note: Why values are withheld, or "".
     """
 
@@ -120,10 +120,10 @@ class SummaryLine:
 
 @dataclass(frozen=True)
 class SweepCurve:
-    """Lines at the places ``x`` of an axis; ``x`` is empty if they have none there.
+    """Summary lines at the coordinates ``x``, which is empty if they have none.
 
-    ``band`` tells whether the spread may be a band. If not it is whiskers, drawn
-    ``aside`` widths of a whisker beside the place, so that none hides another.
+    ``band`` says whether the standard deviation may be drawn as a band. Otherwise it is
+    drawn as whiskers, offset by ``aside`` whisker widths to avoid overlap.
     """
 
     name: str
@@ -135,50 +135,50 @@ class SweepCurve:
 
     @property
     def values(self) -> list[OverSeeds]:
-        """One per line."""
+        """One value per line."""
         return [line.worlds[self.world] for line in self.lines]
 
     @property
     def claims(self) -> list[str]:
-        """A status per line; "" in a world that is no protocol's result."""
+        """One status per line; "" for the original and the retrained model."""
         after = self.world == "after"
         return [line.claim.status if after else "" for line in self.lines]
 
     @property
     def joined(self) -> bool:
-        """Whether a stroke may join the points: each has a place of its own."""
+        """Whether the points may be joined by a line: all coordinates differ."""
         return len(set(self.x)) == len(self.lines)
 
 
 @dataclass(frozen=True, eq=False)
 class SweepLines:
-    """A sweep as its figures and its page show it."""
+    """A sweep's summary, organized for figures and the HTML report."""
 
     view: SweepView
 
     @cached_property
     def axes(self) -> tuple[str, ...]:
-        """What varies: the axes, behind ``sweep`` where several were joined."""
+        """The varied axes, preceded by ``sweep`` if several sweeps were joined."""
         several = len({case.sweep for case in self.view.cases}) > 1
         return (*(("sweep",) if several else ()), *self.view.axes)
 
     @cached_property
     def axis_names(self) -> tuple[str, ...]:
-        """The axes in words, as figures and tables head them."""
+        """Display names of the axes."""
         return axes_in_words(self.axes, self.view.plans)
 
     def axis_name(self, axis: str) -> str:
-        """Return one axis in words."""
+        """Return the display name of an axis."""
         return dict(zip(self.axes, self.axis_names, strict=True)).get(axis, axis)
 
     @cached_property
     def case_places(self) -> Mapping[str, Place]:
-        """Case -> the point that it belongs to."""
+        """The point of each case, by case name."""
         frame = self.view.case_frame.assign(sweep=self.view.sweeps)
         return dict(zip(frame["case"].tolist(), self._places(frame), strict=True))
 
     def case_texts(self, case: Case) -> list[str]:
-        """Return a case's cells: the sweep it lies in, if joined, and its point."""
+        """Return a case's table cells: its sweep, if joined, and its point."""
         place = self.case_places[case.name]
         if self.axes[:1] == ("sweep",):
             place = (case.sweep, *place[1:])
@@ -233,7 +233,7 @@ class SweepLines:
 
     @cached_property
     def claims(self) -> Mapping[Group, Guarantee]:
-        """Point, protocol and request -> what is claimed there."""
+        """The guarantee for each point, protocol and request."""
         groups: dict[Group, list[Attempt]] = {}
         for name, attempts in self.view.attempts.items():
             for attempt in attempts:
@@ -242,7 +242,7 @@ class SweepLines:
         return {group: _together(attempts) for group, attempts in groups.items()}
 
     def claim(self, group: Group) -> Guarantee:
-        """Return what is claimed for a point, protocol and request."""
+        """Return the guarantee for a point, protocol and request."""
         return self.claims.get(group, _NOTHING)
 
     def _setting(self, place: Place, protocol: str, request: str) -> dict[str, Any]:
@@ -256,17 +256,17 @@ class SweepLines:
 
     @cached_property
     def networks(self) -> Mapping[Place, tuple[str, int]]:
-        """Point -> family of its network, and number of peers."""
+        """The topology family and number of peers at each point."""
         frame = self.view.networks
         families = zip(frame["family"], frame["peers"].tolist(), strict=True)
         return dict(zip(self._places(frame), families, strict=True))
 
     @cached_property
     def gaps(self) -> Mapping[Group, tuple[float, float | None, int]]:
-        """Distance of test accuracy to the retrained network, in fractions.
+        """Gap in test accuracy to the retrained model, as a fraction.
 
-        Mean over the seeds of the absolute difference on each, its sample standard
-        deviation (None below two seeds), and the number of seeds.
+        Each value holds the mean of the per-seed absolute differences, their sample
+        standard deviation (None for fewer than two seeds), and the number of seeds.
         """
         frame = self.view.frame
         frame = frame[(frame["metric"] == "test-accuracy") & (frame["peer"] == NETWORK)]
@@ -294,7 +294,7 @@ class SweepLines:
         }
 
     def point_words(self, place: Place) -> str:
-        """Return a point in words: ``axis = value`` of every axis that it has."""
+        """Format a point as ``axis = value`` pairs."""
         return axis_words(self.axis_names, place)
 
 
@@ -302,7 +302,7 @@ _NOTHING = Guarantee(status=NO_CLAIM, epsilon=None, nominal=None, scopes=(), rea
 
 
 def kept_apart(curves: Sequence[SweepCurve]) -> tuple[SweepCurve, ...]:
-    """Return the curves of one panel: with whiskers if any two bands could meet."""
+    """Switch a panel's curves to whiskers if any two error bands could overlap."""
     spans = sorted(
         (
             min(value.mean - (value.spread or 0) for value in curve.values),
@@ -322,7 +322,7 @@ def kept_apart(curves: Sequence[SweepCurve]) -> tuple[SweepCurve, ...]:
 
 
 def with_claim(protocol: str, status: str, nominal: bool = False) -> str:
-    """Return a name for a legend: with the status, unless that needs no caveat."""
+    """Return a legend label, with the status unless it is certified or exact."""
     if status in ("exact", "certified"):
         return protocol
     caveat = ", nominal ε" if nominal and status not in CLAIMED else ""
@@ -330,7 +330,7 @@ def with_claim(protocol: str, status: str, nominal: bool = False) -> str:
 
 
 def axis_words(names: Iterable[str], values: Iterable[object]) -> str:
-    """Return ``axis = value`` of the axes that have one; joined sweeps may not."""
+    """Format ``axis = value`` pairs, skipping axes that a joined sweep lacks."""
     return ", ".join(
         f"{name} = {cell_text(value)}"
         for name, value in zip(names, values, strict=True)
@@ -385,7 +385,7 @@ def _number(value: Any) -> float | None:
 
 
 def _cell(value: Any) -> Any:
-    """Return an axis value of a frame as a text, a number or a truth; none is ""."""
+    """Convert a frame's axis value to a built-in type; missing values become ""."""
     if value is None or (isinstance(value, float) and math.isnan(value)):
         return ""
     return value.item() if hasattr(value, "item") else value

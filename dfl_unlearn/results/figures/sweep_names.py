@@ -1,13 +1,13 @@
-"""The axes of a sweep in words: ``epsilon`` for ``unlearning.0.epsilon``."""
+"""Display names of a sweep's axes, e.g. ``epsilon`` for ``unlearning.0.epsilon``."""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 _WORDS = {
-    "topology": "network",
-    "topology.use": "network",
+    "topology": "topology",
+    "topology.use": "topology",
     "topology.n": "peers",
-    "data.dataset": "data set",
+    "data.dataset": "dataset",
     "data.alpha": "alpha of the partition",
     "model.l2": "l2 penalty",
     "training.local.steps": "local steps",
@@ -20,10 +20,10 @@ _WORDS = {
 def axes_in_words(
     axes: Sequence[str], plans: Sequence[Mapping[str, Any]]
 ) -> tuple[str, ...]:
-    """Return a name per axis, as short as keeps it apart from the others.
+    """Return the shortest unambiguous display name of each axis.
 
-    That is the setting alone (``epsilon``), else with what it belongs to (``epsilon of
-    rr-du``), else the axis as the sweep's file has it.
+    This is the setting alone (``epsilon``), else the setting with its owner (``epsilon
+    of rr-du``), else the axis as written in the sweep file.
     """
     short = [_name(axis, plans, whose=False) for axis in axes]
     longer = [
@@ -37,7 +37,7 @@ def axes_in_words(
 
 
 def protocols_at(place: int, plans: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return what stands at a place of ``unlearning``; joined sweeps may differ."""
+    """Return the protocols at an index of ``unlearning`` in any of the plans."""
     lists = (plan.get("base", {}).get("unlearning", ()) for plan in plans)
     return sorted({str(each[place].get("use")) for each in lists if place < len(each)})
 
@@ -46,7 +46,7 @@ def _name(axis: str, plans: Sequence[Mapping[str, Any]], *, whose: bool) -> str:
     owners: dict[str, dict[str, None]] = {}
     for field in axis.split(","):
         setting, owner = _setting_and_owner(field.strip(), plans)
-        # A letter alone, such as the p of a random graph, says nothing.
+        # A single letter, such as the p of a random graph, needs its owner.
         needed = owner and (whose or len(setting) == 1)
         owners.setdefault(setting, {}).update({owner: None} if needed else {})
     return " and ".join(

@@ -1,4 +1,4 @@
-"""How fast influence crosses the networks of a sweep, against their spectral gaps."""
+"""Figure data on influence propagation against the spectral gap of each topology."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from dfl_unlearn.results.figures.sweep_lines import OverSeeds, Place, SweepLines
 
 FEWEST = 4
-"""A rank correlation of fewer networks says nothing."""
+"""Minimum number of topologies for a meaningful rank correlation."""
 _UNITS = {"front-time": "rounds", "effective-spread": "peers"}
 
 
 @dataclass(frozen=True)
 class NetworkPoint:
-    """A network with its spectral gap, and a value that all of its seeds have."""
+    """A topology with its spectral gap and a metric measured in all of its seeds."""
 
     family: str
     peers: int
@@ -22,15 +22,15 @@ class NetworkPoint:
 
 @dataclass(frozen=True, kw_only=True)
 class GapPanel:
-    """One metric of the networks against their spectral gaps.
+    """One metric of the topologies against their spectral gaps.
 
     Attributes:
-        name: The metric in words.
-        unit: Of its values.
-        points: One per network.
-        left_out: Networks without a value in every seed.
-        correlation: Spearman's, of the ranks; None where it says nothing.
-        by_size: Number of peers -> the same among those; empty below two sizes.
+        name: The metric's display name.
+        unit: Unit of its values.
+        points: One per topology.
+        left_out: Number of topologies without a value in every seed.
+        correlation: Spearman's rank correlation; None if it is not meaningful.
+        by_size: The same for each number of peers; empty for fewer than two sizes.
     """
 
     name: str
@@ -42,9 +42,9 @@ class GapPanel:
 
 
 def gap_panels(sweep: SweepLines) -> tuple[GapPanel, ...]:
-    """Return front time and effective spread, those that were measured.
+    """Return panels for front time and effective spread, where measured.
 
-    Points of the sweep that differ in what does not touch the network count once.
+    Sweep points that share a topology count once.
     """
     measured = {metric: _by_place(sweep, metric) for metric in _UNITS}
     networks: dict[object, dict[str, NetworkPoint]] = {}
@@ -64,7 +64,7 @@ def gap_panels(sweep: SweepLines) -> tuple[GapPanel, ...]:
 
 
 def _by_place(sweep: SweepLines, metric: str) -> dict[Place, OverSeeds]:
-    """Return the first protocol's values: all of a case measure the same network."""
+    """Return the first protocol's values; all protocols of a case share a topology."""
     values: dict[Place, OverSeeds] = {}
     for line in sweep.measuring(metric):
         values.setdefault(line.group[0], line.after or next(iter(line.worlds.values())))
@@ -90,7 +90,7 @@ def _panel(metric: str, points: Sequence[NetworkPoint], networks: int) -> GapPan
 def _correlation(points: Sequence[NetworkPoint]) -> float | None:
     from scipy.stats import spearmanr
 
-    # Equal gaps, as of all complete graphs, must tie in spite of rounding errors.
+    # Equal gaps, e.g. of complete graphs, must tie despite rounding errors.
     gaps = [round(point.gap.mean, 9) for point in points]
     values = [point.value.mean for point in points]
     if len(points) < FEWEST or len(set(gaps)) < 2 or len(set(values)) < 2:

@@ -1,8 +1,8 @@
-"""What may be compared in a sweep: utility against epsilon, setting by setting.
+"""Figure data for a sweep's privacy-utility curves, one panel per setting.
 
-What else varies must not run along a curve: an axis that changes a protocol's result
-while epsilon stays makes a panel per value. An axis that only moves epsilon, or does
-not touch a protocol, makes none.
+Only epsilon may vary along a curve. An axis that changes a protocol's result at a fixed
+epsilon therefore gets one panel per value. An axis that only changes epsilon, or does
+not affect a protocol, does not.
 """
 
 import itertools
@@ -26,20 +26,21 @@ from dfl_unlearn.results.figures.sweep_names import protocols_at
 from dfl_unlearn.store.table import World
 
 MOST_PANELS = 60
-"""More settings than this are shown as one cloud of points."""
+"""With more settings than this, all points are shown in a single panel."""
 _MOST_TICKS = 10
 
 
 @dataclass(frozen=True, kw_only=True)
 class PrivacyPanel:
-    """The curves that may be compared with each other.
+    """The privacy-utility curves of one setting, which are comparable.
 
     Attributes:
-        name: The setting in words, "" if there is one alone.
+        name: Description of the setting; "" if there is only one.
         metric: The first of ``UTILITY`` that was measured.
-        unit: Of its values.
-        curves: By epsilon, one per protocol, request and status: no stroke joins a
-            guarantee with what is none. Results without an epsilon are apart.
+        unit: Unit of its values.
+        curves: One per protocol, request and status, sorted by epsilon, so no line
+            joins points with and without a guarantee. Results without an epsilon are
+            separate curves.
     """
 
     name: str
@@ -49,28 +50,29 @@ class PrivacyPanel:
 
     @property
     def epsilons(self) -> list[float]:
-        """All that occur, claimed and nominal ones, in order."""
+        """All guaranteed and nominal epsilons, ascending."""
         return sorted({x for curve in self.curves for x in curve.x})
 
     @property
     def ticks(self) -> list[float]:
-        """The epsilons to three digits; none where they are too many for an axis."""
+        """The epsilons rounded to three digits; [] if too many for an axis."""
         ticks = sorted({float(f"{x:.3g}") for x in self.epsilons})
         return ticks if len(ticks) <= _MOST_TICKS else []
 
     @property
     def protocols(self) -> dict[str, list[SummaryLine]]:
-        """The lines of each protocol by epsilon, whatever they claim."""
+        """Each protocol's lines sorted by epsilon, regardless of status."""
         lines: dict[str, list[SummaryLine]] = {}
         for curve in self.curves:
             lines.setdefault(curve.name, []).extend(curve.lines)
         return {name: sorted(own, key=_epsilon) for name, own in lines.items()}
 
     def yardsticks(self, world: World) -> list[Series]:
-        """Return the values of the retrained networks, or of those before the request.
+        """Return reference lines for the retrained or the original models.
 
-        One level goes across; where every epsilon has a training of its own, a line
-        follows them. A private baseline has none: its retraining has the same noise.
+        A constant value is a horizontal line; if each epsilon has its own training, the
+        line follows the values. A private-training baseline has no reference line,
+        because its retraining has the same noise.
         """
         words = "retrained" if world == "reference" else world
         paths, ends = [], (self.epsilons[0] / 1.3, self.epsilons[-1] * 1.3)
@@ -97,7 +99,7 @@ class PrivacyPanel:
 
 
 def worth_drawing(panels: Sequence[PrivacyPanel]) -> list[PrivacyPanel]:
-    """Return the panels that have an epsilon; none unless one has two to compare."""
+    """Return the panels with an epsilon; [] unless one has at least two."""
     shown = [panel for panel in panels if panel.epsilons]
     return shown if any(len(panel.epsilons) > 1 for panel in shown) else []
 
@@ -111,7 +113,7 @@ def privacy_panels(sweep: SweepLines) -> tuple[PrivacyPanel, ...]:
             series.setdefault(line.group[1:], []).append(line)
     if not series:
         return ()
-    # Curves decide; what has no epsilon stands beside those of its setting.
+    # Only curves define panels; results without an epsilon join their setting's.
     splits = {
         key: _splits(sweep, key[0], lines)
         for key, lines in series.items()
@@ -149,7 +151,7 @@ def privacy_panels(sweep: SweepLines) -> tuple[PrivacyPanel, ...]:
 
 
 def _splits(sweep: SweepLines, protocol: str, lines: Sequence[SummaryLine]) -> set[int]:
-    """Return the axes that change a protocol's accuracy while its epsilon stays."""
+    """Return the axes that change a protocol's accuracy at a fixed epsilon."""
     found = set()
     for axis, name in enumerate(sweep.axes):
         if _foreign(sweep, name, protocol):
@@ -167,7 +169,7 @@ def _splits(sweep: SweepLines, protocol: str, lines: Sequence[SummaryLine]) -> s
 
 
 def _foreign(sweep: SweepLines, axis: str, protocol: str) -> bool:
-    """Return whether an axis is a field of other protocols alone."""
+    """Return whether an axis varies only the settings of other protocols."""
     fields = [field.strip().split(".") for field in axis.split(",")]
     names: set[str] = set()
     for keys in fields:
@@ -188,7 +190,7 @@ def _in_panel(
 ) -> list[SummaryLine]:
     """Return the lines of a protocol that belong to a setting.
 
-    A protocol that was tried at one value alone, which no setting has, is in all.
+    A protocol run at a single value that no setting has appears in every panel.
     """
     known = [{other[k] for other in settings} for k in range(len(chosen))]
     mine = list(lines)
@@ -200,7 +202,7 @@ def _in_panel(
 
 
 def _curves(name: str, lines: Sequence[SummaryLine]) -> list[SweepCurve]:
-    """Return a protocol's curves, equal results once."""
+    """Return a protocol's curves, without duplicate results."""
     parts: dict[object, dict[object, SummaryLine]] = {}
     for line in sorted(lines, key=_epsilon):
         part = parts.setdefault((line.claim.status, line.claim.position is None), {})

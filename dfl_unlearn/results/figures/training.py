@@ -1,4 +1,4 @@
-"""Test score and consensus over the rounds, and after each protocol."""
+"""Figure data on test metric and consensus, during training and after unlearning."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, is_dataclass
@@ -22,7 +22,7 @@ from dfl_unlearn.results.view import ResultsView
 
 @dataclass(frozen=True, kw_only=True)
 class Scores:
-    """The peers' test score in training, and ``final`` ones if anything was tried."""
+    """The peers' test metric during training, and ``final`` values of any outcomes."""
 
     name: str
     fraction: bool
@@ -30,18 +30,18 @@ class Scores:
     worst: Series
     best: Series
     final: tuple[PeerRange, ...]
-    sampled: str = ""  # which test rows those of training rest on, unless all
+    sampled: str = ""  # describes the test subsample used in training, if any
 
 
 @dataclass(frozen=True, kw_only=True)
 class Consensus:
-    """Mean squared distance of the peers to their average.
+    """Mean squared distance of the peers' models from their average.
 
     Attributes:
-        training: Over the rounds.
-        after: Claim and point of each outcome.
-        distances: Of each outcome, also where the axis has no place for it.
-        log_range: Ends of the axis if it is logarithmic, else None.
+        training: The distance by round.
+        after: Certificate status and point of each outcome.
+        distances: Each outcome's distance, even if the axis cannot show it.
+        log_range: Axis limits if the axis is logarithmic, else None.
     """
 
     training: Series
@@ -66,7 +66,7 @@ def score_curves(view: ResultsView) -> Scores:
 
 
 def consensus_curve(view: ResultsView) -> Consensus:
-    """Return how far apart the peers are, in training and after each protocol."""
+    """Return the consensus distance during training and after each protocol."""
     history = _history(view.run, "consensus")
     distances = tuple(
         o.state.consensus_distance(o.topology.left) for o in view.outcomes
@@ -95,7 +95,7 @@ def traffic_curves(runs: Mapping[str, TrainedRun]) -> tuple[Series, ...]:
     scores = sorted({run.rising_score for run in runs.values()})
     if len(scores) != 1:
         raise InvalidArgumentError(
-            "source: must be runs that are scored in one way, got "
+            "source: must be runs with the same test metric, got "
             f"{' and '.join(scores) or 'no run'}; draw a figure for each task"
         )
     curves = []
@@ -109,7 +109,7 @@ def traffic_curves(runs: Mapping[str, TrainedRun]) -> tuple[Series, ...]:
 
 
 def by_trainer(runs: Sequence[TrainedRun]) -> dict[str, TrainedRun]:
-    """Name runs by their trainers and what was set in them; equal ones are numbered."""
+    """Label runs by trainer and non-default settings, numbering duplicates."""
     names = []
     for run in runs:
         trainer: object = run.config.trainer
@@ -131,7 +131,7 @@ def _history(run: TrainedRun, figure: str) -> History:
     history = run.history
     if history is None or not len(history.rounds):
         raise MissingInputError(
-            f"{figure}: needs the run's history over the rounds, got none; train with "
+            f"{figure}: needs the run's training history, got none; train with "
             "simulate(...)"
         )
     return history
