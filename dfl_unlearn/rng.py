@@ -62,7 +62,7 @@ class RngTree:
     Example:
         >>> from dfl_unlearn import RngTree
         >>> RngTree(0).numpy("batch", who=3).integers(100)
-        np.int64(44)
+        np.int64(22)
     """
 
     seed: int | str

@@ -30,7 +30,7 @@ def test_a_name_is_found_in_either_form_of_its_accents():
     [
         ("Bob", "got 'Bob'; did you mean 'bob'"),
         (" alice ", "did you mean 'alice'"),
-        ("zoe", "there are 'alice', 'bob'"),
+        ("zoe", "the names are 'alice', 'bob'"),
         ("3", "for peer number 3 give the integer"),
     ],
 )
@@ -46,7 +46,7 @@ def test_a_name_that_two_peers_have_is_refused_with_their_numbers():
 
 def test_peers_without_names_are_said_to_have_numbers_only():
     assert find_peer("1", ("0", "1")) == 1
-    with pytest.raises(UnknownPeerError, match=r"in 0\.\.1, got 'bob'.*numbers only"):
+    with pytest.raises(UnknownPeerError, match=r"in 0\.\.1, got 'bob'.*have no names"):
         find_peer("bob", ("0", "1"))
 
 

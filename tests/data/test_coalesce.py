@@ -81,7 +81,7 @@ def test_each_request_is_checked_by_itself(data):
     with pytest.raises(InvalidForgetSetError, match=r"must be unique, got .*'a'"):
         coalesce(twice, data)
     everything = [ForgetRequest.whole_peer(p) for p in range(3)]
-    with pytest.raises(InvalidForgetSetError, match="got all 9 rows"):
+    with pytest.raises(InvalidForgetSetError, match="got all 9 samples"):
         coalesce(everything, data)
     with pytest.raises(InvalidForgetSetError, match="at least one"):
         coalesce([], data)

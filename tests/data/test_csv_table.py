@@ -85,11 +85,11 @@ def test_rows_keep_their_line_in_the_file(tmp_path):
 @pytest.mark.parametrize(
     ("rows", "message"),
     [
-        ("1.234;a\n1,5;b", r"csv:2: '1\.234' may have .* beside '1,5' in line 3"),
-        ("0.5;a\n1,5;b", r"csv:2: '0\.5' may have .* beside '1,5' in line 3"),
+        ("1.234;a\n1,5;b", r"csv:2: '1\.234' may have .* given '1,5' in line 3"),
+        ("0.5;a\n1,5;b", r"csv:2: '0\.5' may have .* given '1,5' in line 3"),
         ("1.234;a\n2.500;b", r"csv:2: '1\.234' may have .*decimal='\.'"),
-        ("1.200.300;a\n2.5;b", r"csv:3: '2\.5' .* beside '1\.200\.300' in line 2"),
-        ("1.5;a\n2,345;b", r"csv:3: '2,345' may have .* beside '1\.5' in line 2"),
+        ("1.200.300;a\n2.5;b", r"csv:3: '2\.5' .* given '1\.200\.300' in line 2"),
+        ("1.5;a\n2,345;b", r"csv:3: '2,345' may have .* given '1\.5' in line 2"),
     ],
 )
 def test_numbers_with_two_meanings_are_refused(tmp_path, rows, message):

@@ -140,7 +140,9 @@ def test_numbers_as_labels(caplog):
     data = PeerData.from_table(table, "grade", peers=2, features=["age"])
     assert data.classes == (1, 2, 3)
     table["price"] = np.arange(40)[::-1]
-    with pytest.raises(DataError, match=r"label 'price': .* of 40 classes in 40 rows"):
+    with pytest.raises(
+        DataError, match=r"label 'price': .* of 40 classes in 40 samples"
+    ):
         PeerData.from_table(table, "price", peers=2, features=["age"])
     table["price"] = 1000 + 7 * np.arange(40)
     with pytest.raises(DataError, match=r"numbers of 40 classes in 40 .*num_classes=0"):

@@ -127,7 +127,7 @@ def test_all_rows_of_a_peer_are_a_request_of_kind_peer(data):
 
 
 def test_a_network_keeps_some_data(data):
-    with pytest.raises(InvalidForgetSetError, match="got all 9 rows"):
+    with pytest.raises(InvalidForgetSetError, match="got all 9 samples"):
         ForgetRequest.whole_peer(0).resolve(data.pooled())
 
 

@@ -126,7 +126,7 @@ def test_whole_floats_are_classes_only_where_that_is_said(caplog):
     assert not caplog.records
     assert made(labels).num_classes == 0
     assert "treated as regression targets" in caplog.text
-    with pytest.raises(DataError, match=r"peer 0, record 1: label .* whole .* 0\.5"):
+    with pytest.raises(DataError, match=r"peer 0, record 1: label .* integer .* 0\.5"):
         made(np.array([0.0, 0.5]), num_classes=2)
 
 
@@ -146,11 +146,11 @@ def test_a_class_that_only_test_rows_have_is_counted_and_named(caplog):
 @pytest.mark.parametrize(
     ("labels", "message"),
     [
-        ([0, 1, -1, 2], r"record 2: label .* in 0\.\.2, got -1; leave out .*classes="),
-        ([-100, 0, 1], r"record 0: label .* in 0\.\.1, got -100; leave out"),
-        ([0, -1], r"record 1: label .* got -1; leave out"),
+        ([0, 1, -1, 2], r"record 2: label .* in 0\.\.2, got -1; drop .*classes="),
+        ([-100, 0, 1], r"record 0: label .* in 0\.\.1, got -100; drop unl"),
+        ([0, -1], r"record 1: label .* got -1; drop unl"),
         (["cat", None], "record 1: label is missing"),
-        (["cat", 3], "record 1: label must be a text"),
+        (["cat", 3], "record 1: label must be a string"),
         (["cat", "cat"], "at least 2 classes"),
         (np.eye(3), r"argmax\(1\)"),
     ],
@@ -161,7 +161,7 @@ def test_doubtful_labels_are_refused(labels, message):
 
 
 def test_peers_that_write_labels_differently_are_refused():
-    with pytest.raises(DataError, match=r"peer 1, record 0: .* 1 beside 'a'"):
+    with pytest.raises(DataError, match=r"peer 1, record 0: .* 1 and 'a'"):
         made(["a", "b"], [1, 0])
 
 

@@ -256,7 +256,9 @@ def test_too_many_rows_are_refused_before_they_are_read(monkeypatch):
         return torch.zeros(1000, 1000), 0
 
     monkeypatch.setattr(own, "_SHARE", 0.0)
-    with pytest.raises(ResourceError, match=r"peer 0: 6000012 rows need 2\.4e\+04 GB"):
+    with pytest.raises(
+        ResourceError, match=r"peer 0: 6000012 samples need 2\.4e\+04 GB"
+    ):
         PeerData.from_datasets([Set(item, 10**6), Set(item, 5 * 10**6)], test=ROWS)
     assert read == [0]
 

@@ -221,7 +221,7 @@ def test_test_rows_must_have_the_peers_shape_and_kind_of_labels():
     peers = [(np.zeros((2, 2)), [0, 1])]
     with pytest.raises(DataError, match=r"test: inputs must have .*got \(1, 3\)"):
         PeerData.from_tensors(peers, (np.zeros((1, 3)), [0]))
-    with pytest.raises(DataError, match=r"test, record 0: label .* whole .* 0\.5"):
+    with pytest.raises(DataError, match=r"test, record 0: label .* integer .* 0\.5"):
         PeerData.from_tensors(peers, (np.zeros((1, 2)), [0.5]))
 
 
@@ -277,7 +277,9 @@ def test_batches_say_what_they_are():
 
 def test_a_public_feature_bound_is_checked_and_gives_a_public_radius():
     x, y = torch.tensor([[0.5, -2.0], [1.0, 1.0]]), torch.tensor([0, 1])
-    with pytest.raises(DataError, match=r"feature_bound: .* got 1.5 and .* size 2"):
+    with pytest.raises(
+        DataError, match=r"feature_bound: .* got 1.5 and .* magnitude 2"
+    ):
         PeerData.from_tensors([(x, y)], test=(x, y), feature_bound=1.5)
     data = PeerData.from_tensors([(x, y)], test=(x, y), feature_bound=2.0)
     check_radius(data, 3.0, bias=True)

@@ -140,7 +140,7 @@ def test_peers_own_test_rows_are_no_public_rows():
 def test_only_rows_that_are_new_are_computed(capsys):
     first, rows = work(DIGITS, Counting())
     assert rows >= 1797
-    assert "1,797 of 1,797 rows" in capsys.readouterr().err
+    assert "1,797 of 1,797 samples" in capsys.readouterr().err
     again, rows = work(DIGITS, Counting())
     assert (again.fingerprint(), rows) == (first.fingerprint(), 8)  # those of the key
     assert work(PeerData.load("digits", peers=7, seed=3), Counting())[1] == 8
@@ -182,11 +182,11 @@ def test_a_damaged_cache_changes_no_feature(caplog):
         ("dino", {}, "must be random, dinov2-small.*got 'dino'"),
         (3, {}, "must be a name, a folder, a module or a function, got 3"),
         ("random", {"pixel": 9}, "one of pixels.*got 'pixel'"),
-        ("random", {"pixels": 9}, "pixels: must be left out for random"),
+        ("random", {"pixels": 9}, "pixels: must be omitted for random"),
         ("random", {"width": 10**9}, "width"),
         ("random", {"width": 8, "whiten": 9}, "whiten: must be at most 8"),
         ("random", {"device": "abacus"}, "device: .*got 'abacus'"),
-        ("random", {"public": torch.ones(3, 2)}, r"rows of shape \(64,\)"),
+        ("random", {"public": torch.ones(3, 2)}, r"samples of shape \(64,\)"),
         (lambda x: x - x.mean(0), {}, "from that sample alone"),
         (lambda x: x / 0, {}, "non-finite values"),
         (lambda x: x[:, 0], {}, r"shape \(B, K\)"),

@@ -162,7 +162,7 @@ CONFIG = {
     "a number of peers for another family": (
         'use = "ring"\nn = 4',
         'use = "hypercube"\nn = 6',
-        r"InvalidArgumentError: topology\.n: must be a power of 2, got 6; near it",
+        r"InvalidArgumentError: topology\.n: must be a power of 2, got 6; nearby",
     ),
     "one peer": (
         'use = "ring"\nn = 4',

@@ -66,11 +66,11 @@ READ = {
     ),
     "a title above the names": (
         "Clinics of 2024\n\nsource,target,weight\na,b,2.5\nb,c,1\n",
-        (*WEIGHED[:2], "line 1: left out 'Clinics of 2024': no link"),
+        (*WEIGHED[:2], "line 1: left out 'Clinics of 2024': not an edge"),
     ),
     "unknown names above numbers": (
         "Absender,Empfaenger\n0,1\n1,2\n",
-        (*PATH[:2], "line 1: left out 'Absender Empfaenger': no link"),
+        (*PATH[:2], "line 1: left out 'Absender Empfaenger': not an edge"),
     ),
     "a separator for spreadsheets": ("sep=;\n0;1\n1;2\n", PATH),
     # counts
@@ -198,12 +198,12 @@ REFUSED = {
     ),
     "a count that can be a link": (
         "3 2\n0 1\n1 2\n",
-        "line 1: .* '3 2'; it can be both: delete it if it counts",
+        "line 1: .* '3 2'; it can be both: delete it if it holds",
     ),
     "a count that is wrong": ("4 9\n1 2\n2 3\n3 4\n4 1\n", "line 1: .* 4 and 4, got"),
     "a lone count that is wrong": (
         "7\n1 2\n2 3\n",
-        "line 1: .*vertices, 3, or links, 2, got '7'",
+        "line 1: .*vertices, 3, or edges, 2, got '7'",
     ),
     "one number in two ways": ("08 9\n9 8\n", "got '08' and '8'"),
     "rounded numbers": ("1.23457e+06 1\n1 2\n", "1.23457e.06, which was rounded"),
@@ -213,7 +213,7 @@ REFUSED = {
     ),
     "code": ("a b {'weight': __import__('os')}\n", "line 1: .* attributes as in"),
     "deep code": ("a b {" + "[" * 9999 + "}\n", "line 1: .* attributes as in"),
-    "lines between names": ("0 - 1\n1 - 2\n", "line 1: .* got the name '-'; leave out"),
+    "lines between names": ("0 - 1\n1 - 2\n", "line 1: .* got the name '-'; remove"),
     "an error value of another language": ("0 1 #N/V\n1 2 1\n", "got '#N/V'"),
     "kinds of lines": ("v 0\nv 1\ne 0 1\n", "line 1: .* remove the lines that are"),
     "dimacs": ("e 1 2\ne 2 3\ne 3 1\n", "line 1: .* first word of the others"),
