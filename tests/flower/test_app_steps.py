@@ -92,7 +92,7 @@ def test_kept_leaves_out_the_rows_of_a_request():
     assert kept(rows, asked()) is rows
     for given in (rows, rows.numpy(), rows.tolist(), pd.Series(range(5), [*"abcde"])):
         assert [*map(int, kept(given, asked(0, 3)))] == [1, 2, 4]
-    with pytest.raises(errors.DataMismatchError, match=r"row 5.*got 5 rows"):
+    with pytest.raises(errors.DataMismatchError, match=r"sample 5.*got 5 samples"):
         kept(rows, asked(5))
     for wrong in (DataLoader(rows), (rows, rows)):
         with pytest.raises(errors.InvalidTypeError, match="be indexable"):

@@ -195,7 +195,9 @@ def test_rows_that_were_forgotten_stay_out():
         network = network.again(forget={1: [row]})
         assert network.rows.sum() == pytest.approx(total)
     assert network.setup.absent == {1}
-    with pytest.raises(errors.InvalidArgumentError, match="got 3; peer 0 has 3 rows"):
+    with pytest.raises(
+        errors.InvalidArgumentError, match="got 3; peer 0 has 3 samples"
+    ):
         network.again(forget={0: [3]})
 
 

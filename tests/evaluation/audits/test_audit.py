@@ -200,7 +200,7 @@ def test_a_refused_replica_stops_the_audit(run):
 
     with pytest.raises(
         ResidualExceedsCapError,
-        match=r"replica 1 \(audit/0/unlearned/1\): residual_cap: too far; a refusal",
+        match=r"replica 1 \(audit/0/unlearned/1\): residual_cap: too far; a rejection",
     ):
         each("x", act, torch.zeros(3, 2, 2), replica_draws(run, "unlearned", 3))
 

@@ -183,7 +183,7 @@ def test_what_has_no_such_certifier_is_refused(run):
     refused(opposed_run(peers=2), METHOD, "2 peers, reentry='requester'")
     refused(run, METHOD, "reentry='all'", reentry="all")
     gone = run.replaced(data=run.data.without(ForgetRequest.samples(0, indices=[9])))
-    refused(gone, METHOD, "1 rows taken")
+    refused(gone, METHOD, "1 samples removed")
     refused(replace(run, record=None), METHOD, "a run with a record, got none")
     four = ForgetRequest.samples(peer=0, indices=[0, 1, 2, 3], request_id="r0")
     with pytest.raises(UnsupportedRequestError, match="do not use a one-run audit"):
