@@ -145,7 +145,9 @@ def test_numbers_as_labels(caplog):
     ):
         PeerData.from_table(table, "price", peers=2, features=["age"])
     table["price"] = 1000 + 7 * np.arange(40)
-    with pytest.raises(DataError, match=r"numbers of 40 classes in 40 .*num_classes=0"):
+    with pytest.raises(
+        DataError, match=r"integers of 40 classes in 40 .*num_classes=0"
+    ):
         PeerData.from_table(table, "price", peers=2, features=["age"])
     data = PeerData.from_table(table, "price", peers=2, features="age", num_classes=0)
     assert data.store.is_regression
