@@ -172,6 +172,14 @@ class Certificate:
         exposure: Information that was seen before the request or is still stored.
         covers: Parameter groups that the guarantee covers.
         notes: Additional remarks.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, PeerData, SimulationConfig
+        >>> from dfl_unlearn import simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", SimulationConfig(rounds=2))
+        >>> unlearn(run, ForgetRequest.samples(1, [0]), "retrain").certificate.status
+        'exact'
     """
 
     status: Status
@@ -390,7 +398,8 @@ class Certificate:
         if self.pending_peers:
             waiting = _brief([f"peer:{peer}" for peer in self.pending_peers])
             lines.append(f"  not corrected yet: {waiting}")
-        lines += _section("assumptions", [_line(a) for a in self.assumptions])
+        assumptions = [_line(a) for a in self.assumptions]
+        lines += _section("assumptions (value, source, state)", assumptions)
         if self.status != "heuristic":
             lines += _section("status limited by", self.reasons)
         lines += _section("exposure", self.exposure)
@@ -609,6 +618,8 @@ def _check_assumption(assumption: Any) -> None:
 def _line(assumption: Assumption) -> str:
     value = assumption.value
     shown = value if isinstance(value, str) else f"{value:.6g}"
+    if assumption.source == "set" and value in ("held", "missed"):
+        shown = "not disclosed"  # a measured value that was redacted
     note = f" ({assumption.note})" if assumption.note else ""
     return (
         f"{assumption.name} = {shown}   {assumption.source}, {assumption.state}{note}"

@@ -87,6 +87,7 @@ class PrivacyLedger:
         attempt: The unlearning attempt that new entries belong to, or None.
 
     Example:
+        >>> from dfl_unlearn.accounting.mechanisms import GaussianMechanism
         >>> ledger = PrivacyLedger(PrivacyBudget(epsilon_max=1.0))
         >>> release = GaussianMechanism(noise_std=0.4, sensitivity=0.05)
         >>> entry = ledger.charge("r7", "peer:2", ("peer:0", "peer:3"), release)

@@ -17,7 +17,7 @@ SAMPLINGS: tuple[Sampling, ...] = get_args(Sampling)
 _WHY = {
     "shuffled": "batches of a shuffled epoch depend on each other",
     "fixed_size": "in a batch of fixed size, samples are not drawn independently",
-    "weighted": "samples with large weights are drawn far more often than the rate says",
+    "weighted": "samples with large weights are drawn far more often than the rate",
 }
 _SEEN = "an observer of a batch knows whether the sample is in it"
 _SILENT = "steps without noise reveal that the batch was empty"

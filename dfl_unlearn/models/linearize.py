@@ -72,7 +72,8 @@ def linearized(
 
     Example:
         >>> from dfl_unlearn import linearized, zoo
-        >>> model = linearized(zoo.mlp((64,), 10, hidden=(32,)))
+        >>> mlp = zoo.build("mlp", input_shape=(64,), num_classes=10, hidden=(32,))
+        >>> model = linearized(mlp)
         >>> model.size, model.convex
         (2410, True)
     """

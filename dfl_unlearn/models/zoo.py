@@ -1,11 +1,4 @@
-"""The model zoo: small registered models that process samples independently.
-
-Example:
-    >>> from dfl_unlearn import zoo
-    >>> model = zoo.logistic((64,), 10)
-    >>> model.size, model.convex
-    (650, True)
-"""
+"""The model zoo: small registered models that process samples independently."""
 
 from collections.abc import Callable, Sequence
 from functools import wraps
@@ -27,7 +20,14 @@ from dfl_unlearn.registry import E, Registry
 
 
 class _ModelRegistry(Registry[FlatModel]):
-    """Registry of model factories that records on each model how it was built."""
+    """Registry of model factories that records on each model how it was built.
+
+    Example:
+        >>> from dfl_unlearn import zoo
+        >>> model = zoo.build("logistic", input_shape=(64,), num_classes=10)
+        >>> model.size, model.convex
+        (650, True)
+    """
 
     def register(self, name: str) -> Callable[[E], E]:
         """Return a decorator that registers a factory and sets ``recipe``."""

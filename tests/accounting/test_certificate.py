@@ -175,7 +175,7 @@ def test_printed_bounds_err_upwards():
     )
     assert "(1.00001, 1e-05)" in text
     assert "Δ = 0.0123457" in text
-    assert "noise std 0.987654" in text
+    assert "noise std: 0.987654" in text
 
 
 def test_noise_that_does_not_carry_the_claim_is_refused():
@@ -223,7 +223,7 @@ def test_nobody_can_write_a_better_status_by_hand():
         (
             {"assumptions": (Assumption(name="M", value=math.inf, source="set"),)},
             InvalidArgumentError,
-            "M must be finite",
+            "M must be a finite",
         ),
         (
             {"assumptions": (Assumption(name="M", value=1.0, source="felt"),)},

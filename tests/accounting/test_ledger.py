@@ -197,7 +197,7 @@ def test_a_known_release_cannot_get_other_noise():
     ledger.charge("r1", "peer:2", ("peer:0",), RELEASE, release_id="r1/model")
     louder = GaussianMechanism(noise_std=0.5, sensitivity=0.05)
     for observers in (("peer:0",), ("peer:3",)):
-        with pytest.raises(InvalidArgumentError, match=r"r1/model was charged.*0\.5"):
+        with pytest.raises(InvalidArgumentError, match=r"for release r1/model,.*0\.5"):
             ledger.charge("r1", "peer:2", observers, louder, release_id="r1/model")
     assert len(ledger.entries) == 1
 
@@ -569,7 +569,7 @@ def test_merging_releases_with_other_costs_is_refused():
     louder = GaussianMechanism(noise_std=0.5, sensitivity=0.05)
     one.charge("r1", "peer:2", BOTH, RELEASE)
     two.charge("r1", "peer:2", BOTH, louder)
-    with pytest.raises(InvalidArgumentError, match=r"r1/peer:2/0/0 was charged"):
+    with pytest.raises(InvalidArgumentError, match=r"for release r1/peer:2/0/0"):
         one.merge(two)
     other = PrivacyLedger()
     other.charge("r2", "peer:2", BOTH, replace(RELEASE, adjacency="add_remove"))

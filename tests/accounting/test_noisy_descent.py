@@ -72,7 +72,7 @@ def test_the_shift_is_that_of_the_best_distances_that_are_not_negative(c):
 
 
 def test_rounds_that_expand_are_refused():
-    with pytest.raises(InvalidArgumentError, match=r"1\.01.*expand"):
+    with pytest.raises(InvalidArgumentError, match=r"1\.01.*expansive"):
         langevin_shift(contraction=1.01, push=1.0, trained=5, further=5)
 
 

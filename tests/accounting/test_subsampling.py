@@ -38,7 +38,7 @@ def test_poisson_samples_with_noise_at_every_step_are_charged_less():
     ("broken", "words"),
     [
         ({"sampling": "shuffled"}, "sampling: must be 'poisson' .* got 'shuffled'"),
-        ({"sampling": "fixed_size"}, "depends on the others"),
+        ({"sampling": "fixed_size"}, "not drawn independently"),
         ({"sampling": "weighted"}, "large weights"),
         ({"batches_hidden": False}, "batches_hidden: must be True"),
         ({"noise_every_step": False}, "noise_every_step: must be True"),

@@ -168,7 +168,7 @@ def test_public_rows_train_the_start_and_give_the_bound():
         ({"start": torch.ones(3)}, r"51 finite floats, got 3"),
         ({"public": "rows"}, "public: must be a pair"),
         ({"public": (X, Y[:2])}, r"\(6, 16\) and \(2,\)"),
-        ({"public": (X, -Y)}, "got row 1"),
+        ({"public": (X, -Y)}, "got sample 1"),
         ({"public": (X[:, :3], Y)}, r"inputs of shape \(3,\)"),
         ({"model": "mlp"}, "name together with public"),
         ({"model": FlatModel(nn.Linear(2, 1), lambda z, y: z.sin())}, "convex"),

@@ -218,7 +218,7 @@ def test_a_module_with_two_inputs_gets_both():
         [(rows, data.test.labels)] * 2, (rows, data.test.labels)
     )
     trained(both, peers)
-    with pytest.raises(InvalidArgumentError, match=r"got 64 in .* rows of 65"):
+    with pytest.raises(InvalidArgumentError, match=r"got 64 in .* samples of 65"):
         as_model(SeveralInputs(net, (1, 8, 8)), peers)
     with pytest.raises(
         InvalidArgumentError, match="same number of samples, got 12, 11"

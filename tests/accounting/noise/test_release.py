@@ -133,7 +133,7 @@ def test_no_noise_is_drawn_when_the_budget_refuses():
 @pytest.mark.parametrize("bad", [math.nan, math.inf])
 def test_values_that_are_not_finite_are_refused_before_they_are_charged(bad):
     ledger = PrivacyLedger()
-    with pytest.raises(NumericalError, match=r"got 1 entries .* request r7"):
+    with pytest.raises(NumericalError, match=r"got 1 non-finite .* request r7"):
         released(torch.tensor([0.0, bad]), ledger=ledger)
     assert ledger.entries == ()
     for name in ("sensitivity", "noise_std"):
