@@ -210,11 +210,7 @@ class Certificate:
     notes: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        """Reject a certificate that states more than its assumptions support.
-
-        Raises:
-            InvalidArgumentError: If status, numbers and reasons contradict each other.
-        """
+        """Reject a certificate that states more than its assumptions support."""
         for name, allowed in _CHOICES.items():
             validate.one_of(allowed, **{name: getattr(self, name)})
         validate.of_type(str, method=self.method)

@@ -158,14 +158,7 @@ def public(assumption: Assumption) -> Assumption:
 
 
 def without_evidence(record: dict[str, Any]) -> dict[str, Any]:
-    """Remove the measured values from the fields of a format-1 certificate.
-
-    Args:
-        record: JSON values, with the assumptions already parsed.
-
-    Returns:
-        The fields as later formats store them.
-    """
+    """Remove the measured values from a parsed certificate of format 1."""
     return {
         **record,
         "assumptions": [

@@ -42,14 +42,7 @@ class GaussianMechanism:
     adjacency: Adjacency = "unlearn"
 
     def __post_init__(self) -> None:
-        """Check that the scales are finite and non-negative.
-
-        Raises:
-            NumericalError: If a number is NaN or infinite.
-            InvalidPrivacyParameterError: If a number is negative.
-            InvalidTypeError: If a value is not a number.
-            InvalidArgumentError: If the relation is unknown.
-        """
+        """Validate the parameters and the neighbouring relation."""
         check_scale(noise_std=self.noise_std, sensitivity=self.sensitivity)
         validate.one_of(ADJACENCIES, adjacency=self.adjacency)
         object.__setattr__(self, "noise_std", float(self.noise_std))
@@ -91,14 +84,7 @@ class SampledGaussianMechanism:
     adjacency: Adjacency = "add_remove"
 
     def __post_init__(self) -> None:
-        """Check the numbers.
-
-        Raises:
-            NumericalError: If the multiplier is NaN or infinite.
-            InvalidPrivacyParameterError: If a number is outside its range.
-            InvalidTypeError: If a value is not a number.
-            InvalidArgumentError: If the relation is unknown or ``replace_one``.
-        """
+        """Validate the parameters and the neighbouring relation."""
         wrong = InvalidPrivacyParameterError
         validate.number(error=wrong, at_least=0, at_most=1, rate=self.rate)
         check_scale(noise_multiplier=self.noise_multiplier)
@@ -144,15 +130,7 @@ class DiscreteGaussianMechanism:
     adjacency: Adjacency = "unlearn"
 
     def __post_init__(self) -> None:
-        """Check the numbers.
-
-        Raises:
-            NumericalError: If a number is NaN or infinite.
-            InvalidPrivacyParameterError: If a scale is negative, or the grid is no
-                power of two.
-            InvalidTypeError: If a value is not a number.
-            InvalidArgumentError: If the relation is unknown.
-        """
+        """Validate the parameters and the neighbouring relation."""
         check_scale(
             noise_std=self.noise_std, sensitivity=self.sensitivity, grid=self.grid
         )

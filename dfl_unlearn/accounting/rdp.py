@@ -85,16 +85,7 @@ class RdpCurve:
     normalize: InitVar[bool] = False
 
     def __post_init__(self, normalize: bool) -> None:
-        """Check orders and values, and freeze them.
-
-        Args:
-            normalize: See the attribute.
-
-        Raises:
-            NumericalError: If a value is NaN.
-            InvalidArgumentError: If shapes differ, an order is not above 1 and above
-                its predecessor, or a value is negative or below its predecessor.
-        """
+        """Validate the orders and values, and make them read-only."""
         orders = _as_orders(self.orders)
         values = np.array(self.values, dtype=np.float64)
         validate.one_of(ADJACENCIES, adjacency=self.adjacency)

@@ -42,14 +42,7 @@ class Block:
 
 
 def layer_blocks(model: FlatModel) -> tuple[Block, ...]:
-    """Return one block per layer, with the weight and bias of a module together.
-
-    Args:
-        model: The model.
-
-    Returns:
-        Blocks that cover the flat vector, in its order.
-    """
+    """Return one block per layer (weight and bias), in flat-vector order."""
     found = []
     for name, group in groupby(model.segments, key=lambda key: key.rpartition(".")[0]):
         segments = [model.segments[key] for key in group]
@@ -66,15 +59,7 @@ def whole_block(model: FlatModel) -> tuple[Block, ...]:
 
 
 def check_blocks(blocks: tuple[Block, ...], max_dense: int = MAX_DENSE) -> None:
-    """Reject blocks that are too large to store densely.
-
-    Args:
-        blocks: The blocks.
-        max_dense: Largest block dimension.
-
-    Raises:
-        UnsupportedModelError: Naming the first block that is larger.
-    """
+    """Reject the first block with more than ``max_dense`` parameters."""
     for block in blocks:
         if block.size > max_dense:
             where = f"layer {block.name!r}" if block.name else "a dense block"
@@ -86,19 +71,7 @@ def check_blocks(blocks: tuple[Block, ...], max_dense: int = MAX_DENSE) -> None:
 
 
 def positive_factor(matrix: Tensor, what: str, damping: float) -> Tensor:
-    """Return the Cholesky factor of a matrix that must be positive definite.
-
-    Args:
-        matrix: Symmetric, shape ``(n, n)`` float64.
-        what: Name of the matrix, for the error message.
-        damping: The user's damping, for the error message.
-
-    Returns:
-        The lower factor.
-
-    Raises:
-        NonPositiveCurvatureError: If it is singular up to rounding.
-    """
+    """Return the lower Cholesky factor; raise if singular up to rounding."""
     factor: Tensor
     factor, info = torch.linalg.cholesky_ex(matrix)
     # Rounding may turn the last pivots of a singular matrix into tiny positive ones.

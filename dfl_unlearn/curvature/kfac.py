@@ -66,18 +66,7 @@ class KroneckerBlock:
     def of(
         cls, layer: MatrixLayer, a: Tensor, g: Tensor, *, l2: float, damping: float
     ) -> "KroneckerBlock":
-        """Add damping to a layer's Kronecker factors and factorize them.
-
-        Args:
-            layer: Its parameters.
-            a: A, shape ``(a, a)``.
-            g: G, shape ``(b, b)``.
-            l2: The objective's l2 coefficient.
-            damping: The user's damping.
-
-        Returns:
-            The block.
-        """
+        """Damp and factorize a layer's factors A ``(a, a)`` and G ``(b, b)``."""
         root, pi = sqrt(l2 + damping), balance(a, g)
         a = a + pi * root * torch.eye(len(a), dtype=torch.float64)
         g = g + root / pi * torch.eye(len(g), dtype=torch.float64)
@@ -175,17 +164,7 @@ class KfacFisher:
 
 
 def check_kfac(model: FlatModel) -> tuple[MatrixLayer, ...]:
-    """Check that a model supports K-FAC, and return its layers.
-
-    Args:
-        model: The model.
-
-    Returns:
-        Its layers.
-
-    Raises:
-        UnsupportedModelError: If a layer's factor would be too large.
-    """
+    """Return a model's layers, or raise if K-FAC does not support it."""
     check_labels(model, "model")
     layers = matrix_layers(model)
     for layer in layers:

@@ -28,15 +28,7 @@ PART_ROWS = 64  # samples whose gradients are in memory at once
 
 
 def check_labels(model: FlatModel, labels: Labels) -> None:
-    """Reject model-drawn labels for a loss without a label distribution.
-
-    Args:
-        model: The model.
-        labels: Source of the labels.
-
-    Raises:
-        UnsupportedModelError: If the loss is custom and ``labels`` is ``model``.
-    """
+    """Reject ``labels="model"`` for a custom loss, which has no distribution."""
     if labels == "model" and model.loss_name == "custom":
         raise UnsupportedModelError(
             "loss: must be cross-entropy, binary-logistic or squared-error where "
@@ -83,15 +75,7 @@ class PerSample:
             self._layers = ()
 
     def gradients(self, x: Tensor, y: Tensor) -> Tensor:
-        """Return every sample's gradient.
-
-        Args:
-            x: Inputs, shape ``(B, ...)`` float64.
-            y: Labels, shape ``(B,)``.
-
-        Returns:
-            Shape ``(B, P)``.
-        """
+        """Return the gradients ``(B, P)`` for float64 inputs ``(B, ...)``."""
         found = self._layer_values(x, y)
         if not found:
             return self._one_by_one(x, y)
@@ -101,16 +85,7 @@ class PerSample:
         return total
 
     def squares(self, x: Tensor, y: Tensor, weights: Tensor) -> Tensor:
-        """Return the weighted sum of squared gradients.
-
-        Args:
-            x: Inputs, shape ``(B, ...)`` float64.
-            y: Labels, shape ``(B,)``.
-            weights: Shape ``(B,)``.
-
-        Returns:
-            Shape ``(P,)``.
-        """
+        """Return the weighted sum of squared per-sample gradients, ``(P,)``."""
         found = self._layer_values(x, y)
         if not found:
             return weights @ self._one_by_one(x, y).square_()

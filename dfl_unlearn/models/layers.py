@@ -61,26 +61,14 @@ class MatrixLayer:
         return outputs.reshape(len(outputs), -1, outputs.shape[-1])
 
     def matrix(self, vectors: Tensor) -> Tensor:
-        """Return the layer's part of flat vectors, ``(..., out, in (+ 1))``.
-
-        Args:
-            vectors: Shape ``(..., P)``.
-
-        Returns:
-            The weight with the bias as its last column.
-        """
+        """Return [weight, bias] of flat vectors, ``(..., out, in (+ 1))``."""
         weight = self.weight.view(vectors).flatten(vectors.ndim)
         if self.bias is None:
             return weight
         return torch.cat([weight, self.bias.view(vectors)[..., None]], dim=-1)
 
     def put_(self, matrix: Tensor, vectors: Tensor) -> None:
-        """Write a layer matrix into flat vectors; the inverse of ``matrix``.
-
-        Args:
-            matrix: Shape ``(..., out, in (+ 1))``.
-            vectors: Shape ``(..., P)``; the layer's part is overwritten.
-        """
+        """Write a matrix into flat vectors ``(..., P)``; inverts ``matrix``."""
         if self.bias is not None:
             self.bias.view(vectors).copy_(matrix[..., -1])
             matrix = matrix[..., :-1]

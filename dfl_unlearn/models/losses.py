@@ -59,16 +59,7 @@ def taken(loss: KnownLoss | Loss) -> "tuple[LossName, OwnLoss | None]":
 
 
 def known_losses(name: LossName, outputs: Tensor, labels: Tensor) -> Tensor:
-    """Return the per-sample values of a built-in loss.
-
-    Args:
-        name: Not ``custom``.
-        outputs: ``(B, C)``, or ``(B,)`` for single outputs.
-        labels: Shape ``(B,)``.
-
-    Returns:
-        Shape ``(B,)``.
-    """
+    """Return a built-in loss per sample, for outputs ``(B, C)`` or ``(B,)``."""
     if name == "cross-entropy":
         return F.cross_entropy(outputs, labels, reduction="none")
     if name == "binary-logistic":
@@ -92,18 +83,7 @@ class OwnLoss:
         self._way: dict[torch.dtype, int] = {}
 
     def __call__(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Return the per-sample losses.
-
-        Args:
-            outputs: The module's outputs, shape ``(B, ...)``.
-            labels: Shape ``(B,)``.
-
-        Returns:
-            Shape ``(B,)``, type of the outputs.
-
-        Raises:
-            InvalidArgumentError: If the loss does not return one value per sample.
-        """
+        """Return the per-sample losses ``(B,)`` in the outputs' dtype."""
         losses = self._called(outputs, 2 * labels - 1 if self.signed else labels)
         rows = tuple(labels.shape[:1])
         shape = tuple(losses.shape) if isinstance(losses, Tensor) else "no tensor"

@@ -61,17 +61,7 @@ class EntryBook:
         return at
 
     def check(self, new: LedgerEntry) -> None:
-        """Check that a new entry is consistent with the earlier ones.
-
-        Args:
-            new: The entry to be added.
-
-        Raises:
-            InvalidArgumentError: If two releases would share a noise stream, or a
-                release would have two streams or mechanisms.
-            AdjacencyMismatchError: If the owner has entries under another neighbouring
-                relation.
-        """
+        """Check that streams, mechanisms and relation match earlier entries."""
         shared = self._streams.get(new.stream, new.release_id)
         if shared != new.release_id:
             raise InvalidArgumentError(

@@ -134,11 +134,7 @@ class GaussianRelease:
     rate: float = 1.0
 
     def __post_init__(self) -> None:
-        """Check that the scales are valid and that the grid suits the noise.
-
-        Raises:
-            InvalidPrivacyParameterError: If the grid does not match the mode and noise.
-        """
+        """Check that the scales are valid and that the grid suits the noise."""
         check_scale(sensitivity=self.sensitivity, noise_std=self.noise_std)
         validate.one_of(get_args(NoiseMode), mode=self.mode)
         validate.number(

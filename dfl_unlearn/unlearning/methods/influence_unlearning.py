@@ -79,12 +79,7 @@ class InfluenceUnlearning:
     )
 
     def __post_init__(self) -> None:
-        """Validate the hyperparameters.
-
-        Raises:
-            InvalidHyperparameterError: If a value is out of bounds, or the solver does
-                not fit the curvature.
-        """
+        """Validate the hyperparameters."""
         wrong = InvalidHyperparameterError
         validate.number(scale=self.scale, above=0, error=wrong)
         validate.one_of(("fisher", "hessian"), curvature=self.curvature)

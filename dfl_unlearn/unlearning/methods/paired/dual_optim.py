@@ -89,12 +89,7 @@ class DualOptim:
     state_dtype: StateType = "params"
 
     def __post_init__(self) -> None:
-        """Validate the hyperparameters, and build ``base`` if it is a name.
-
-        Raises:
-            UnknownNameError: If ``base`` is a name that is not registered.
-            InvalidHyperparameterError: If ``base`` does not have two objectives.
-        """
+        """Validate the hyperparameters, and build ``base`` if it is a name."""
         able = [n for n in methods if hasattr(methods.get(n), "objectives")]
         if isinstance(self.base, str):
             if self.base not in methods:
