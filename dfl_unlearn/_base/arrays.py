@@ -27,7 +27,6 @@ def empty_rows(
 
     NumPy requests huge pages from the kernel and torch does not. With them, the first
     write to 200 MB takes 0.03 s instead of 0.13 s, and sparse products read faster.
-
     """
     if device != _CPU:
         return torch.empty(shape, dtype=dtype, device=device)
@@ -67,9 +66,10 @@ def gather_rows(
 ) -> None:
     """Copy rows of a store into a float buffer, dividing uint8 by 255.
 
-    store: Any numeric dtype, shape ``(R, F)``.
-    index: Row indices, shape ``(K,)``.
-    out: Output buffer, shape ``(K, F)``.
+    Args:
+        store: Any numeric dtype, shape ``(R, F)``.
+        index: Row indices, shape ``(K,)``.
+        out: Output buffer, shape ``(K, F)``.
     """
     if store.dtype == out.dtype:
         np.take(store, index, axis=0, out=out, mode="clip")

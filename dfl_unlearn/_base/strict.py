@@ -50,8 +50,8 @@ class Setting:
 def declared_settings(entry: Any, *, positional: bool = True) -> dict[str, Setting]:
     """Return the fields of a dataclass or the keyword arguments of a function.
 
-    positional: Whether to include a function's arguments before ``*``. Pass False if
-      the package supplies them.
+    ``positional=False`` omits a function's arguments before ``*``, for cases where the
+    package supplies them.
     """
     return {
         name: setting if made is None else Setting(annotation=setting, default=made())

@@ -53,8 +53,7 @@ def number(
 ) -> None:
     """Check that each named value is a finite real number inside the bounds.
 
-    error: Raised for a value out of range. A wrong type always raises
-      ``InvalidTypeError``.
+    A value out of range raises ``error``; a wrong type raises ``InvalidTypeError``.
     """
 
     def refusal(name: str, value: object) -> str:

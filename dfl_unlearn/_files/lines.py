@@ -174,8 +174,11 @@ class LineFile:
     def drop(self, number: int) -> Path:
         """Remove a damaged line by replacing the file with a repaired copy.
 
-        number: Line number, from 1. An intact line is never dropped.
-        returns: The path ``<name>.dropped-<n>`` where the line is saved.
+        Args:
+            number: Line number, from 1. An intact line is never dropped.
+
+        Returns:
+            The path ``<name>.dropped-<n>`` where the line is saved.
         """
         validate.integer(at_least=1, line=number)
         with self._held():

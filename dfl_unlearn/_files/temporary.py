@@ -45,8 +45,11 @@ def socket_folder(prefix: str, below: int, *, nbytes: int = 0) -> Path:
     A socket path is limited to about 100 bytes, which the path of the default temporary
     folder may already exceed.
 
-    returns: The new folder, which the caller must remove.
-    raises ResourceError: If no folder is suitable; lists those that were tried.
+    Returns:
+        The new folder, which the caller must remove.
+
+    Raises:
+        ResourceError: If no folder is suitable; lists those that were tried.
     """
     tried = []
     for folder in temporary_folders():

@@ -18,9 +18,10 @@ def check_bounds(
 ) -> None:
     """Reject samples that exceed a public bound by more than rounding error.
 
-    batches: Batches by their name in messages. The first one sets the tolerance.
-    feature_bound: Bound on the absolute value of every feature, or None.
-    norm_bound: Bound on the norm of every sample, or None.
+    Args:
+        batches: Batches by their name in messages. The first one sets the tolerance.
+        feature_bound: Bound on the absolute value of every feature, or None.
+        norm_bound: Bound on the norm of every sample, or None.
     """
     if feature_bound is not None:
         validate.number(feature_bound=feature_bound, above=0)

@@ -43,9 +43,7 @@ def gather(
 ) -> Gathered:
     """Build the fields of ``PeerData`` from user-supplied samples.
 
-    peers: One input of ``data.formats.own.read_rows`` per peer, as a list or by name.
-    test: The test set in the same format, or one per peer; None concatenates ``tests``.
-    dtype: Floating-point type of inputs and targets; None keeps the input's.
+    The arguments are those of ``PeerData.from_tensors``.
     """
     if isinstance(peers, Dataset | DataLoader | TensorBatch) or is_table(peers):
         raise DataError(

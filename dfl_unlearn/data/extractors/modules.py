@@ -83,8 +83,8 @@ def of_user(
 ) -> Extractor:
     """Wrap a module or a function as an extractor; a module is copied first.
 
-    probe: A few samples. A module's output on them represents its code in the cache
-      key. A function's weights cannot be inspected, so its features are not cached.
+    A module's output on the samples ``probe`` represents its code in the cache key. A
+    function's weights cannot be inspected, so its features are not cached.
     """
     if texts:
         options.only("saw", of="a text encoder")

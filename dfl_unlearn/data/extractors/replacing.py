@@ -57,8 +57,8 @@ def on_features(
 ) -> PeerData:
     """Return the data with its inputs replaced by unit-norm features.
 
-    own: A module or function to use instead of the one that ``options`` names.
-    public: Inputs that belong to no peer, used for centring and whitening.
+    ``own`` is a module or function to use instead of the one that ``options`` names.
+    ``public`` holds inputs that belong to no peer, for centring and whitening.
     """
     if data.extractor is not None:
         raise DataError(

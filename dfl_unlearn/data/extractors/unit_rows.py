@@ -22,8 +22,9 @@ _FLAT = 1e-5  # relative singular values below this are float32 rounding error
 def unit_rows(public: Tensor | None, whiten: int | None) -> Network:
     """Return a map from features ``(R, K)`` to float64 vectors of norm at most 1.
 
-    - public: Features whose mean is subtracted; None subtracts nothing.
-    whiten: Number of their principal components to keep; None disables whitening.
+    Args:
+        public: Features whose mean is subtracted; None subtracts nothing.
+        whiten: Number of their principal components to keep; None disables whitening.
     """
     mean, directions = None, None
     if public is not None:

@@ -67,8 +67,8 @@ def detect_marks(
 ) -> Marks:
     """Infer the decimal mark and thousands separator from a file's cells.
 
-    point_usual: Whether an ambiguous point is decimal, as in a comma-separated file.
-    decimal: The decimal mark given by the user, or None.
+    A user-supplied ``decimal`` skips the inference. With ``point_usual``, as in a
+    comma-separated file, an ambiguous point is a decimal mark.
     """
     if decimal is not None:
         return Marks(decimal=decimal, groups=True)

@@ -36,12 +36,16 @@ def read_csv(
 ) -> Any:
     """Read a CSV file.
 
-    path: Text file with a header row, in UTF-8 or the encoding of its byte order mark.
-    columns: Names that the header must contain, ignoring case. They identify the header
-      row and the separator.
-    decimal: Decimal mark, ``.`` or ``,``; None infers it.
-    returns: A DataFrame of numeric, boolean or string columns, with NaN for empty
-      cells, indexed by line number.
+    Args:
+        path: Text file with a header row, in UTF-8 or the encoding of its byte order
+            mark.
+        columns: Names that the header must contain, ignoring case. They identify the
+            header row and the separator.
+        decimal: Decimal mark, ``.`` or ``,``; None infers it.
+
+    Returns:
+        A DataFrame of numeric, boolean or string columns, with NaN for empty cells,
+        indexed by line number.
     """
     where = validate.clean(str(path))
     if decimal is not None:

@@ -42,9 +42,11 @@ def slice_rows(
     The subset is random so that a table sorted by class yields every class. A smaller
     subset is contained in a larger one.
 
-    count: Size of the subset; None takes all rows.
-    part: ``train`` or ``test``; each has its own random stream.
-    returns: Ascending row indices, shape ``(count,)``.
+    ``count=None`` takes all rows. Each ``part`` (``train`` or ``test``) has its own
+    random stream.
+
+    Returns:
+        Ascending row indices, shape ``(count,)``.
     """
     if count is None:
         return np.arange(total)

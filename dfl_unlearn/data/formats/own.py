@@ -61,9 +61,9 @@ def read_rows(
 ) -> Read:
     """Convert user-supplied samples to tensors with the dtypes of the store.
 
-    given: A pair ``(inputs, labels)`` of tensors, arrays, lists or pandas tables, or a
-      PyTorch dataset or loader of such pairs.
-    dtype: Floating-point type of inputs and targets; None keeps the input's.
+    ``given`` is a pair ``(inputs, labels)`` of tensors, arrays, lists or pandas tables,
+    or a PyTorch dataset or loader of such pairs. Floating-point inputs and targets are
+    cast to ``dtype`` unless it is None.
     """
     if isinstance(given, TensorBatch):
         return Read(inputs=given.inputs, labels=given.labels)
@@ -101,8 +101,8 @@ def read_rows(
 def align(places: Sequence[str], parts: list[Read], trained: int) -> list[Read]:
     """Put all parts' columns in the order of the first, and check compatibility.
 
-    trained: Number of leading parts that share the training store. The others are test
-      sets, which may have a different floating-point type.
+    The first ``trained`` parts share the training store. The others are test sets,
+    which may have a different floating-point type.
     """
     first, aligned = parts[0], []
     for at, (place, part) in enumerate(zip(places, parts, strict=True)):

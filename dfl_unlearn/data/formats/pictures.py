@@ -26,9 +26,8 @@ def read_pictures(
 ) -> tuple[Tensor, Tensor] | None:
     """Return a dataset's inputs and labels, or None if it must be read item by item.
 
-    index: Indices of the samples to read; None reads all.
-    room: Called with a number of samples and bytes; raises if they do not fit in
-      memory.
+    ``index`` selects samples, or all if None. ``room`` is called with a number of
+    samples and bytes, and raises if they do not fit in memory.
     """
     found = _whole(base)
     steps = _steps(getattr(base, "transform", None))

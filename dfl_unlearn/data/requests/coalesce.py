@@ -17,10 +17,12 @@ def coalesce(requests: Sequence[ForgetRequest], data: PeerData) -> ForgetRequest
     their samples. A whole-peer request contributes all samples that the peer still
     holds.
 
-    requests: At least one request, of any owners and kinds.
-    returns: A resolved request of kind ``samples`` without an id. Its ``coalesced``
-      lists each request's id, or its position (1, 2, ...) if it has none. It is
-      ``adaptive`` if any request is, and lists each reason once.
+    There must be at least one request; they may have any owners and kinds.
+
+    Returns:
+        A resolved request of kind ``samples`` without an id. Its ``coalesced`` lists
+        each request's id, or its position (1, 2, ...) if it has none. It is
+        ``adaptive`` if any request is, and lists each reason once.
     """
     if not requests:
         raise InvalidForgetSetError(

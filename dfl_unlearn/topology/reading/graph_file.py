@@ -57,21 +57,29 @@ def read_graph(
 ) -> tuple[nx.Graph, tuple[str, ...]]:
     """Read a graph file as a simple graph with nodes ``0 .. N-1``.
 
-    - path: GraphML (``.graphml``), GML (``.gml``), GEXF (``.gexf``), Pajek (``.net``),
-      METIS (``.graph``), Matrix Market (``.mtx``), an adjacency list (``.adjlist``), or
-      a text file (``.edges``, ``.edgelist``, ``.txt``, ``.csv``, ``.tsv``) with
-      ``u v [weight]`` on each line or an adjacency matrix.
-    directed: Keep the directions of a directed file. An edge list is read as directed
-      only if this or ``make_undirected`` is set.
-    - make_undirected: Drop the directions of a directed file. Without either, every arc
-      of a directed file must have its reverse.
-    merge_parallel: Merge parallel edges and add their weights; otherwise they are
-      rejected.
-    order: ``file`` keeps the file's vertex order, except that ids that are exactly 0 ..
-      N-1 become the peer indices, and an edge list is sorted naturally. ``name`` sorts
-      integer ids by value, then the others as strings, as version 0.1.0 did.
-    - returns: The graph with the file's attributes, and a label for each peer: the node
-      attribute ``label`` where every node has one, else the file's id.
+    Args:
+        path: GraphML (``.graphml``), GML (``.gml``), GEXF (``.gexf``), Pajek
+            (``.net``), METIS (``.graph``), Matrix Market (``.mtx``), an adjacency list
+            (``.adjlist``), or a text file (``.edges``, ``.edgelist``, ``.txt``,
+            ``.csv``, ``.tsv``) with ``u v [weight]`` on each line or an adjacency
+            matrix.
+        directed: Keep the directions of a directed file. An edge list is read as
+            directed only if this or ``make_undirected`` is set.
+        make_undirected: Drop the directions of a directed file. Without either, every
+            arc of a directed file must have its reverse.
+        strict: Reject self-loops instead of dropping them with a warning.
+        merge_parallel: Merge parallel edges and add their weights; otherwise they are
+            rejected.
+        largest_component: Drop all peers outside the largest component.
+        order: ``file`` keeps the file's vertex order, except that ids that are exactly
+            0 .. N-1 become the peer indices, and an edge list is sorted naturally.
+            ``name`` sorts integer ids by value, then the others as strings, as version
+            0.1.0 did.
+        max_bytes: Limit on the file size.
+
+    Returns:
+        The graph with the file's attributes, and a label for each peer: the node
+        attribute ``label`` where every node has one, else the file's id.
     """
     validate.of_type(bool, directed=directed, make_undirected=make_undirected)
     validate.integer(max_bytes=max_bytes, at_least=1)
