@@ -20,7 +20,6 @@ from dfl_unlearn.engine.failures.lies import Forgery
 from dfl_unlearn.engine.failures.masses import warn_of_light_peers
 from dfl_unlearn.engine.failures.rounds import check_network
 from dfl_unlearn.engine.given import check_schedule, labelled_for, matched, on_network
-from dfl_unlearn.engine.kernels.choice import with_kernel
 from dfl_unlearn.engine.rounds.history import peer_scores, versions
 from dfl_unlearn.engine.rounds.shard import local_parts
 from dfl_unlearn.engine.run import TrainedRun
@@ -30,21 +29,20 @@ from dfl_unlearn.engine.trainers.least_squares import for_model
 from dfl_unlearn.engine.trainers.push_sum import PushSum
 from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.engine.training.loop import (
+    TrainingPlan,
     continue_training,
     initial_state,
     kept_open,
     samples_per_round,
     train,
 )
-from dfl_unlearn.engine.training.memory import retraining_memory, training_memory
-from dfl_unlearn.engine.training.private import record_plan
+from dfl_unlearn.engine.training.memory import retraining_memory
 from dfl_unlearn.engine.training.probe import with_fastest_kernel
 from dfl_unlearn.engine.training.statistics import check_statistics
 from dfl_unlearn.errors import InvalidArgumentError, TopologyError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.given import as_model
 from dfl_unlearn.record.plan import RecordPlan
-from dfl_unlearn.rng import RngTree
 from dfl_unlearn.store.folder import RunFolder
 from dfl_unlearn.topology.changing.listed import ListedNetworks
 from dfl_unlearn.topology.given import as_topology
@@ -133,48 +131,9 @@ def simulate(
                     f"{validate.show(value)}; set it in SimulationConfig({name}=...)"
                 )
     validate.of_type(ExecutionConfig, execution=execution)
-    topology, data = matched(as_topology(topology, n=data.n), data)
-    data = labelled_for(model, data)
-    model = as_model(model, data)
-    if config is None:
-        config = converging(
-            data, model, rounds=rounds, seed=0 if seed is None else seed
-        )
-        if topology.stochastic == "column" and config.trainer == DSgd():
-            config = replace(config, trainer=PushSum())
-    config = on_network(for_model(config, model), topology)
-    check_start(topology, data, model, config, execution, stored=folder is not None)
-    if folder is not None:
-        from dfl_unlearn.engine.folder.stored import check_storable, open_folder
-
-        check_storable(config, folder)
-    warn_of_light_peers(config, config.schedule or topology)
-    config, best = with_fastest_kernel(data, model, config), None
-    if config.patience is not None:
-        from dfl_unlearn.engine.training.early import best_rounds
-
-        config, best = best_rounds(topology, data, model, config, execution, callbacks)
-    if folder is None:
-        run = train(
-            topology,
-            data,
-            model,
-            config,
-            execution,
-            callbacks,
-            RngTree(config.seed),
-            label="training",
-            start=best,
-        )
-    else:
-        from dfl_unlearn.engine.training.resuming import begin, go_on
-
-        kept = open_folder(folder)
-        with kept.locked():
-            begun = begin(kept, topology, data, model, config)
-            run = go_on(begun, execution, callbacks, fresh=True, start=best)
-    notify(callbacks, "on_end", run)
-    return run
+    inputs, stored = (topology, data, model, config, execution), folder is not None
+    plan = plan_training(*inputs, stored=stored, rounds=rounds, seed=seed)
+    return run_training(plan, callbacks, folder)
 
 
 def resume(
@@ -220,7 +179,7 @@ def resume(
         >>> resume("short-run", rounds=8).state.round
         8
     """
-    from dfl_unlearn.engine.training.resuming import go_on, reopen
+    from dfl_unlearn.engine.training.resuming import reopen, train_in_folder
 
     if execution is not None and options:
         raise InvalidArgumentError(
@@ -237,15 +196,9 @@ def resume(
             return run
         if isinstance(run.config.schedule, ListedNetworks):
             run.config.schedule.check_training(run.config.rounds)
-        training_memory(
-            run.data,
-            run.model,
-            run.config,
-            execution,
-            stored=True,
-            topology=run.topology,
-        ).check(allow_large=execution.allow_large)
-        finished = go_on(run, execution, callbacks)
+        plan = run.training_plan(execution)
+        plan.check_memory(stored=True)
+        finished = train_in_folder(run, plan, callbacks)
     notify(callbacks, "on_end", finished)
     return finished
 
@@ -276,53 +229,51 @@ def retrain(
         seed=run.config.seed + seed_offset,
         record=RecordPlan(parts=frozenset()),
     )
-    rng = run.rng if seed_offset == 0 else RngTree(config.seed)
     used = run.info.get("arithmetic", {})
-    return train(
-        run.topology,
-        data,
-        run.model,
-        config,
-        execution,
-        (),
-        rng,
-        label="retraining",
-        arithmetic={"kernel": used["kernel"]} if "kernel" in used else None,
-    )
+    arithmetic = {"kernel": used["kernel"]} if "kernel" in used else {}
+    plan = TrainingPlan(run.topology, data, run.model, config, execution, arithmetic)
+    return train(plan, label="retraining", rng=run.rng if seed_offset == 0 else None)
 
 
-def check_start(
-    topology: Topology,
+def plan_training(
+    topology: Topology | nx.Graph | NDArray[Any] | str | PathLike[str],
     data: PeerData,
-    model: FlatModel,
-    config: SimulationConfig,
+    model: FlatModel | nn.Module | str,
+    config: SimulationConfig | None,
     execution: ExecutionConfig,
     *,
     stored: bool = True,
-) -> None:
-    """Refuse what cannot be trained, before anything is computed or written.
+    rounds: int | None = None,
+    seed: int | None = None,
+) -> TrainingPlan:
+    """Resolve and validate the arguments of ``simulate``, before anything is written.
 
-    Args:
-        topology: The network.
-        data: What each peer holds.
-        model: The model.
-        config: Everything that changes results.
-        execution: What changes speed and display only.
-        stored: Whether the run is kept in a folder, which takes memory too.
+    ``stored`` tells whether the run gets a folder, which takes memory too.
+
+    Returns:
+        The plan for ``run_training``.
 
     Raises:
-        TopologyError: If the network and the data have different numbers of peers.
-        InvalidArgumentError: If a schedule has another number of peers, or settings
-            exclude each other.
+        TopologyError: If the topology and the data have different numbers of peers.
+        InvalidArgumentError: If settings exclude each other or do not fit the topology.
         ResourceError: If memory or the device is missing.
     """
+    topology, data = matched(as_topology(topology, n=data.n), data)
+    data = labelled_for(model, data)
+    model = as_model(model, data)
+    if config is None:
+        seed = 0 if seed is None else seed
+        config = converging(data, model, rounds=rounds, seed=seed)
+        if topology.stochastic == "column" and config.trainer == DSgd():
+            config = replace(config, trainer=PushSum())
+    config = on_network(for_model(config, model), topology)
     if topology.n != data.n:
         raise TopologyError(
             f"topology: must have as many peers as the data, got {topology.n} peers "
             f"and data for {data.n}; use load_topology(..., n={data.n})"
         )
-    config = on_network(for_model(config, model), topology)
-    if "curvature" in record_plan(config).parts:
+    plan = TrainingPlan(topology, data, model, config, execution)
+    if "curvature" in plan.config.record.parts:
         check_statistics(model, data, config)
     check_schedule(config, topology)
     check_events(config, topology, model)
@@ -337,10 +288,37 @@ def check_start(
     local_parts(model, config)
     model.check_data(data.store.inputs, data.num_classes)
     if config.kernel != "auto":
-        with_kernel(data, model, config)
-    training_memory(
-        data, model, config, execution, stored=stored, topology=topology
-    ).check(allow_large=execution.allow_large)
+        _ = plan.kernel_config  # raises if the requested kernel cannot run here
+    plan.check_memory(stored=stored)
+    return plan
+
+
+def run_training(
+    plan: TrainingPlan, callbacks: Sequence[Callback], folder: str | Path | None
+) -> TrainedRun:
+    """Train a validated plan from the first round, in ``folder`` if one is given."""
+    if folder is not None:
+        from dfl_unlearn.engine.folder.stored import check_storable, open_folder
+        from dfl_unlearn.engine.training.resuming import start_run, train_in_folder
+
+        check_storable(plan.config, folder)
+    config, best = plan.config, None
+    warn_of_light_peers(config, config.schedule or plan.topology)
+    if config.kernel == "probe":
+        plan = replace(plan, config=with_fastest_kernel(plan.data, plan.model, config))
+    if config.patience is not None:
+        from dfl_unlearn.engine.training.early import train_to_best_round
+
+        plan, best = train_to_best_round(plan, callbacks)
+    if folder is None:
+        run = train(plan, callbacks, label="training", start=best)
+    else:
+        kept = open_folder(folder)
+        with kept.locked():
+            begun = start_run(kept, plan)
+            run = train_in_folder(begun, plan, callbacks, fresh=True, start=best)
+    notify(callbacks, "on_end", run)
+    return run
 
 
 def _check_averaging(model: FlatModel, config: SimulationConfig) -> None:

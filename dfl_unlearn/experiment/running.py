@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from dfl_unlearn._files.config_file import to_toml
 from dfl_unlearn._files.files import together
-from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.data.sample import part_measured
 from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.config import ExecutionConfig
@@ -17,8 +16,9 @@ from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.scoring.estimate import ESTIMATED, describe_scoring
 from dfl_unlearn.engine.sharing.index import TrainingIndex
 from dfl_unlearn.engine.sharing.runs import train_once
-from dfl_unlearn.engine.simulator import check_start, kept_open, resume, simulate
+from dfl_unlearn.engine.simulator import kept_open, plan_training, resume, run_training
 from dfl_unlearn.engine.tracking import TensorBoard, check_installed
+from dfl_unlearn.engine.training.loop import TrainingPlan
 from dfl_unlearn.engine.training.memory import large_allowed
 from dfl_unlearn.errors import (
     InputFileError,
@@ -29,10 +29,8 @@ from dfl_unlearn.experiment.definition import Experiment
 from dfl_unlearn.experiment.files import read_stored, to_config
 from dfl_unlearn.experiment.parts import build_parts, check_requests, resolved_requests
 from dfl_unlearn.forgetting import Refusal, try_all, write_results
-from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.store.folder import RunFolder
 from dfl_unlearn.store.table import ResultsTable
-from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.contracts import Outcome
 
 if TYPE_CHECKING:
@@ -72,7 +70,7 @@ def run_experiment(
     """
     occasion = None if index is None else index.occasion
     parts = build_parts(experiment, max_graph_mb=max_graph_mb, occasion=occasion)
-    check_start(*parts, experiment.training, experiment.execution)
+    plan = plan_training(*parts, experiment.training, experiment.execution)
     check_requests(experiment, *parts)
     if experiment.report.tensorboard:
         check_installed()
@@ -81,7 +79,7 @@ def run_experiment(
     with together():
         folder.write_text("config.toml", to_toml(config))
         folder.write_json("config.json", config)
-    return _carried_out(experiment, folder, parts, tell, refusals, index, also)
+    return _run_missing_stages(experiment, folder, plan, tell, refusals, index, also)
 
 
 def resume_experiment(
@@ -127,12 +125,14 @@ def resume_experiment(
     if execution is not None:
         experiment = replace(experiment, execution=execution)
     if run_folder.path("manifest.json").is_file():
-        parts = read_parts(run_folder.root)  # the input files may have changed since
+        # The input files may have changed since; ``resume`` validates the stored run.
+        plan = TrainingPlan(*read_parts(run_folder.root), experiment.training)
     else:
         parts = build_parts(experiment, max_graph_mb=max_graph_mb)
+        plan = plan_training(*parts, experiment.training, experiment.execution)
     with run_folder.locked():
         run_folder.remove_leftovers()
-    return _carried_out(experiment, run_folder, parts, tell, refusals, index)
+    return _run_missing_stages(experiment, run_folder, plan, tell, refusals, index)
 
 
 def unfinished_experiment(folder: str | Path) -> Experiment | None:
@@ -162,10 +162,10 @@ def observers_of(folder: str | Path) -> list[Callback]:
     return _observers(read_stored(config, "config.json"), run_folder)
 
 
-def _carried_out(
+def _run_missing_stages(
     experiment: Experiment,
     folder: RunFolder,
-    parts: tuple[Topology, PeerData, FlatModel],
+    plan: TrainingPlan,
     tell: Callable[[str], None] | None,
     refusals: list[Refusal] | None,
     index: TrainingIndex | None,
@@ -175,10 +175,11 @@ def _carried_out(
     tell = tell if tell is not None else _silent
     execution = experiment.execution
     with kept_open(execution), large_allowed(execution.allow_large):
-        train = partial(_trained, experiment, folder, parts, tell)
+        train = partial(_train_or_resume, experiment, folder, plan, tell)
         if index is None or experiment.report.tensorboard:  # it must observe the rounds
             run = train()
         else:
+            parts = plan.topology, plan.data, plan.model
             run = train_once(
                 folder, parts, experiment.training, index=index, train=train
             )
@@ -190,7 +191,7 @@ def _carried_out(
             )
         outcomes, refused = try_all(
             run,
-            resolved_requests(experiment, parts[1], parts[0].labels),
+            resolved_requests(experiment, plan.data, plan.topology.labels),
             experiment.unlearning,
             reference=experiment.evaluation.reference,
             execution=experiment.execution,
@@ -210,14 +211,14 @@ def _carried_out(
     return run, outcomes, tables
 
 
-def _trained(
+def _train_or_resume(
     experiment: Experiment,
     folder: RunFolder,
-    parts: tuple[Topology, PeerData, FlatModel],
+    plan: TrainingPlan,
     tell: Callable[[str], None],
 ) -> TrainedRun:
     """Train, resume training, or load the trained run."""
-    topology, data, model = parts
+    topology, data = plan.topology, plan.data
     callbacks = _observers(experiment, folder)
     if folder.path("manifest.json").is_file():
         tell("resuming the run in the folder")
@@ -233,15 +234,7 @@ def _trained(
         tell(f"during training, peers are {part}")
     elif few := describe_scoring(data, experiment.training).get(ESTIMATED):
         tell(f"during training, scores are estimated from {few} test samples")
-    return simulate(
-        topology,
-        data,
-        model,
-        experiment.training,
-        execution=experiment.execution,
-        callbacks=callbacks,
-        folder=folder.root,
-    )
+    return run_training(plan, callbacks, folder.root)
 
 
 def _observers(experiment: Experiment, folder: RunFolder) -> list[Callback]:

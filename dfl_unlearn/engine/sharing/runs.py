@@ -26,8 +26,9 @@ from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.sharing.index import TrainingIndex
 from dfl_unlearn.engine.sharing.key import training_key
 from dfl_unlearn.engine.threads import BLAS_FIELDS
+from dfl_unlearn.engine.training.loop import TrainingPlan
 from dfl_unlearn.engine.training.private import charge_rounds
-from dfl_unlearn.engine.training.resuming import begin
+from dfl_unlearn.engine.training.resuming import start_run
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.store.folder import RunFolder
@@ -101,9 +102,10 @@ def _kept_in(folder: RunFolder, run: TrainedRun) -> TrainedRun:
     assert run.folder is not None
     assert run.history is not None
     config = run.config
+    plan = TrainingPlan(run.topology, run.data, run.model, config)
     with folder.locked(), folder.sharing_with(run.folder):
         _log.info("reusing the training in %s", run.folder)
-        manifest = begin(folder, run.topology, run.data, run.model, config).manifest
+        manifest = start_run(folder, plan).manifest
         ledger = read_ledger(folder, manifest, config)
         charge_rounds(ledger, config.private, config.rounds)
         write_history(folder, run.history)

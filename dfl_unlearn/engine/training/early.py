@@ -12,17 +12,13 @@ from dataclasses import replace
 
 import numpy as np
 
-from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.callbacks import Callback
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.engine.folder.progress import Progress
 from dfl_unlearn.engine.rounds.history import Evaluated
 from dfl_unlearn.engine.training.checkpointer import NullCheckpointer, TakeSnapshot
-from dfl_unlearn.engine.training.loop import train
+from dfl_unlearn.engine.training.loop import TrainingPlan, train
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.rng import RngTree
-from dfl_unlearn.topology.graph import Topology
 
 _log = logging.getLogger(__name__)
 
@@ -65,37 +61,28 @@ def with_fixed_rates(config: SimulationConfig) -> SimulationConfig:
     return replace(config, local=replace(config.local, cosine_rounds=config.rounds))
 
 
-def best_rounds(
-    topology: Topology,
-    data: PeerData,
-    model: FlatModel,
-    config: SimulationConfig,
-    execution: ExecutionConfig,
-    callbacks: Sequence[Callback],
-) -> tuple[SimulationConfig, Progress]:
+def train_to_best_round(
+    plan: TrainingPlan, callbacks: Sequence[Callback]
+) -> tuple[TrainingPlan, Progress]:
     """Train until the test score has not improved for ``patience`` evaluations.
 
     Returns:
-        The configuration with ``rounds`` set to the best round, and the snapshot of
-        that round; training that starts from it has nothing left to do.
+        The plan with ``rounds`` set to the best round, and the snapshot of that
+        round; training that starts from it has nothing left to do.
     """
+    config = plan.config
     assert config.patience is not None
-    if len(data.test) == 0:
+    if len(plan.data.test) == 0:
         raise InvalidArgumentError(
             "config.patience: must be None without a test set, got "
             f"{config.patience}; give the data a test set"
         )
-    tracker = _BestRoundTracker(execution, config.patience)
+    tracker = _BestRoundTracker(plan.execution, config.patience)
     config = with_fixed_rates(config)
     with contextlib.suppress(_PatienceExhaustedError):
         train(
-            topology,
-            data,
-            model,
-            config,
-            execution,
+            replace(plan, config=config),
             callbacks,
-            RngTree(config.seed),
             label="training",
             checkpointer=tracker,
         )
@@ -106,4 +93,4 @@ def best_rounds(
         best.state.round,
         config.rounds,
     )
-    return replace(config, rounds=best.state.round), best
+    return replace(plan, config=replace(config, rounds=best.state.round)), best

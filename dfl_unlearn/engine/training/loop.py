@@ -4,7 +4,8 @@ import logging
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -50,7 +51,12 @@ from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.engine.training.checkpointer import Checkpointer, NullCheckpointer
 from dfl_unlearn.engine.training.loss_watch import LossWatch
-from dfl_unlearn.engine.training.private import charge_rounds, draws_after, record_plan
+from dfl_unlearn.engine.training.memory import training_memory
+from dfl_unlearn.engine.training.private import (
+    charge_rounds,
+    draws_after,
+    with_allowed_record,
+)
 from dfl_unlearn.engine.training.statistics import with_statistics
 from dfl_unlearn.engine.training.timing import untimed
 from dfl_unlearn.models.flat import FlatModel
@@ -61,34 +67,61 @@ from dfl_unlearn.topology.graph import Topology, TopologySchedule
 _log = logging.getLogger(__name__)
 
 
+@dataclass(frozen=True, eq=False)
+class TrainingPlan:
+    """The resolved inputs of one training; ``plan_training`` validates them.
+
+    ``config`` loses the record parts that private training must not store.
+    ``arithmetic`` fixes the kernel, chunks and scoring, as an earlier part of the run
+    used them; missing keys are chosen, and keys set to None are not used.
+    """
+
+    topology: Topology
+    data: PeerData
+    model: FlatModel
+    config: SimulationConfig
+    execution: ExecutionConfig = field(default_factory=ExecutionConfig)
+    arithmetic: Mapping[str, Any] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        """Restrict the record."""
+        object.__setattr__(self, "config", with_allowed_record(self.config))
+
+    @cached_property
+    def kernel_config(self) -> SimulationConfig:
+        """``config`` with the kernel resolved; lazy, since that may compile C code."""
+        recorded = self.arithmetic.get("kernel")
+        return with_kernel(self.data, self.model, self.config, recorded)
+
+    def check_memory(self, *, stored: bool) -> None:
+        """Raise if training, with a run folder if ``stored``, would not fit."""
+        inputs = self.data, self.model, self.config, self.execution
+        estimate = training_memory(*inputs, stored=stored, topology=self.topology)
+        estimate.check(allow_large=self.execution.allow_large)
+
+
 def train(
-    topology: Topology,
-    data: PeerData,
-    model: FlatModel,
-    config: SimulationConfig,
-    execution: ExecutionConfig,
-    callbacks: Sequence[Callback],
-    rng: RngTree,
+    plan: TrainingPlan,
+    callbacks: Sequence[Callback] = (),
     *,
     label: str,
+    rng: RngTree | None = None,
     ledger: PrivacyLedger | None = None,
     checkpointer: Checkpointer | None = None,
     start: Progress | None = None,
-    arithmetic: dict[str, Any] | None = None,
     keeps_record: bool = True,
     requests: Sequence[str] = (),
     ahead: int = 0,
 ) -> TrainedRun:
     """Train to the last round and return the run, in memory.
 
-    ``ledger`` must already hold the privacy cost of all rounds; None creates one.
-    ``start`` is the snapshot to resume from. ``arithmetic`` fixes the kernel, chunks
-    and scoring, as an earlier part of the run used them; missing keys are chosen, and
-    keys set to None are not used.
+    ``rng`` defaults to that of the plan's seed. ``ledger`` must already hold the
+    privacy cost of all rounds; None creates one. ``start`` is a snapshot to resume.
     """
     began = time.perf_counter() - (0.0 if start is None else start.seconds)
-    config = replace(config, record=record_plan(config))
-    named = with_kernel(data, model, config, (arithmetic or {}).get("kernel"))
+    topology, data, model, config = plan.topology, plan.data, plan.model, plan.config
+    execution, named = plan.execution, plan.kernel_config
+    rng = RngTree(config.seed) if rng is None else rng
     if ledger is None:
         ledger = PrivacyLedger(config.privacy_budget)
         charge_rounds(ledger, config.private, config.rounds)
@@ -104,7 +137,7 @@ def train(
     try:
         with checkpointer.resume_hints(), limited_threads(named.blas_threads):
             used = describe_arithmetic(model, named) | describe_scoring(data, config)
-            used |= (arithmetic or {}) | {"kernel": named.kernel}
+            used |= {**plan.arithmetic, "kernel": named.kernel}
             used = {key: value for key, value in used.items() if value is not None}
             setup = EngineSetup(
                 schedule=round_networks(topology, config),

@@ -32,7 +32,7 @@ from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.scoring.rows import SCORE_BYTES
 from dfl_unlearn.engine.trainers.contract import method_of, numbers_of
 from dfl_unlearn.engine.training.device_memory import device_sizes, rows_in_a_step
-from dfl_unlearn.engine.training.private import record_plan
+from dfl_unlearn.engine.training.private import with_allowed_record
 from dfl_unlearn.errors import ResourceError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.record.plan import RecordPlan
@@ -156,7 +156,7 @@ def training_memory(
     ``topology`` determines which models Ray workers exchange; None assumes that every
     worker needs all of them.
     """
-    config = replace(config, record=record_plan(config))
+    config = with_allowed_record(config)
     state = data.n * model.size * config.item_size
     single = set(numbers_of(config.trainer))
     slots = len(set(slot_names(config)) - single)

@@ -7,7 +7,6 @@ from dfl_unlearn.accounting.books.entries import EVERYONE
 from dfl_unlearn.accounting.ledger import PrivacyLedger
 from dfl_unlearn.accounting.subsampling import sampled_gaussian
 from dfl_unlearn.engine.trainers.contract import PrivateSteps
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.rng import RngTree
 
 if TYPE_CHECKING:
@@ -62,13 +61,13 @@ def draws_after(
     return rng.child(ledger.attempt.key)
 
 
-def record_plan(config: "SimulationConfig") -> RecordPlan:
-    """Return the parts of the record plan that training may store.
+def with_allowed_record(config: "SimulationConfig") -> "SimulationConfig":
+    """Return the configuration with only the record parts that it may store.
 
     The training residual and the curvature statistics need noiseless all-reduces, so
     private training omits them.
     """
-    plan = config.record
-    if config.private is None:
-        return plan
-    return replace(plan, parts=plan.parts - {"training_residual", "curvature"})
+    parts = config.record.parts - {"training_residual", "curvature"}
+    if config.private is None or parts == config.record.parts:
+        return config
+    return replace(config, record=replace(config.record, parts=parts))

@@ -56,7 +56,6 @@ from dfl_unlearn.engine.folder.stored_data import check_same_data
 from dfl_unlearn.engine.folder.stored_model import write_start
 from dfl_unlearn.engine.folder.stored_parts import read_topology, write_topology
 from dfl_unlearn.engine.given import on_network
-from dfl_unlearn.engine.kernels.choice import with_kernel
 from dfl_unlearn.engine.rounds.history import (
     as_begun,
     describe_arithmetic,
@@ -70,8 +69,12 @@ from dfl_unlearn.engine.scoring.estimate import describe_scoring
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.engine.trainers.least_squares import closed_form
 from dfl_unlearn.engine.training.early import with_fixed_rates
-from dfl_unlearn.engine.training.loop import train
-from dfl_unlearn.engine.training.private import TRAINING, charge_rounds, record_plan
+from dfl_unlearn.engine.training.loop import TrainingPlan, train
+from dfl_unlearn.engine.training.private import (
+    TRAINING,
+    charge_rounds,
+    with_allowed_record,
+)
 from dfl_unlearn.engine.training.saving import Keeper
 from dfl_unlearn.errors import (
     ConfigMismatchError,
@@ -79,7 +82,6 @@ from dfl_unlearn.errors import (
     ResumeWouldUndoUnlearningError,
 )
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.rng import RngTree
 from dfl_unlearn.store.folder import RunFolder
 from dfl_unlearn.topology.graph import Topology
 
@@ -131,19 +133,20 @@ class Unfinished:
                 },
             )
 
+    def training_plan(self, execution: ExecutionConfig) -> TrainingPlan:
+        """Return the plan that continues the run with the arithmetic it began with."""
+        with understood(f"{self.folder.root}/{_MANIFEST}"):
+            arithmetic = as_begun(self.manifest["info"]["arithmetic"])
+        inputs = self.topology, self.data, self.model, self.config
+        return TrainingPlan(*inputs, execution, arithmetic)
 
-def begin(
-    folder: RunFolder,
-    topology: Topology,
-    data: PeerData,
-    model: FlatModel,
-    config: SimulationConfig,
-) -> Unfinished:
+
+def start_run(folder: RunFolder, plan: TrainingPlan) -> Unfinished:
     """Make a folder resumable before the first round; no budget is spent yet."""
-    config = replace(config, record=record_plan(config))
+    topology, data, model, config = plan.topology, plan.data, plan.model, plan.config
     # Detect an insufficient privacy budget before anything is written.
     charge_rounds(PrivacyLedger(config.privacy_budget), config.private, config.rounds)
-    named = with_kernel(data, model, config)
+    named = plan.kernel_config
     remove_unused_ledger(folder)
     write_topology(folder, topology)
     ledger = PrivacyLedger(config.privacy_budget, folder.path(LEDGER))
@@ -187,7 +190,7 @@ def reopen(
             config = on_network(config, read_topology(folder, manifest))
             if _closed_form(manifest["training"]):
                 config = closed_form(config)
-            config = replace(config, record=record_plan(config))
+            config = with_allowed_record(config)
             if config.kernel == "probe":  # the run stores the selected kernel
                 config = replace(config, kernel=manifest["training"]["kernel"])
             if config.patience is not None:  # the run stores the best round
@@ -215,9 +218,9 @@ def reopen(
         return replace(found, config=replace(found.config, rounds=wanted))
 
 
-def go_on(
+def train_in_folder(
     run: Unfinished,
-    execution: ExecutionConfig,
+    plan: TrainingPlan,
     callbacks: Sequence[Callback] = (),
     *,
     fresh: bool = False,
@@ -245,23 +248,17 @@ def go_on(
     _charge_missing(ledger, config, manifest["planned"])
     if start is not None:
         _log.info("%s: resuming after round %d", folder.root, start.state.round)
-    writer = Keeper(execution, folder=folder, identity=run.identity, ledger=ledger)
+    writer = Keeper(plan.execution, folder=folder, identity=run.identity, ledger=ledger)
     for row in () if start is None else start.rows:
         writer.on_evaluate(row)
     recorded = manifest["info"]["arithmetic"]
     finished = train(
-        run.topology,
-        run.data,
-        run.model,
-        config,
-        execution,
+        plan,
         callbacks,
-        RngTree(config.seed),
         label="training",
         ledger=ledger,
         checkpointer=writer,
         start=start,
-        arithmetic=as_begun(recorded),
         keeps_record=start is None or start.recorded is not None,
         requests=run.requests,
         ahead=int(manifest["ahead"]),

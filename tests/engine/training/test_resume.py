@@ -384,7 +384,7 @@ def test_what_was_forgotten_is_never_brought_back(tmp_path):
         (place / "state.safetensors").write_bytes(b"")
     (old / "ckpt/round-000006").rename(run.folder / "ckpt/round-000006")
     (old / "record").rename(run.folder / "record")
-    with pytest.raises(ResumeWouldUndoUnlearningError, match=r"round 6 from\s+before"):
+    with pytest.raises(ResumeWouldUndoUnlearningError, match="earlier one of round 6"):
         go_on(run.folder)
     for place in (run.folder / "ckpt").iterdir():
         place.rename(tmp_path / place.name)
