@@ -49,7 +49,8 @@ def influence_lines(trained: TrainedRun, source: int) -> list[str]:
     width = max(11, len(f" round {rounds}"))
     lines = [
         f"INFLUENCE  of {who}'s data on the models, as a fraction of the total ({how})",
-        f"  Each row is the mean over the peers at that number of hops from {who}.",
+        f"  Rows: mean over the peers at that many hops from {who}. A uniform share is "
+        f"{1 / len(trained.topology.members):.2%}.",
         "  hop " + "".join(f"{f'round {r}':>{width}}" for r in chosen),
     ]
     for hop in range(shares.shape[1]):

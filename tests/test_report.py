@@ -156,7 +156,7 @@ def test_the_page_says_whether_a_peer_has_left(departure):
         Page(report_page(unlearn(run, request, "retrain"))),
         departure == "leave",
     )
-    words = "Peer 2 has left the network. Every row is a mean over the 3 peers"
+    words = "Peer 2 has left the network. Every row is a mean over the 3 remaining"
     assert (words in page.text) == left
     assert (
         page.data["network"]["data"][-2]["marker"]["symbol"][2] == "diamond"
@@ -207,7 +207,7 @@ def test_a_heuristic_result_has_its_own_mark_and_no_guarantee():
 def test_no_claim_is_printed_as_none():
     outcome = made_outcome(made_run(n=3), "fine-tune", None)
     words = Page(report_page(ResultsView.of(outcome))).text
-    assert "fine-tune no claim Nothing is guaranteed." in words
+    assert "fine-tune no certificate Nothing is guaranteed." in words
     assert "ε =" not in words
 
 

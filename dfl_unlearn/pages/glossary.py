@@ -71,7 +71,7 @@ _TERMS = (
     (
         "front time",
         r"[Ff]ront time",
-        "The first round in which a peer holds at least half of the uniform fraction "
+        "The first round in which a peer holds at least half of the uniform share "
         "1/N of the requester's influence.",
     ),
     ("vacuous", r"vacuous", "Valid, but too large to be informative."),

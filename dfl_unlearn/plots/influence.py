@@ -45,7 +45,7 @@ from dfl_unlearn.results.figures.series import Series, series_rows
 from dfl_unlearn.results.view import ResultsView
 
 EVEN: Any = {"color": GREY, "linewidth": 1, "linestyle": (0, (4, 3)), "zorder": 1}
-"""Style of the reference line at the uniform fraction 1/N."""
+"""Style of the reference line at the uniform share 1/N."""
 _MOST_COLUMNS = 600
 _ROW_LABELS = 40
 _FRONTS = ((ORANGE, "o"), (BLUE, "s"))

@@ -118,7 +118,7 @@ def test_the_list_says_which_methods_need_no_retained_data(capsys):
     at = next(i for i, line in enumerate(lines) if line.strip().startswith("original"))
     said = next(line for line in lines[at:] if "uses" in line)
     assert "runs without the retain set" in said
-    assert "claims nothing" in said
+    assert "guarantee: none" in said
     assert call("list", "methods", "--json") == 0
     found = {
         entry["name"]: entry for entry in json.loads(capsys.readouterr().out)["methods"]
@@ -141,7 +141,7 @@ def test_the_list_shows_what_the_optimizer_does_by_default(capsys):
     at = out.index("  salun ")
     salun = out[at : out.index("in dfl_unlearn", at)]
     assert f"learning_rate={SalUn().optimizer.learning_rate}" in salun
-    assert "serves class, samples" in salun
+    assert "supports class, samples" in salun
     assert "needs nothing of the record" in salun
 
 

@@ -206,7 +206,7 @@ def test_a_private_run_forgets_by_the_baseline(tmp_path, capsys):
     assert call(*forget, "--protocol", "dp-gossip", "delta=1e-6") == 0
     out = capsys.readouterr().out
     assert "CERTIFIED" in out
-    assert "scope view_joint" in out
+    assert "scope: view_joint" in out
     assert call(*words, "--all", "--protocol", "dp-gossip") == 2
     assert "dp-gossip serves class, samples" in capsys.readouterr().err
     assert call(*forget, "--protocol", "dp-gosip") == 2

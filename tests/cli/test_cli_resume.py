@@ -95,7 +95,7 @@ def test_a_damaged_line_is_dropped_on_request(file, tmp_path, capsys):
     assert call("resume", "long", "--runs", tmp_path) == 6
     assert "--drop-line 1" in capsys.readouterr().err
     assert call("resume", "long", "--runs", tmp_path, "--drop-line", 1) == 0
-    assert "line 1 is left out" in capsys.readouterr().out
+    assert "line 1 was removed" in capsys.readouterr().out
 
 
 def test_memory_that_runs_out_is_no_bug(monkeypatch, capsys):

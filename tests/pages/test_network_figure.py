@@ -60,7 +60,7 @@ def test_many_peers_keep_one_source_and_say_so(monkeypatch):
 def test_the_finding_is_told_in_numbers_of_the_trace(view):
     trace = view.influence()
     words = network_chart(view, None).alt
-    assert "7 peers and 7 links" in words
+    assert "7 peers and 7 edges" in words
     assert f"over {trace.effective_spread()[-1]:.1f} after round 30" in words
     assert f"in round {trace.front(0.1).max():.0f}." in words
 

@@ -68,8 +68,8 @@ def test_the_result_names_the_best_claim_with_its_seeds_and_yardstick(privacy):
         "At ε = 0.5 with topology = ring n=8, newton-fisher reaches 85.5 % ± 1.0 "
         "points (mean and standard deviation over 3 seeds) test accuracy; rr-du 70.5 % "
         "(retrained: 90.0 %). newton-fisher is the most accurate protocol with a "
-        "guarantee in each of 2 settings, by more than the standard deviations over seeds "
-        "of both."
+        "guarantee in each of 2 settings, by more than the sum of the standard "
+        "deviations over seeds."
     ) in words
     assert "All 18 cases are complete." in words
 
@@ -97,7 +97,7 @@ def test_a_heuristic_result_is_never_compared_with_a_claim(tmp_path):
     lead = re.search(r'class="lead">(.*?)</p>', page, re.S).group(1)
     assert "rr-du" not in lead
     assert lead.startswith("At the smallest guaranteed epsilon, ε = 0.5, with")
-    assert "network = ring n=8, newton-fisher keeps 85.5 %" in lead
+    assert "topology = ring n=8, newton-fisher reaches 85.5 %" in lead
     walk = [t for t in variant(page)["data"] if t["name"].startswith("rr-du")]
     assert [t["name"] for t in walk] == ["rr-du (heuristic, nominal ε)"]
     assert walk[0]["marker"]["symbol"] == "x-thin"
@@ -140,8 +140,8 @@ def test_without_any_claim_the_result_says_so(tmp_path):
 
 def test_an_axis_that_changes_results_makes_panels_and_epsilon_a_curve(privacy):
     page = page_of(privacy)
-    assert variant(page, 0)["name"] == "network = ring n=8"
-    assert variant(page, 1)["name"] == "network = torus n=9"
+    assert variant(page, 0)["name"] == "topology = ring n=8"
+    assert variant(page, 1)["name"] == "topology = torus n=9"
     traces = {t["name"]: t for t in variant(page, 1)["data"]}
     newton = traces["newton-fisher"]
     assert newton["x"] == [0.5, 1.0, 4.0]
@@ -150,7 +150,7 @@ def test_an_axis_that_changes_results_makes_panels_and_epsilon_a_curve(privacy):
     assert newton["mode"] == "lines+markers"
     assert traces["retrained"]["y"] == [0.9, 0.9]
     assert traces["before"]["visible"] == "legendonly"
-    tune = traces["fine-tune (no claim)"]  # one point: epsilon does not touch it
+    tune = traces["fine-tune (no certificate)"]  # one point: epsilon does not touch it
     assert (tune["x"], tune["xaxis"]) == (["fine-tune"], "x2")
     assert tune["marker"]["color"] == "var(--heuristic)"
 
@@ -223,8 +223,8 @@ def test_the_rank_correlation_is_that_of_the_networks(tmp_path):
     page = page_of(network_sweep(tmp_path / "made"))
     assert (
         "Front time and spectral gap have a rank correlation of "
-        "\N{MINUS SIGN}1.00 over 4 topologies; effective spread and spectral gap have a "
-        "rank correlation of 1.00 over 4 topologies."
+        "\N{MINUS SIGN}1.00 over 4 topologies; effective spread and spectral gap have "
+        "a rank correlation of 1.00 over 4 topologies."
     ) in text_of(page)
     rings = figure(page, "front-against-gap")["data"][0]
     assert (rings["name"], rings["x"], rings["y"]) == ("ring", [0.05], [40.0])
@@ -245,7 +245,7 @@ def test_gaps_are_taken_seed_by_seed_and_cost_can_be_chosen(privacy):
     # |0.845 - 0.9|, |0.855 - 0.9|, |0.865 - 0.9| on the ring at epsilon 0.5
     assert newton["y"][0] == pytest.approx(0.045)
     assert set(newton["x"]) == {900.0}
-    tune = next(t for t in drawn["data"] if t["name"] == "fine-tune (no claim)")
+    tune = next(t for t in drawn["data"] if t["name"] == "fine-tune (no certificate)")
     # 0.02, 0.01 and 0 away: signs do not cancel on the ring (0.88, 0.89, 0.90)
     assert tune["y"][0] == pytest.approx(0.01)
     assert tune["x"][0] == pytest.approx(400 / 3, abs=1e-3)  # no cost: at the left edge
@@ -274,7 +274,7 @@ def broken(tmp_path):
 
 def test_what_failed_is_named_with_its_error_and_the_way_to_try_again(broken):
     words = text_of(page_of(broken))
-    assert ("15 of 18 cases are complete, 1 failed, 1 begun, 1 not begun.") in words
+    assert ("15 of 18 cases are complete, 1 failed, 1 started, 1 not started.") in words
     assert "MemoryError: out of memory" in words
     assert "dfl-unlearn sweep FILE.toml --name made --retry-failed" in words
     assert "Repeat the command to resume" in words
@@ -301,7 +301,7 @@ def test_a_sweep_without_a_complete_case_still_has_a_page(tmp_path):
     (tmp_path / "made").mkdir()
     page = page_of(privacy_sweep(tmp_path / "made", skip=range(18)))
     words = text_of(page)
-    assert "0 of 18 cases are complete, 18 not begun." in words
+    assert "0 of 18 cases are complete, 18 not started." in words
     assert "No case has results yet." in words
     assert len(page) < 200_000  # without plotly: there is no figure
 

@@ -61,7 +61,7 @@ def test_another_axis_and_another_colour_change_the_figure(browser, file):
         assert set(by_protocol[0][1]) == {0.5, 1, 4}
         choose(page, "explorer-colour", "network")
         names = [name for name, _, _ in drawn(page, "explorer")]
-        assert names == ["network = ring n=8", "network = torus n=9"]
+        assert names == ["topology = ring n=8", "topology = torus n=9"]
         choose(page, "explorer-world", "retrained")
         values = {y for _, _, ys in drawn(page, "explorer") for y in ys}
         assert values == {0.9, 0.92} or values == {0.9}
@@ -78,13 +78,13 @@ def test_a_metric_is_shown_in_a_world_where_it_has_values(browser, file):
 def test_the_setting_changes_the_curves_and_what_is_read_aloud(browser, file):
     with opened(browser, file) as page:
         before = drawn(page, "privacy-utility")
-        choose(page, "privacy-utility-choice", "network = torus n=9")
+        choose(page, "privacy-utility-choice", "topology = torus n=9")
         after = drawn(page, "privacy-utility")
         newton = {name: y for name, _, y in after}["newton-fisher"]
         assert newton == pytest.approx([0.875, 0.88, 0.91])
         assert before != after
         label = "document.getElementById('privacy-utility').getAttribute('aria-label')"
-        assert page.js(label).startswith("With network = torus n=9: newton-fisher")
+        assert page.js(label).startswith("With topology = torus n=9: newton-fisher")
 
 
 def test_the_map_follows_its_choices(browser, file):
@@ -182,7 +182,7 @@ def test_the_first_screen_holds_the_curves_and_figures_speak_in_words(browser, f
 
 def test_no_bar_hides_another_and_marks_fill_their_figure(browser, file):
     with opened(browser, file) as page:
-        choose(page, "privacy-utility-choice", "network = torus n=9")
+        choose(page, "privacy-utility-choice", "topology = torus n=9")
         bars = (page.tab.locator(f".tracecurve{k} .yerror").first for k in (0, 1))
         newton, walk = (bar.bounding_box()["x"] for bar in bars)
         assert walk - newton == pytest.approx(5, abs=0.1)

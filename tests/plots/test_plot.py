@@ -135,7 +135,7 @@ def test_a_sweeps_frame_gives_no_epsilon_to_a_heuristic_result(tmp_path):
     assert frame.nominal_epsilon.notna().any()
     with pytest.raises(DflUnlearnError, match="there are lines, heat, privacy-utility"):
         plot(folder, "topology")
-    with pytest.raises(DflUnlearnError, match="peer: must be left out for a sweep"):
+    with pytest.raises(DflUnlearnError, match="peer: must be omitted for a sweep"):
         plot(folder, peer=1)
 
 

@@ -126,7 +126,7 @@ def test_utility_is_drawn_at_the_mean_and_its_epsilon(privacy):
 def test_the_rank_correlation_is_in_the_title(networks):
     figure = drawn(front_against_gap, networks)
     left, right = (axes.get_title(loc="left") for axes in figure.axes)
-    assert left.startswith("rank correlation -1.00 (8 networks)")
+    assert left.startswith("rank correlation -1.00 (8 topologies)")
     assert "1.00 (N=6), 1.00 (N=9)" in right
     words = texts(figure)
     assert all(name in words for name in (*FAMILIES, "N = 6", "N = 9"))
@@ -235,7 +235,7 @@ def test_wrong_names_say_what_there_is(privacy, tmp_path):
         drawn(axis_lines, privacy, "test-accuracy", EPSILON, where={"n": 7})
     with pytest.raises(InvalidArgumentError, match="format: must be one of"):
         save_sweep_figures(privacy, tmp_path, ("gif",))
-    with pytest.raises(MissingInputError, match="got 0 with a gap"):
+    with pytest.raises(MissingInputError, match="two topologies, got 0;"):
         drawn(front_against_gap, privacy)
 
 
@@ -288,10 +288,10 @@ def test_a_network_counts_once_and_only_with_a_value_in_every_seed(tmp_path):
     figure = drawn(front_against_gap, SweepView.open(made))
     left, right = (axes.get_title(loc="left") for axes in figure.axes)
     assert left.splitlines() == [
-        "rank correlation -1.00 (6 networks)",
-        "left out: 2 without a value in every seed",
+        "rank correlation -1.00 (6 topologies)",
+        "omitted: 2 without a value in every seed",
     ]
     assert right.splitlines() == [
-        "rank correlation 0.98 (8 networks)",
+        "rank correlation 0.98 (8 topologies)",
         "at equal size: 1.00 (N=6), 1.00 (N=7)",
     ]

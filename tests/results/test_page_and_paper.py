@@ -207,7 +207,7 @@ def test_gaps_that_differ_by_rounding_errors_are_not_ranked(tmp_path):
     root = make_sweep(tmp_path / "made", {"topology.n": [4, 5, 6, 7]}, rows, (0,))
     page, figure = both(root, front_against_gap)
     assert "have a rank correlation" not in page
-    assert figure.axes[0].get_title(loc="left") == "rank correlation ? (4 networks)"
+    assert figure.axes[0].get_title(loc="left") == "rank correlation ? (4 topologies)"
 
 
 def test_the_noisy_retraining_of_a_private_baseline_is_no_yardstick(tmp_path):

@@ -14,8 +14,8 @@ BOTH = "unlearning.0.epsilon,unlearning.1.epsilon"
 @pytest.mark.parametrize(
     "names",
     [
-        {BOTH: "epsilon", "topology": "network", "model.use": "model"},
-        {"topology.n, data.peers": "peers", "topology.p": "p of the network"},
+        {BOTH: "epsilon", "topology": "topology", "model.use": "model"},
+        {"topology.n, data.peers": "peers", "topology.p": "p of the topology"},
         {"training.rounds,unlearning.1.hops": "rounds and hops"},
         {"unlearning.0": "protocol 1", "unlearning.1.use": "protocol 2"},
         {

@@ -297,12 +297,12 @@ def _finding(view: InfluenceView, trace: InfluenceTrace) -> str:
     if reached.all():
         last = int(front.argmax())
         return words + (
-            "The last peer to reach 10 % of the uniform fraction 1/N was "
+            "The last peer to reach 10 % of the uniform share 1/N was "
             f"{view.called(last)}, {trace.hops[last]} hops away, in round "
             f"{front[last]:.0f}."
         )
     return words + (
-        f"{int(reached.sum())} of {n} peers reached 10 % of the uniform fraction 1/N."
+        f"{int(reached.sum())} of {n} peers reached 10 % of the uniform share 1/N."
     )
 
 

@@ -59,7 +59,7 @@ def front_chart(panels: Sequence[GapPanel]) -> Chart | None:
     caption = (
         "One marker per topology, sized by its number of peers. A larger spectral "
         "gap means faster mixing. The front time is the round in which the farthest "
-        "peer reaches half of the uniform fraction 1/N of the requester's influence."
+        "peer reaches half of the uniform share 1/N of the requester's influence."
     )
     words = rank_words(panels) or "Too few topologies for a rank correlation."
     return Chart(

@@ -59,7 +59,7 @@ class Arrivals:
 
 
 def lowest_share(n: int) -> float:
-    """Return the lower end of the influence scale, 2 % of the uniform fraction."""
+    """Return the lower end of the influence scale, 2 % of the uniform share."""
     return 0.02 / n
 
 
@@ -107,7 +107,7 @@ def arrivals(view: ResultsView, trace: InfluenceTrace | None = None) -> Arrivals
     for part, shift in _FRONTS.items():
         rounds = trace.front(part)
         peers = np.flatnonzero(np.isfinite(rounds))
-        name = f"{100 * part:g} % of the uniform fraction"
+        name = f"{100 * part:g} % of the uniform share"
         places = trace.hops[peers].astype(np.float64) + shift
         fronts.append((peers, Series(name, places, rounds[peers])))
     hops = np.arange(trace.hops.max() + 1)
