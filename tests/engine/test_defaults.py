@@ -72,7 +72,7 @@ def test_such_a_run_can_be_trained_further(tmp_path, rounds):
 
 
 def test_rounds_beside_a_config_are_refused():
-    with pytest.raises(InvalidArgumentError, match=r"got 5; put it into"):
+    with pytest.raises(InvalidArgumentError, match=r"got 5; set it in"):
         simulate("ring", DIGITS, "logistic", SimulationConfig(), rounds=5)
 
 

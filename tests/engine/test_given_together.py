@@ -73,7 +73,7 @@ def test_names_that_nearly_fit_are_refused(names):
 def test_pairing_by_order_is_said(caplog):
     run = simulate(nx.path_graph(["n0", "n1", "n2"]), NAMED, "logistic", SHORT)
     assert run.data is NAMED
-    assert "in their order, 'ann' with 'n0'" in caplog.text
+    assert "by position, 'ann' with 'n0'" in caplog.text
 
 
 # --- labels --------------------------------------------------------------------------

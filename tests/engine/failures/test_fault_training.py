@@ -179,7 +179,7 @@ def test_a_plan_says_what_it_breaks():
         "weights are row-stochastic only: weight_policy='self' with message-loss",
     )
     assert "push_sum" in plan(CHURN, policy="push_sum").breaks(trainer)[1]
-    assert any("old" in text for text in plan(LATE).breaks(trainer))
+    assert any("stale" in text for text in plan(LATE).breaks(trainer))
     assert any("crash" in text for text in plan(EVENTS).breaks(trainer))
 
 

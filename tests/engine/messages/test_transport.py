@@ -174,7 +174,7 @@ def test_after_a_correction_no_older_model_is_sent():
     transport.exchange("model", 8)  # all are alike before the correction
     transport.correct([0, 1, 3])
     sent = len(transport.log)
-    message = r"'model' from peer 2: must come .* carries 3 forget requests, got .* 2;"
+    message = r"'model' from peer 2: must come .* reflects 3 forget requests, got .* 2;"
     with pytest.raises(StaleModelError, match=message):
         transport.exchange("model", 8)
     with pytest.raises(StaleModelError, match="from peer 2"):

@@ -79,5 +79,5 @@ def test_what_the_iteration_has_not_is_refused(local, message):
 
 def test_a_norm_bound_is_refused_for_trackers():
     run = from_zero(tracking(3))
-    with pytest.raises(UnsupportedRequestError, match="gradient tracker"):
+    with pytest.raises(UnsupportedRequestError, match="gradient tracking carries"):
         influence_trace(run.record, run.topology, 2)
