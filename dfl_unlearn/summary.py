@@ -67,7 +67,7 @@ def comparison_lines(
     return table_lines(side_by_side(ResultsView.of(outcomes, tables))[0])
 
 
-def table_lines(side: SideBySide) -> list[str]:
+def table_lines(side: SideBySide, *, legend: bool = True) -> list[str]:
     """Return the headline, table, legend and notes of a comparison."""
     head, *rows = table_cells(side)
     cells = [*_stack_header(head, rows), *rows]
@@ -77,7 +77,7 @@ def table_lines(side: SideBySide) -> list[str]:
     for name, *numbers, claim in cells:
         right = (c.rjust(w) for c, w in zip(numbers, widths[1:], strict=False))
         lines.append("  " + gap.join([name.ljust(widths[0]), *right, claim]).rstrip())
-    lines += ["", *_legend(side)]
+    lines += ["", *_legend(side)] if legend else []
     for note in side.notes:
         lines += wrapped(f"Note: {note}", first="  ", later="    ")
     return lines

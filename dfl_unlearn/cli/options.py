@@ -12,7 +12,7 @@ Runs = Annotated[
     typer.Option(
         "--runs",
         metavar="DIR",
-        help="Folder that holds run folders  [default: DFL_UNLEARN_RUNS, else ./runs]",
+        help="Folder that holds run folders (default: DFL_UNLEARN_RUNS, else ./runs).",
     ),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON document.")]
@@ -29,26 +29,26 @@ MaxGraph = Annotated[
         metavar="N",
         min=1,
         max=16384,
-        help="Size limit for graph files, in MB  [default: 256]",
+        help="Size limit for graph files, in MB (default: 256).",
     ),
 ]
 Engine = Annotated[
     str | None,
     typer.Option(
         metavar="inline|ray|auto",
-        help="Where training runs; does not affect the results  [default: inline]",
+        help="Where training runs; does not affect the results (default: inline).",
     ),
 ]
 Workers = Annotated[
     int | None,
-    typer.Option(help="Number of Ray workers  [default: one per core with auto]"),
+    typer.Option(help="Number of Ray workers (default: one per core with auto)."),
 ]
 RayAddress = Annotated[
     str | None,
     typer.Option(
         metavar="HOST:PORT",
-        help="Address of a running Ray cluster  [default: start Ray locally, on "
-        "loopback]",
+        help="Address of a running Ray cluster (default: start Ray locally, on "
+        "loopback).",
     ),
 ]
 RayAllowRemote = Annotated[

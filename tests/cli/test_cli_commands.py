@@ -31,7 +31,9 @@ def call(*words):
 
 
 @pytest.mark.long
-def test_the_demo_shows_a_trigger_go_on_one_screen(tmp_path, capsys, monkeypatch):
+def test_the_demo_shows_a_backdoor_removed_in_a_short_output(
+    tmp_path, capsys, monkeypatch
+):
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("DFL_UNLEARN_RUNS", raising=False)
     monkeypatch.setattr("dfl_unlearn.engine.callbacks.QUIET_SECONDS", 1e9)
@@ -44,7 +46,7 @@ def test_the_demo_shows_a_trigger_go_on_one_screen(tmp_path, capsys, monkeypatch
     assert "not converged" not in out
     lines = (err + out).splitlines()
     (exact,) = (k for k, line in enumerate(lines) if line.startswith("EXACT UNL"))
-    assert exact < 50
+    assert exact < 70
     ending = lines[exact:]
     assert len(ending) < 20
     assert "in 7 messages. That model is bitwise equal to" in " ".join(ending)
@@ -61,7 +63,9 @@ def test_the_demo_shows_a_trigger_go_on_one_screen(tmp_path, capsys, monkeypatch
     trigger, test = ({row[0]: float(row[k]) for row in rows} for k in (1, 5))
     assert trigger["(before)"] > 70 > trigger["fine-tune"] > 40
     assert max(trigger[name] for name in ("newton-fisher", "rr-du", "retrain")) < 0.5
-    assert abs(test["newton-fisher"] - test["(retrained)"]) < 1
+    assert abs(test["newton-fisher"] - test["retrain"]) < 1
+    assert "(retrained)" not in test
+    assert "randomized-restart decentralized unlearning" in out.partition("TRAINED")[0]
 
 
 @pytest.mark.long

@@ -69,13 +69,15 @@ def demo(
 
 
 def _tell_exact(result: "ProtocolComparison") -> None:
+    from dfl_unlearn.results.side_by_side import side_by_side
+    from dfl_unlearn.summary import table_lines
+
+    table = table_lines(side_by_side(result)[0], legend=False)  # explained above
     heading = (
         "EXACT UNLEARNING of the same peer, with a different model: ridge regression "
         "on random features"
     )
-    tell_block(
-        [heading, *repr(result).splitlines(), *textwrap.wrap(_verdict(result), 100)]
-    )
+    tell_block([heading, *table, *textwrap.wrap(_verdict(result), 100)])
 
 
 def _verdict(result: "ProtocolComparison") -> str:

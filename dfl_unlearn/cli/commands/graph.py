@@ -38,7 +38,7 @@ def graph(
     ] = None,
     fraction: Annotated[
         float | None,
-        typer.Option(help="Fraction of the training nodes to forget  [default: 0.05]"),
+        typer.Option(help="Fraction of the training nodes to forget (default: 0.05)."),
     ] = None,
     features: Annotated[
         bool, typer.Option("--features", help="Forget only the features of the nodes.")

@@ -24,8 +24,8 @@ def language(
         str | None,
         typer.Argument(
             metavar="[MODEL]",
-            help="Folder of a causal language model  [default: a small model trained "
-            "on fictitious authors]",
+            help="Folder of a causal language model (default: a small model trained "
+            "on fictitious authors).",
         ),
     ] = None,
     fields: Annotated[

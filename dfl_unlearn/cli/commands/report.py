@@ -21,7 +21,7 @@ def report(
     out: Annotated[
         Path | None,
         typer.Option(
-            help="Path of the HTML report  [default: report.html in the folder]"
+            help="Path of the HTML report (default: report.html in the folder)."
         ),
     ] = None,
     figures: Annotated[

@@ -36,7 +36,7 @@ def run(
     ] = None,
     name: Annotated[
         str | None,
-        typer.Option(help="Name of the run folder  [default: from the file]"),
+        typer.Option(help="Name of the run folder (default: from the file)."),
     ] = None,
     dry_run: Annotated[
         bool,

@@ -41,7 +41,7 @@ def sweep(
         Path,
         typer.Argument(
             metavar="FILE",
-            help="Experiment file, TOML or JSON, optionally with a [sweep] table.",
+            help="Experiment file, TOML or JSON, optionally with a sweep table.",
         ),
     ],
     overrides: Annotated[
@@ -54,23 +54,23 @@ def sweep(
     ] = None,
     name: Annotated[
         str | None,
-        typer.Option(help="Name of the sweep and its folder  [default: from the file]"),
+        typer.Option(help="Name of the sweep and its folder (default: from the file)."),
     ] = None,
     jobs: Annotated[
         int | None,
-        typer.Option(help="Cases to run in parallel  [default: one per core]"),
+        typer.Option(help="Cases to run in parallel (default: one per core)."),
     ] = None,
     mode: Annotated[
         str | None,
         typer.Option(
             metavar="grid|zip|random",
             help="grid: all combinations; zip: the k-th value of every axis; random: "
-            "random search  [default: grid]",
+            "random search (default: grid).",
         ),
     ] = None,
     seeds: Annotated[
         str | None,
-        typer.Option(help="Seeds to run each case with, e.g. 0,1,2  [default: 0]"),
+        typer.Option(help="Seeds to run each case with, e.g. 0,1,2 (default: 0)."),
     ] = None,
     samples: Annotated[
         int | None, typer.Option(help="Number of points for --mode random.")

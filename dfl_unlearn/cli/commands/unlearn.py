@@ -81,7 +81,7 @@ def unlearn(
         typer.Option(
             "--request",
             metavar="FILE",
-            help="TOML file with one request, or several under [[forget]], applied in "
+            help="TOML file with one request, or several forget tables, applied in "
             "order.",
         ),
     ] = None,
