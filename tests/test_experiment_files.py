@@ -418,7 +418,7 @@ def test_a_name_that_is_no_network_gets_a_hint(tmp_path):
     ("forget", "protocol", "faults", "message"),
     [
         ({"kind": "samples", "indices": [0]}, "fine-tune", True, "got fine-tune"),
-        ({"kind": "peer"}, "dp-gossip", False, "dp-gossip serves"),
+        ({"kind": "peer"}, "dp-gossip", False, "dp-gossip supports"),
     ],
 )
 def test_what_no_training_can_mend_is_refused_before_it(

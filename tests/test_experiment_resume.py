@@ -152,7 +152,7 @@ def test_after_a_commit_the_trained_run_is_gone(clean, tmp_path):
     shutil.copytree(clean[0].folder, folder)
     _, outcomes, _ = resume_experiment(folder)
     commit_outcome(outcomes[0])
-    with pytest.raises(RefusedError, match="carries 1 committed requests"):
+    with pytest.raises(RefusedError, match="with 1 committed requests"):
         resume_experiment(folder)
 
 

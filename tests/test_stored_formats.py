@@ -322,7 +322,7 @@ def test_missing_arrays_are_described(tmp_path):
     rows = (np.zeros((6, 3), "float32"), np.arange(6) % 2)
     data = PeerData.from_tensors([rows, rows], test=rows, name="clinics")
     simulate("path", data, "logistic", SimulationConfig(rounds=1), folder=tmp_path)
-    words = r"'clinics', 12 rows of shape \(3,\) at 2 peers, which are not stored"
+    words = r"'clinics', 12 samples of shape \(3,\) at 2 peers, which are not stored"
     with pytest.raises(MissingInputError, match=words):
         load_run(tmp_path)
 

@@ -260,7 +260,7 @@ def test_a_locked_folder_names_the_process_that_holds_it(folder):
         folder.locked(),
         pytest.raises(
             RunLockedError,
-            match=rf"in use by pid {os.getpid()} since 2\d{{3}}-.*Z; if that",
+            match=rf"in use by pid {os.getpid()} since 2\d{{3}}-.*Z; the lock",
         ),
         other.locked(),
     ):

@@ -145,7 +145,7 @@ def test_private_files_that_others_can_read_are_said_once(
     monkeypatch.setattr(os, "open", lambda path, flags, *_: real(path, flags, 0o777))
     assert use(tmp_path / "x") == use(tmp_path / "y") == "whole"
     (message,) = said(caplog)
-    assert "other users of the machine may read private files" in message
+    assert "other users may read private files" in message
 
 
 def test_the_log_of_a_folder_is_written_where_nothing_is_supported(

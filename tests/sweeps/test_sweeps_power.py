@@ -139,7 +139,7 @@ def test_after_a_restart_a_case_is_refused_kept_and_begun_anew(tmp_path, monkeyp
     lost = case / "record/round-000000.safetensors"
     whole = lost.read_bytes()
     lost.write_bytes(damaged := whole[:-16] + b"\1" * 16)
-    with pytest.raises(StoreCorruptError, match=r"went down.*run its sweep again"):
+    with pytest.raises(StoreCorruptError, match=r"crashed.*run its sweep again"):
         load_run(case)
     run_sweep(sweep(), tmp_path / "runs/b")  # beside it, and takes nothing from it
     name = lost.relative_to(case.parent)

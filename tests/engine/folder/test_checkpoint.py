@@ -184,7 +184,7 @@ def test_without_a_valid_one_all_are_listed(path):
     for _ in range(2):  # what was set aside counts the next time as well
         with pytest.raises(NoValidCheckpointError) as caught:
             resume(path, data=DATA)
-        for part in ("2 that do not", "round-000003", "round-000006", "remove ckpt/"):
+        for part in ("got 2 invalid", "round-000003", "round-000006", "remove ckpt/"):
             assert part in str(caught.value)
     shutil.rmtree(path / "ckpt")
     assert resume(path, data=DATA).digest == CLEAN

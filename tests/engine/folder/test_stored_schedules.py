@@ -60,7 +60,7 @@ def test_a_function_is_asked_once_a_round_and_its_folder_needs_no_code(
 
     assert "on the schedule listed" in str(trained(function, folder=tmp_path))
     assert asked == [0, 1, 2]
-    assert "6 peers in 3 parts" in caplog.text
+    assert "6 peers into 3 components" in caplog.text
     with pytest.raises(InvalidArgumentError, match=r"at most the 3 .*rounds=4"):
         resume(tmp_path, rounds=4)
     assert load_run(tmp_path).schedule.at(2).edges.tolist() == [[2, 3]]

@@ -78,4 +78,4 @@ def test_training_tells_of_a_rate_that_is_too_large(caplog, data, rate, times):
     simulate("ring", data, "logistic", config)
     told = [r.getMessage() for r in caplog.records if r.name == NAME]
     assert len(told) == times
-    assert all("lower learning_rate (10 there)" in one for one in told)
+    assert all("lower learning_rate (10 in that round)" in one for one in told)
