@@ -48,9 +48,9 @@ def train_ordinary(
         InvalidArgumentError: If ``config`` asks for private training.
 
     Example:
-        >>> import dfl_unlearn as du
+        >>> import torch, dfl_unlearn as du
         >>> data = du.PeerData.load("digits", peers=4)
-        >>> model = du.linearized(du.mlp((64,), 10))
+        >>> model = du.linearized(torch.nn.Linear(64, 10))
         >>> run = du.simulate("ring", data, model, rounds=2)
         >>> outcome = du.unlearn(run, du.ForgetRequest.whole_peer(1), "retrain")
         >>> du.train_ordinary(outcome, du.SimulationConfig(rounds=2)).state.round

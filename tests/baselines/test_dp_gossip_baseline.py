@@ -173,7 +173,7 @@ def quieter(run):
 
 def test_whole_peers_are_refused(run):
     with pytest.raises(
-        UnsupportedRequestError, match="dp-gossip serves class, samples"
+        UnsupportedRequestError, match="dp-gossip supports class, samples"
     ):
         unlearn(run, ForgetRequest.whole_peer(1), "dp-gossip")
     everything = replace(samples(*range(7)), normalization="fixed")

@@ -201,7 +201,7 @@ def test_a_kind_that_is_not_served_is_refused_before_any_work(registered, run):
         def unlearn(self, run, request, rng):
             raise AssertionError
 
-    with pytest.raises(UnsupportedRequestError, match="serves peer, got kind 'sam"):
+    with pytest.raises(UnsupportedRequestError, match="supports peer, got kind 'sam"):
         unlearn(run, REQUEST, WholePeersOnly())
 
 

@@ -233,7 +233,7 @@ def _accuracy_note(model: FlatModel, models: Tensor, retained: PeerData) -> str:
     A class without retained samples counts neither as a label nor as a prediction, so
     that the model before the request is a fair stand-in for the retrained one.
 
-    - models: Before and after the correction, shape ``(2, P)``.
+    ``models``, shape ``(2, P)``, are those before and after the correction.
     """
     test = retained.test
     if not retained.num_classes or not len(test):

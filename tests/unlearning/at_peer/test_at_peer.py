@@ -273,7 +273,7 @@ def test_notify_sends_the_rows_only_where_that_is_said(run):
     shared = AtPeer(method=Ascent(), reentry="notify", share_forget=True)
     outcome = unlearn(run, REQUEST, shared)
     assert all(moved(run, outcome))
-    assert any("disclosure: the 4 forgotten rows" in note for note in outcome.notes)
+    assert any("disclosure: the 4 forgotten samples" in note for note in outcome.notes)
     rows = run.data.store.inputs[:1].nbytes + run.data.store.labels[:1].nbytes
     quiet = unlearn(run, REQUEST, AtPeer(method=TUNE, reentry="notify"))
     more = next(iter(outcome.messages)).nbytes - next(iter(quiet.messages)).nbytes

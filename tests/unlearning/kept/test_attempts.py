@@ -296,7 +296,7 @@ def test_an_attempt_that_would_be_charged_otherwise_is_refused(copies, monkeypat
         return original(self, *args, **{**more, "status": "another"})
 
     monkeypatch.setattr(PrivacyLedger, "charge_owners", other)
-    with pytest.raises(ReplayDivergedError, match=r"ledger.jsonl line 1: must be"):
+    with pytest.raises(ReplayDivergedError, match=r"ledger.jsonl line 1: must match"):
         asked(folder, "newton-fisher")
     assert place.read_bytes() == before
 

@@ -81,7 +81,7 @@ def test_requests_in_a_row_are_replayed_in_a_row(tmp_path):
     again = replay_request(run, tmp_path / "a", "r1")
     assert torch.equal(again.state.params, outcome.state.params)
     assert again.ledger.entries == outcome.ledger.entries
-    with pytest.raises(ReplayDivergedError, match="the state that r0 was on must have"):
+    with pytest.raises(ReplayDivergedError, match="the state before r0 must have"):
         replay_request(run, tmp_path / "a", "r0")
     with pytest.raises(InputFileError, match="'r7', got none"):
         replay_request(run, tmp_path / "a", "r7")
@@ -131,7 +131,9 @@ def test_other_noise_another_charge_or_another_release_is_no_replay(
     place = tmp_path / "a/outcomes/r0.newton-fisher/outcome.json"
     text = place.read_text()
     place.write_text(text.replace('"epsilon": 1.0', '"epsilon": 0.9'))
-    with pytest.raises(ReplayDivergedError, match="must get the same entries as in"):
+    with pytest.raises(
+        ReplayDivergedError, match="must match the entry of the previous"
+    ):
         replay_request(base, tmp_path / "a", "r0")
     place.write_text(text.replace('"recovery_rounds": 1', '"recovery_rounds": 2'))
     with pytest.raises(ReplayDivergedError, match="r0: the result must have"):

@@ -492,7 +492,7 @@ def test_from_zero_a_view_takes_no_more_noise_than_final_models(run, request_):
     exact = exact_minimizer(run, run.data.without(outcome.request)).theta
     assert float((corrected - exact).norm()) <= ZERO.residual_cap
     assert "does not use the trained models" in str(outcome)
-    assert "drown" not in str(outcome)
+    assert "may destroy" not in str(outcome)
 
 
 @pytest.mark.parametrize(("protocol", "same"), [(ZERO, True), (SECURE, False)])

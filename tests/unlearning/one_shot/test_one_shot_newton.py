@@ -472,7 +472,7 @@ def test_what_cannot_be_stored_is_refused_before_training():
     twice = nn.Sequential(*[nn.Linear(6, 6), nn.Tanh()] * 2)
     for model, got in (
         (wide, "got 4,200"),
-        (own_loss, "got a loss of your own"),
+        (own_loss, "got a custom loss"),
         (merged, "the layer '2', whose first dimension"),
         (twice, "called twice"),
     ):

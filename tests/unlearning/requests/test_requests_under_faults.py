@@ -462,7 +462,7 @@ def test_what_is_heuristic_stays_so_while_peers_are_pending():
 
 def test_an_owner_that_left_cannot_ask():
     run = ring(6, plan_of((3, 0, "leave")))
-    with pytest.raises(UnknownPeerError, match="peer 0, which has left"):
+    with pytest.raises(UnknownPeerError, match="peer 0, which had left"):
         unlearn(run, asked(), NewtonFisher())
 
 
