@@ -2,18 +2,19 @@
 
 import logging
 import warnings
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from dfl_unlearn._base import validate
+from dfl_unlearn.accounting.books.entries import Attempt
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.data.requests.coalesce import coalesce as put_together
 from dfl_unlearn.engine.config import ExecutionConfig
 from dfl_unlearn.engine.folder.personal import without_statistics
@@ -63,6 +64,7 @@ from dfl_unlearn.unlearning.screening import Screening, advised
 
 if TYPE_CHECKING:
     from dfl_unlearn.store.folder import RunFolder
+    from dfl_unlearn.unlearning.kept.attempts import OutcomeFolder
 
 _log = logging.getLogger(__name__)
 
@@ -141,7 +143,7 @@ def unlearn(
     said = tuple(dict.fromkeys(text for one in asked for text in meanings(one, labels)))
     for text in said:
         _log.warning("%s", text)
-    requests = _each_once([one.numbered(labels) for one in asked], run)
+    requests = _unique_requests([one.numbered(labels) for one in asked], run)
     if not requests:
         return nothing_asked(run, protocol, unlearners.name_of(protocol), reference)
     if coalesce and len(requests) > 1:
@@ -156,9 +158,10 @@ def unlearn(
     done: list[Outcome] = []
     for number, one in enumerate(requests):
         try:
-            outcome = _one(
-                run, one, protocol, reference, screening, folder, keep_checkpoints
-            )
+            resolved = one.resolve(run.data)
+            outcome = _UnlearningAttempt(
+                run, resolved, protocol, reference, screening, keep_checkpoints
+            ).execute(folder)
         except DflUnlearnError as error:
             error.outcomes = tuple(done)
             raise
@@ -172,7 +175,9 @@ def unlearn(
     return replace(outcome, notes=(*said, *outcome.notes)) if said else outcome
 
 
-def _each_once(requests: list[ForgetRequest], run: TrainedRun) -> list[ForgetRequest]:
+def _unique_requests(
+    requests: list[ForgetRequest], run: TrainedRun
+) -> list[ForgetRequest]:
     """Drop repeated requests, so that each id is executed once."""
     found: dict[str, ForgetRequest] = {}
     kept = []
@@ -194,115 +199,153 @@ def _each_once(requests: list[ForgetRequest], run: TrainedRun) -> list[ForgetReq
     return kept
 
 
-def _one(
-    run: TrainedRun,
-    request: ForgetRequest,
-    protocol: UnlearningProtocol,
-    reference: bool | TrainedRun,
-    screening: Screening | None,
-    folder: str | Path | None,
-    keep: bool,
-) -> Outcome:
-    request = request.resolve(run.data)
-    if folder is None:
-        if not request.request_id:
-            request = replace(request, request_id=f"r{run.requests}")
-        return _attempted(run, request, protocol, reference, screening, None, keep)
-    from dfl_unlearn.store.folder import RunFolder
-    from dfl_unlearn.unlearning.kept.attempts import named_in
+@dataclass
+class _UnlearningAttempt:
+    """One request, executed by one protocol on one run; see ``execute``.
 
-    run_folder = RunFolder(folder)
-    with run_folder.locked():
-        request = named_in(run_folder, request, protocol, run)
-        return _attempted(
-            run, request, protocol, reference, screening, run_folder, keep
-        )
+    Attributes:
+        identity: Keys the attempt's noise. None in run folders of version 0.1.0, whose
+            noise must stay what that version would have drawn.
+        storage: The attempt's directory, once it is opened; None in memory.
+    """
 
+    run: TrainedRun
+    request: ForgetRequest
+    protocol: UnlearningProtocol
+    reference: bool | TrainedRun = False
+    screening: Screening | None = None
+    keep_checkpoints: bool = False
+    identity: Attempt | None = None
+    storage: "OutcomeFolder | None" = None
 
-def _attempted(
-    run: TrainedRun,
-    request: ForgetRequest,
-    protocol: UnlearningProtocol,
-    reference: bool | TrainedRun,
-    screening: Screening | None,
-    folder: "RunFolder | None",
-    keep: bool,
-) -> Outcome:
-    """Carry out a request; note it on the run if the rows themselves turn it down."""
-    try:
-        with reusing_references():
-            return _begun(run, request, protocol, reference, screening, folder, keep)
-    except ResidualExceedsCapError as error:
-        if error.evidence:
-            rows = np.flatnonzero(request.mask(run.data))
-            run.refusals.note(rows, settings(protocol))
-        raise
+    def execute(self, path: str | Path | None) -> Outcome:
+        """Return the outcome, stored in the run folder ``path`` if there is one."""
+        with self._reserve_request_id(path) as folder, reusing_references():
+            if folder is None or self.run.keyed:
+                self.identity = identify_attempt(self.run, self.request, self.protocol)
+            try:
+                self.check()
+                with self.open_ledger(folder) as ledger:
+                    outcome = self.measure(self.run_protocol(ledger))
+                return self.store(self.add_reference(self.screen(outcome)))
+            except ResidualExceedsCapError as error:
+                if error.evidence:  # the rejection depended on the forget set
+                    rows = np.flatnonzero(self.request.mask(self.run.data))
+                    self.run.refusals.note(rows, settings(self.protocol))
+                raise
 
+    @contextmanager
+    def _reserve_request_id(
+        self, path: str | Path | None
+    ) -> Iterator["RunFolder | None"]:
+        """Give the request an id, and hold the run folder's lock if there is one."""
+        if path is None:
+            if not self.request.request_id:
+                self.request = replace(self.request, request_id=f"r{self.run.requests}")
+            yield None
+            return
+        from dfl_unlearn.store.folder import RunFolder
+        from dfl_unlearn.unlearning.kept.attempts import named_in
 
-def _begun(
-    run: TrainedRun,
-    request: ForgetRequest,
-    protocol: UnlearningProtocol,
-    reference: bool | TrainedRun,
-    screening: Screening | None,
-    folder: "RunFolder | None",
-    keep: bool,
-) -> Outcome:
-    name = unlearners.name_of(protocol)
-    attempt = None  # in folders of version 0.1.0 the noise is what it would have drawn
-    if folder is None or run.keyed:
-        attempt = identify_attempt(run, request, protocol)
-    trial = run.ledger.fork()
-    trial.attempt = attempt
-    check_attempt(run.replaced(ledger=trial), request, protocol, label_of(protocol))
-    if screening is not None:
-        screening.check(run, request, protocol)
-    if isinstance(reference, TrainedRun):
-        check_reference(run, request, reference)
-    elif reference:
-        retraining_memory(run, ExecutionConfig()).check()
-    store = None
-    if folder is not None:
-        from dfl_unlearn.unlearning.kept.attempts import OutcomeFolder
+        folder = RunFolder(path)
+        with folder.locked():
+            self.request = named_in(folder, self.request, self.protocol, self.run)
+            yield folder
 
-        store = OutcomeFolder.open(folder, request, protocol, run)
-    ledger = run.ledger.fork() if store is None else store.ledger(run)
-    ledger.attempt = attempt
-    begun = run.replaced(ledger=ledger, guard=message_guard(ledger, request, protocol))
-    try:
-        outcome = _carried_out(run, begun, request, protocol, name)
-    except BaseException:
-        if store is not None:
-            charges = len(ledger.entries) - len(run.ledger.entries)
-            store.discard_unless_charged(charges + ledger.ahead)
-        raise
-    if attempt is not None:
-        outcome = replace(outcome, attempt=attempt.key)
-    outcome = replace(outcome, keep_checkpoints=keep)
-    outcome = advised(outcome) if screening is None else screening.reviewed(outcome)
-    if isinstance(reference, TrainedRun):
-        outcome = replace(outcome, reference=reference)
-    elif reference and outcome.reference is None:
-        kept = _of_members(run, outcome).without(request)
-        retrained = retrain_once(without_leaver(run, request), kept)
-        outcome = replace(outcome, reference=retrained)
-    if store is not None:
-        if attempt is None:
+    def check(self) -> None:
+        """Reject what cannot work, before anything is written or spent."""
+        run, request, protocol = self.run, self.request, self.protocol
+        trial = run.ledger.fork()
+        trial.attempt = self.identity
+        check_attempt(run.replaced(ledger=trial), request, protocol, label_of(protocol))
+        if self.screening is not None:
+            self.screening.check(run, request, protocol)
+        if isinstance(self.reference, TrainedRun):
+            check_reference(run, request, self.reference)
+        elif self.reference:
+            retraining_memory(run, ExecutionConfig()).check()
+
+    @contextmanager
+    def open_ledger(self, folder: "RunFolder | None") -> Iterator[PrivacyLedger]:
+        """Fork the ledger; an attempt that fails before spending leaves no files."""
+        run = self.run
+        if folder is not None:
+            from dfl_unlearn.unlearning.kept.attempts import OutcomeFolder
+
+            self.storage = OutcomeFolder.open(folder, self.request, self.protocol, run)
+        ledger = run.ledger.fork() if self.storage is None else self.storage.ledger(run)
+        ledger.attempt = self.identity
+        try:
+            yield ledger
+        except BaseException:
+            if self.storage is not None:
+                charges = len(ledger.entries) - len(run.ledger.entries)
+                self.storage.discard_unless_charged(charges + ledger.ahead)
+            raise
+
+    def run_protocol(self, ledger: PrivacyLedger) -> Outcome:
+        """Run and time the protocol on a guarded copy of the run; check its result."""
+        protocol, name = self.protocol, unlearners.name_of(self.protocol)
+        guard = message_guard(ledger, self.request, protocol)
+        run = self.run.replaced(ledger=ledger, guard=guard)
+        if "curvature" not in getattr(protocol, "needs", ()):
+            # They contain the forget set, and this protocol would not reduce them.
+            run = replace(run, personal=without_statistics(run.personal))
+        began = work_clock()
+        with limited_threads(run.config.threads):
+            outcome = protocol.unlearn(run, self.request, self.run.rng)
+        cost = replace(outcome.cost, wall_seconds=work_clock() - began)
+        outcome.ledger.attempt = None  # later manual entries are not its releases
+        bad = ~outcome.state.params.isfinite().all(dim=1)
+        if bool(bad.any()):
+            raise NumericalError(
+                f"peer {int(bad.nonzero()[0])} became non-finite in {name}; nothing of "
+                "the run was changed; add damping or lower learning_rate"
+            )
+        check_views(outcome, name)
+        check_conditions(outcome, name)
+        check_averaging(outcome, name)
+        return without_old_slots(replace(outcome, run=self.run, cost=cost))
+
+    def measure(self, outcome: Outcome) -> Outcome:
+        """Add pending and departed peers, communication cost and common notes."""
+        run, request = self.run, self.request
+        outcome = with_departures(with_pending(outcome))
+        cost = with_traffic(outcome.cost, outcome.messages, run, request.requester)
+        certificate = _add_common_notes(outcome.certificate, run, request)
+        return replace(outcome, certificate=certificate, cost=cost)
+
+    def screen(self, outcome: Outcome) -> Outcome:
+        """Apply the screening limits, or only advise if there are none."""
+        screening = self.screening
+        return advised(outcome) if screening is None else screening.reviewed(outcome)
+
+    def add_reference(self, outcome: Outcome) -> Outcome:
+        """Attach the retrained reference, training it if necessary."""
+        if isinstance(self.reference, TrainedRun):
+            return replace(outcome, reference=self.reference)
+        if not self.reference or outcome.reference is not None:
+            return outcome
+        left = np.zeros(self.run.topology.n, dtype=np.bool_)
+        if outcome.progress is not None:
+            left[list(outcome.progress.left_before("computed"))] = True
+        retained = without_left(self.run, left).data.without(self.request)
+        retrained = retrain_once(without_leaver(self.run, self.request), retained)
+        return replace(outcome, reference=retrained)
+
+    def store(self, outcome: Outcome) -> Outcome:
+        """Label the outcome with this attempt and write it, if there is a folder."""
+        key = outcome.attempt if self.identity is None else self.identity.key
+        outcome = replace(outcome, attempt=key, keep_checkpoints=self.keep_checkpoints)
+        if self.storage is None:
+            return outcome
+        if self.identity is None:
             from dfl_unlearn.unlearning.kept.shared_noise import with_shared_noise
 
-            outcome = with_shared_noise(outcome, store.folder, store.rel)
-        outcome = store.with_kept_state(outcome)
-        store.write(outcome)
-    return outcome
-
-
-def _of_members(run: TrainedRun, outcome: Outcome) -> PeerData:
-    """Return the data of the peers still present when the request was computed."""
-    if outcome.progress is None:
-        return run.data
-    left = np.zeros(run.topology.n, dtype=np.bool_)
-    left[list(outcome.progress.left_before("computed"))] = True
-    return without_left(run, left).data
+            outcome = with_shared_noise(outcome, self.storage.folder, self.storage.rel)
+        outcome = self.storage.with_kept_state(outcome)
+        self.storage.write(outcome)
+        return outcome
 
 
 def carried_out_again(
@@ -313,71 +356,22 @@ def carried_out_again(
     *,
     keyed: bool = True,
 ) -> Outcome:
-    """Carry out a request as an attempt did, against what that one charged and noted.
+    """Replay a resolved request against the ledger of its earlier attempt.
 
-    Args:
-        run: The network as it was.
-        request: The resolved request, under its id.
-        protocol: The protocol.
-        ledger: Goes through the attempt's charges again; see ``PrivacyLedger.ahead``.
-        keyed: Whether the attempt had noise of its own; see ``TrainedRun.keyed``.
+    ``run`` is the run before that attempt, and ``ledger`` replays the attempt's entries
+    (``PrivacyLedger.ahead``). For ``keyed``, see ``TrainedRun.keyed``.
 
     Returns:
-        The outcome, kept nowhere.
+        The outcome, which is not stored.
     """
     if keyed:
         before = run.replaced(ledger=ledger)
         ledger.attempt = identify_attempt(before, request, protocol)
-    attempt = run.replaced(
-        ledger=ledger, guard=message_guard(ledger, request, protocol)
-    )
-    name = unlearners.name_of(protocol)
-    return _carried_out(run, attempt, request, protocol, name)
+    attempt = _UnlearningAttempt(run, request, protocol)
+    return attempt.measure(attempt.run_protocol(ledger))
 
 
-def _carried_out(
-    run: TrainedRun,
-    attempt: TrainedRun,
-    request: ForgetRequest,
-    protocol: UnlearningProtocol,
-    name: str,
-) -> Outcome:
-    """Run the protocol and measure what it took.
-
-    Returns:
-        The outcome, of the run itself instead of the attempt's copy.
-
-    Raises:
-        NumericalError: If the new state is not finite.
-    """
-    if "curvature" not in getattr(protocol, "needs", ()):
-        # They contain the forget set, and this protocol would not reduce them.
-        attempt = replace(attempt, personal=without_statistics(attempt.personal))
-    began = work_clock()
-    with limited_threads(run.config.threads):
-        outcome = protocol.unlearn(attempt, request, run.rng)
-    seconds = work_clock() - began
-    outcome.ledger.attempt = None  # a later charge by hand is none of its releases
-    bad = ~outcome.state.params.isfinite().all(dim=1)
-    if bool(bad.any()):
-        raise NumericalError(
-            f"peer {int(bad.nonzero()[0])} became non-finite in {name}; nothing of the "
-            "run was changed; add damping or lower learning_rate"
-        )
-    check_views(outcome, name)
-    check_conditions(outcome, name)
-    check_averaging(outcome, name)
-    outcome = without_old_slots(replace(outcome, run=run))
-    outcome = with_departures(with_pending(outcome))
-    cost = with_traffic(outcome.cost, outcome.messages, run, request.requester)
-    return replace(
-        outcome,
-        certificate=_noted(outcome.certificate, run, request),
-        cost=replace(cost, wall_seconds=seconds),
-    )
-
-
-def _noted(
+def _add_common_notes(
     certificate: Certificate | None, run: TrainedRun, request: ForgetRequest
 ) -> Certificate | None:
     """Add the protocol-independent notes to a certificate."""
