@@ -142,7 +142,7 @@ def test_the_list_shows_what_the_optimizer_does_by_default(capsys):
     salun = out[at : out.index("in dfl_unlearn", at)]
     assert f"learning_rate={SalUn().optimizer.learning_rate}" in salun
     assert "supports class, samples" in salun
-    assert "needs nothing of the record" in salun
+    assert "needs nothing from the training record" in salun
 
 
 @pytest.mark.parametrize("dry", [(), ("--dry-run",)])

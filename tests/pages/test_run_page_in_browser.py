@@ -118,7 +118,7 @@ def test_every_figure_and_sentence_follows_the_chosen_peer(
 
 def check_words(page, trace):
     who = f"peer {trace.source}"
-    section = page.tab.locator("#on-where-the-influence-went")
+    section = page.tab.locator("#on-spread-of-influence")
     assert page.tab.inner_text("#reach").lower() == f"{trace.reach()}."
     assert f"{trace.distance_to_uniform()[-1]:.3g}" in page.tab.inner_text("#spread")
     texts = section.locator("p, figcaption, caption, .now, .xtitle").all_text_contents()
@@ -264,7 +264,7 @@ def test_tables_are_sorted_by_click_and_by_key(browser, file):
         page.tab.keyboard.press("Enter")
         assert head.get_attribute("aria-sort") == "descending"
         assert names() == sorted(given, reverse=True)
-        other = table.locator("th", has_text="claim")
+        other = table.locator("th", has_text="guarantee")
         other.locator("button").click()
         assert head.get_attribute("aria-sort") == "none"
 
@@ -345,7 +345,7 @@ def test_without_scripts_words_tables_and_findings_are_there(browser, file):
     with opened(browser, file, scripts=False) as page:
         text = page.tab.inner_text("main")
         assert "Scripts are disabled in this browser" in text
-        assert "A network of 6 peers and 6 links." in text
+        assert "A network of 6 peers and 6 edges." in text
         assert "Guarantees" in text
         assert not page.tab.locator(".round").is_visible()
         assert page.tab.locator("th button").count() == 0

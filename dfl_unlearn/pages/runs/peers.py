@@ -68,7 +68,7 @@ def _words(view: ResultsView, trace: InfluenceTrace) -> Mapping[str, str]:
     """Return the sentences about a peer, keyed by element id."""
     n, who = view.topology.n, view.called(trace.source)
     spread = (
-        f"A uniform spread gives each peer 1/{n} of the influence. At the end of "
+        f"A uniform share is 1/{n} of the influence. At the end of "
         f"training, the influence of {who}'s data was spread over "
         f"{trace.effective_spread()[-1]:.1f} of {n} peers; its distance from uniform "
         f"was {trace.distance_to_uniform()[-1]:.3g} (0 is uniform, 1 is all at one "
