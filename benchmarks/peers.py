@@ -36,14 +36,14 @@ from dfl_unlearn.engine.machine import cores
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "benchmarks.md"
 HEAD = (
-    "| race | against | peers | cores | kernel | ms a round: theirs, ours "
-    "| accuracy: theirs, ours | times as fast | aim |\n" + "| --- " * 9 + "|\n"
+    "| model | against | peers | cores | kernel | ms per round: theirs, ours "
+    "| accuracy: theirs, ours | speed-up (range) |\n" + "| --- " * 8 + "|\n"
 )
 OURS, LOOP = "ours", "loop"
 SOURCES = {
     "gossipy": "see https://github.com/makgyver/gossipy (its release 0.0.1 is too old)",
     "decentralizepy": "see https://github.com/sacs-epfl/decentralizepy",
-    "flower": "pip install 'dfl-unlearn[flower]'",
+    "flower": "pip install flwr",
 }
 # Each program shuffles in its own way; these leave room for that.
 ACCURACY_APART, MODELS_APART = 0.1, 0.2
@@ -214,16 +214,13 @@ def run(name: str, args: argparse.Namespace) -> Iterator[dict[str, Any]]:
 
 
 def line_of(row: dict[str, Any]) -> str:
-    """Return a row in Markdown; a ratio that misses its aim is bold."""
+    """Return a row of the Markdown table."""
     race = RACES[row["race"]]
-    aim = race.aims[row["against"]]
     cells = [row["race"], row["against"], f"{race.peers:,}", race.cores]
     if "skipped" in row:
         cells += ["", "", "", f"skipped: {row['skipped']}"]
     else:
         ratio = f"{row['ratio']:.3g}"
-        if aim and row["ratio"] < aim:
-            ratio = f"**{ratio}**"
         if row["least"] < row["most"]:
             ratio += f" ({row['least']:.3g} to {row['most']:.3g})"
         if not row["same_work"]:
@@ -234,7 +231,7 @@ def line_of(row: dict[str, Any]) -> str:
             f"{row['their_accuracy']:.3f}, {row['our_accuracy']:.3f}",
             ratio,
         ]
-    return f"| {' | '.join(map(str, cells))} | {aim or ''} |"
+    return f"| {' | '.join(map(str, cells))} |"
 
 
 def with_rows(page: str, rows: list[dict[str, Any]]) -> str:
@@ -293,9 +290,7 @@ def arguments(given: list[str] | None) -> argparse.Namespace:
 
 def main(given: list[str] | None = None) -> None:
     args, rows = arguments(given), []
-    print(
-        f"Ours are the first of {args.planned} planned rounds. Bold misses its aim.\n"
-    )
+    print(f"Our times are for the first of {args.planned} planned rounds.\n")
     print(HEAD, end="", flush=True)
     for name in args.races:
         for row in run(name, args):

@@ -241,7 +241,7 @@ def test_only_short_training_is_said_not_to_have_converged(result):
 def test_peers_that_disagree_have_not_converged():
     data = PeerData.load("digits", peers=12, partition="dirichlet", alpha=0.1)
     run = simulate("ring", data, "logistic", SimulationConfig(evaluate_every=0))
-    assert "still disagree" in compare(run, PEER, "fine-tune").notes[0]
+    assert "not reached consensus" in compare(run, PEER, "fine-tune").notes[0]
 
 
 def test_the_headline_of_a_class_is_about_its_test_rows(run):

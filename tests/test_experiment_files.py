@@ -124,7 +124,7 @@ BAD = {
     ),
     "an object": (
         ("rounds = 5", 'rounds = 5\nschedule = { use = "constant" }'),
-        r"training.schedule.use: constant is made of objects, .*; use Python",
+        r"training.schedule.use: constant takes Python objects .*; use Python",
     ),
     "bad run name": (('"small"', '"../x"'), "run name: must match"),
     "missing field": (("peer = 1", ""), "forget.0.*peer: is missing"),

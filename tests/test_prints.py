@@ -26,7 +26,7 @@ def made():
         "FlatModel(logistic, 33 parameters, cross-entropy loss)": run.model,
         "TrainingRecord(5 rounds: ": run.record,
         "History(rounds 5 to 5, 1 evaluated: ": run.history,
-        "TrainedRun(ring, 4 peers, 4 links; ": run,
+        "TrainedRun(ring, 4 peers, 4 edges; ": run,
         "Outcome(newton-fisher on ForgetRequest.whole_peer(1, ": outcome,
         "Certificate(certified, ε=1, δ=1e-05, joint; newton-fisher on r0)": (
             outcome.certificate

@@ -24,7 +24,7 @@ SAYS = {
         r"\(before\) +[78]\d\.\d %.*newton-fisher +0\.\d %.*rr-du[^\n%]* 0\.\d %"
         r".*fine-tune +5\d\.\d %.*CERTIFIED — newton-fisher"
     ),
-    "influence_figure": r"has reached everybody after round \d",
+    "influence_figure": r"has reached all peers by round \d",
     "sweep_for_a_paper": r"(3 +certified.*){4}",
     "own_protocol": r"shrink +\d",
     "own_metric": r"confidence +.*\d",

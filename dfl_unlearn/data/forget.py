@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Literal, TypedDict, Unpack, cast, get_args
+from weakref import WeakKeyDictionary
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,6 +33,10 @@ from dfl_unlearn.rng import RngTree
 
 if TYPE_CHECKING:
     from dfl_unlearn.data.peers import PeerData
+
+# The forget set that last passed validation against each dataset. Both are immutable,
+# so ``resolve`` need not check the same pair again.
+_VALIDATED: "WeakKeyDictionary[PeerData, tuple[object, ...]]" = WeakKeyDictionary()
 
 RowKind = Literal["samples", "class", "peer"]
 GraphKind = Literal["nodes", "node_features", "edges", "subgraph"]
@@ -481,6 +486,19 @@ class ForgetRequest:
                 "request: must name something to forget, got nothing; an empty list "
                 "of requests returns the run's state unchanged"
             )
+        if self.is_resolved and _VALIDATED.get(data) == self._validation_key:
+            return self
+        resolved = self._resolve_and_validate(data)
+        _VALIDATED[data] = resolved._validation_key
+        return resolved
+
+    @property
+    def _validation_key(self) -> tuple[object, ...]:
+        """The fields on which the validation of a resolved request depends."""
+        return self.kind, self.peers, self.items, self.normalization, self.coalesced
+
+    def _resolve_and_validate(self, data: "PeerData") -> "ForgetRequest":
+        """Do the work of ``resolve``, without its cache."""
         kind = self.row_kind
         self._check_numbered()
         for peer in self.peers:

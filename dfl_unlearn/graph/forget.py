@@ -7,7 +7,7 @@ training node, only those that read nothing but the retain set apply.
 
 import time
 from dataclasses import dataclass, replace
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar, Protocol, TypeVar
 
 import numpy as np
 
@@ -42,6 +42,7 @@ from dfl_unlearn.unlearning.one_model.local import (
     uses_of,
 )
 
+M = TypeVar("M")  # unused, but version 0.1.0 exported it
 _OPERATED = Assumption(
     name="network without operators",
     value="has those of gnn-delete",

@@ -172,7 +172,7 @@ def test_a_signal_ends_the_workers_and_the_same_command_goes_on(
     (tmp_path / "a.toml").write_text(FILE)
     code, err, kept = stopped(tmp_path, "a", signum, 2)
     assert code == 128 + signum, err
-    assert "the same command goes on" in err
+    assert "repeat the command to resume" in err
     assert (tmp_path / "runs/a/table.csv").is_file()
     told = completed(tmp_path, "a")
     assert digests(told) == digests(clean[0])

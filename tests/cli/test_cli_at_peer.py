@@ -175,8 +175,8 @@ def test_progress_tells_trials_apart_by_their_methods(runs, capsys, tmp_path):
     (tmp_path / "a.toml").write_text(EXPERIMENT.replace("fine-tune", "salun"))
     assert call("run", tmp_path / "a.toml", "--runs", tmp_path, "--no-report") == 0
     said = capsys.readouterr()
-    assert "... forgetting r0 by at-peer.ssd\n" in said.err
-    assert "... forgetting r0 by at-peer.salun.pinned\n" in said.err
+    assert "... unlearning r0 with at-peer.ssd\n" in said.err
+    assert "... unlearning r0 with at-peer.salun.pinned\n" in said.err
     assert call("ledger", "a", "--runs", tmp_path) == 0
     out = capsys.readouterr().out
     assert "trial r0.at-peer (at-peer.ssd): no noisy release" in out
@@ -187,13 +187,14 @@ def test_what_a_refusal_is_about_is_the_method(runs, capsys):
     words = ("unlearn", "a", "--runs", runs, "--no-reference", "--protocol", "at-peer")
     assert call(*words, "--peer", 2, "--fraction", 0.2, "method.use=unsir") == 2
     err = capsys.readouterr().err
-    assert "at-peer.unsir serves class, got kind 'samples'; unsir unlearns a class" in (
-        err
+    assert (
+        "at-peer.unsir supports class, got kind 'samples'; unsir unlearns a class"
+        in (err)
     )
     assert "--class C, ForgetRequest.class_" in err
     assert call(*words, "--peer", 2, "--all", "method.use=salun") == 2
     err = capsys.readouterr().err
-    assert "at-peer.salun serves class, samples, got kind 'peer'; salun needs" in err
+    assert "at-peer.salun supports class, samples, got kind 'peer'; salun needs" in err
     assert "gradient-ascent" in err
 
 

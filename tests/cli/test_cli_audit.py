@@ -177,7 +177,7 @@ def test_nothing_to_audit_says_what_to_do(tmp_path, capsys):
     lines = FILE.replace('use = "newton-fisher"\nepsilon = 0.5', 'use = "fine-tune"')
     (tmp_path / "plain.toml").write_text(lines)
     assert call("audit", tmp_path / "plain.toml", "--runs", tmp_path) == 2
-    assert "needs an outcome with a noised claim" in capsys.readouterr().err
+    assert "needs an outcome with a noise-based" in capsys.readouterr().err
 
 
 @pytest.mark.long

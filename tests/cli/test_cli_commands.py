@@ -54,7 +54,7 @@ def test_the_demo_shows_a_backdoor_removed_in_a_short_output(
     assert (one_shot[1], one_shot[-4], one_shot[-1]) == ("0.0", "1", "exact")
     assert max(map(len, lines)) <= 100
     assert lines[-1] == "Results are in runs/first; open runs/first/report.html"
-    assert "peer 3 has reached everybody after round 4" in out
+    assert "peer 3 has reached all peers by round 4" in out
     page = (tmp_path / "runs/first/report.html").read_text()
     assert "Forgetting class 3" in page
     assert page.count("<h1>") == page.count("<h1>Exact unlearning of a backdoor") == 1
@@ -80,7 +80,7 @@ def test_a_trial_leaves_the_run_alone_and_a_commit_changes_it(runs, capsys):
     assert "committed in this run: no noisy release" in out
     assert "trial r0.newton-fisher:" in out
     lines = [line.split() for line in out.splitlines() if "  peer:5 " in line]
-    told = ["0", "1", "0.5", "no", "cap", "certified"]  # rows still in, releases, ε
+    told = ["0", "1", "0.5", "no", "limit", "certified"]  # unprotected, releases, ε
     (asked,) = {line[1] for line in lines if line[-6:] == told}
     assert ["peer:5", asked, "peer:4,", "peer:6", "500", *told] in lines
     assert ["peer:5", asked, "peer:0", "…", "public", "(6)", "0", *told] in lines
@@ -171,7 +171,7 @@ def test_an_outcome_held_for_review_is_shown_and_not_committed(tmp_path, capsys)
     out, err = capsys.readouterr()
     assert "held for review: mean test accuracy fell from" in out
     assert "CERTIFIED" in out
-    assert "pass reviewed=True after looking at it, or retrain" in err
+    assert "pass reviewed=True after reviewing it, or retrain" in err
     assert (tmp_path / "run" / "manifest.json").read_bytes() == before
 
 
@@ -212,7 +212,7 @@ def test_a_private_run_forgets_by_the_baseline(tmp_path, capsys):
     assert "CERTIFIED" in out
     assert "scope: view_joint" in out
     assert call(*words, "--all", "--protocol", "dp-gossip") == 2
-    assert "dp-gossip serves class, samples" in capsys.readouterr().err
+    assert "dp-gossip supports class, samples" in capsys.readouterr().err
     assert call(*forget, "--protocol", "dp-gosip") == 2
     assert "did you mean 'dp-gossip'" in capsys.readouterr().err
 
@@ -262,7 +262,7 @@ def test_several_requests_from_a_file_in_order_or_as_one(tmp_path, capsys):
     assert call(*words, "--json", "--coalesce") == 0
     one = json.loads(capsys.readouterr().out)
     assert one["certificate"]["epsilon"] == 1.0
-    assert "2 requests (1, 2) carried out as one" in one["certificate"]["notes"][-1]
+    assert "2 requests (1, 2) executed as one" in one["certificate"]["notes"][-1]
     assert call(*words, "--json", "--commit") == 0
     outcomes = json.loads(capsys.readouterr().out)["outcomes"]
     assert [o["request"] for o in outcomes] == ["r1", "r2"]  # r0 was the trial

@@ -146,7 +146,7 @@ def test_a_damaged_folder_is_named(change, tmp_path):
         ({"code": "\n1 / 0"}, [], "division by zero (tiny_flower.py, line 2)"),
         ({"code": "client = 1"}, [], "must be a ClientApp"),
         ({}, ["sede=2"], "the app has seed, inner.step_size"),
-        ({}, ["seed=two"], "got the text 'two'"),
+        ({}, ["seed=two"], "got the string 'two'"),
         ({}, ["--forget-peer", "4"], "got 4"),
         ({}, ["--topology", "rnig"], "'ring'"),
         ({}, ["--on-error", "skip"], "raise, relay"),
@@ -162,5 +162,5 @@ def test_bad_input_is_said_and_leaves_nothing(
 
 def test_one_app_is_never_run_in_the_place_of_its_namesake(tmp_path):
     run_app(written(tmp_path / "first"))
-    with pytest.raises(errors.AppError, match=r"imported already from .*first"):
+    with pytest.raises(errors.AppError, match=r"already imported from .*first"):
         run_app(written(tmp_path / "second"))

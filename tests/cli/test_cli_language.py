@@ -52,11 +52,11 @@ def test_a_model_in_a_folder_forgets_and_is_saved(known, tmp_path, capsys):
     [
         (["MODEL"], "must be given together, got"),
         (["MODEL", "--texts", "TEXTS", "--forget", "1,x"], "such as 0-7,12"),
-        (["MODEL", "--texts", "TEXTS", "--forget", "99"], "numbers below 9"),
+        (["MODEL", "--texts", "TEXTS", "--forget", "99"], "indices below 9"),
         (["MODEL", "--texts", "TEXTS", "--method", "gif"], "must support texts"),
         (["nowhere", "--texts", "TEXTS"], "must be a folder with config.json"),
         (["--threads", "0"], "threads: must be an integer >= 1"),
-        (["MODEL", "--texts", "TEXTS", "--out", "MODEL"], "nothing is written over"),
+        (["MODEL", "--texts", "TEXTS", "--out", "MODEL"], "nothing is overwritten"),
         (["MODEL", "--texts", "BROKEN"], "broken.jsonl:2: must be one JSON object"),
     ],
 )

@@ -210,7 +210,7 @@ def test_retraining_is_exact_once_the_liar_has_left():
 
 def test_gossip_after_a_local_correction_is_the_trainers_own_on_arcs():
     run, rounds = trained("push-sum,arcs"), {"gossip_rounds": ROUNDS}
-    with pytest.raises(UnsupportedRequestError, match="no average"):
+    with pytest.raises(UnsupportedRequestError, match="not an average"):
         unlearn(run, ROWS, AtPeer(gossip_after="mix", **rounds))
     outcome = unlearn(run, ROWS, AtPeer(gossip_after="train", **rounds))
     assert outcome.cost.payload_bytes == run.traffic().bytes[-1]

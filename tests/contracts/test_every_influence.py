@@ -128,7 +128,7 @@ def test_the_page_speaks_of_one_hop_a_round_only_where_that_holds(case):
     run = trained(case)
     page = report_page(run)
     in_step = run.config.trainer.form != "events" and run.config.schedule is None
-    assert ("a hop takes a round" in page) == in_step
+    assert ("each hop takes one round" in page) == in_step
     assert "has reached" in page
 
 

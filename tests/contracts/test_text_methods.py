@@ -124,7 +124,7 @@ def test_a_peer_forgets_texts_and_gossip_dilutes_that():
     request = ForgetRequest.samples(0, [1, 2])
     outcome = unlearn(run, request, AtPeer(method=short("lune"), gossip_rounds=3))
     assert outcome.certificate is None
-    assert "makes no claim" in report_page(outcome)
+    assert "This protocol has no certificate" in report_page(outcome)
     change = outcome.trace["peers_change"]
     expected = torch.from_numpy(dilution_weights(run.topology, 0, 3))
     torch.testing.assert_close(

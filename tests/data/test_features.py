@@ -165,7 +165,7 @@ def test_a_claim_that_leaves_the_extractor_out_is_refused(monkeypatch):
         return replace(outcome, certificate=claim)
 
     monkeypatch.setattr(NewtonFisher, "unlearn", silent)
-    with pytest.raises(SensitivityUnprovenError, match=r"rests on, got newton-fisher"):
+    with pytest.raises(SensitivityUnprovenError, match=r"needs, got newton-fisher"):
         unlearn(run, REQUEST, HEAD)
 
 

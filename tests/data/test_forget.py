@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 import torch
 
+from dfl_unlearn import compare, simulate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.errors import (
@@ -250,6 +251,22 @@ def test_a_request_prints_as_the_call_that_makes_it():
         "ForgetRequest.samples(1, indices=[0, 3], request_id='first'), "
         "ForgetRequest.class_(2), ForgetRequest.graph(0, edges=[(1, 4)])]"
     )
+
+
+def test_compare_validates_its_request_once(monkeypatch):
+    data = PeerData.load("gaussian-classes", peers=4)
+    run = simulate("ring", data, "logistic", rounds=2)
+    calls, resolve = [], ForgetRequest._resolve_and_validate
+
+    def counted(request, data):
+        calls.append(request)
+        return resolve(request, data)
+
+    monkeypatch.setattr(ForgetRequest, "_resolve_and_validate", counted)
+    request = ForgetRequest.samples(1, fraction=0.1)
+    result = compare(run, request, ["newton-fisher", "retrain"])
+    assert len(result.outcomes) == 2
+    assert calls == [request]
 
 
 def test_a_request_for_many_rows_prints_the_first_ones():

@@ -66,7 +66,7 @@ def test_a_table_and_a_graph_file_are_paired_by_name(tmp_path):
 
 @pytest.mark.parametrize("names", [["bob", "cy", "anne"], ["Bob", "Cy", "Ann"]])
 def test_names_that_nearly_fit_are_refused(names):
-    with pytest.raises(DataError, match=f"'ann'.* where that has .*'{names[2]}'"):
+    with pytest.raises(DataError, match=f"'ann'.* the topology has .*'{names[2]}'"):
         simulate(nx.path_graph(names), NAMED, "logistic", SHORT)
 
 
@@ -139,12 +139,12 @@ def test_an_embedding_gets_whole_numbers(local):
 
 
 def test_fractions_are_no_tokens():
-    with pytest.raises(InvalidArgumentError, match="whole numbers for an embedding"):
+    with pytest.raises(InvalidArgumentError, match="integers for an embedding"):
         simulate("path", data_of(Y, X.abs()), of_tokens(), SHORT)
 
 
 def test_a_module_of_two_inputs_is_told_how_to_get_them():
     module = nn.Bilinear(1, 2, 2)
-    with pytest.raises(InvalidArgumentError, match="give SeveralInputs"):
+    with pytest.raises(InvalidArgumentError, match="use SeveralInputs"):
         simulate("path", data_of(Y), module, SHORT)
     simulate("path", data_of(Y), SeveralInputs(module, (1,), (2,)), SHORT)

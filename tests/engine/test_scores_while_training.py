@@ -42,7 +42,7 @@ def test_fewer_rows_change_the_history_alone_and_are_named(tmp_path):
     )
     run = load_run(tmp_path)
     assert torch.equal(run.state.params, whole.state.params)
-    assert f"measured on 50 of {len(data.test)} test rows" in str(run)
+    assert f"measured on 50 of {len(data.test)} test samples" in str(run)
     right = run.history.accuracy * 50
     np.testing.assert_allclose(right, right.round(), rtol=1e-12)
     assert not np.array_equal(run.history.accuracy, whole.history.accuracy)
@@ -81,7 +81,7 @@ def test_large_networks_are_estimated_say_so_and_can_take_all_rows(monkeypatch):
     assert torch.equal(run.state.params, small.state.params)
     assert not np.array_equal(run.history.accuracy, small.history.accuracy)
     for text in (str(run), training_lines(run)[1]):
-        assert f"estimated from 128 of {len(data.test)} test rows" in text
+        assert f"estimated from 128 of {len(data.test)} test samples" in text
     whole = simulate("ring", data, "logistic", replace(config, evaluate_rows="all"))
     assert whole.digest == small.digest
     assert len(training_lines(whole)) == 1
@@ -145,7 +145,7 @@ def test_a_run_goes_on_scoring_as_it_began(monkeypatch, tmp_path, caplog, estima
     monkeypatch.setattr(estimate, "ROWS", 7)
     assert resume(tmp_path, rounds=4).digest == whole.digest
     assert ("estimated from 128" in str(load_run(tmp_path))) == estimated
-    assert "other libraries" not in caplog.text
+    assert "different libraries" not in caplog.text
 
 
 @pytest.mark.parametrize("name", ["logistic", "mlp"])

@@ -26,7 +26,7 @@ def test_part_and_progress_are_told_and_losses_stay(name, monkeypatch, tmp_path)
     )
     lines = []
     run, (outcome,), _ = run_experiment(experiment, tmp_path, tell=lines.append)
-    part = f"measured on 50 of {len(run.data.test)} test rows"
+    part = f"measured on 50 of {len(run.data.test)} test samples"
     assert part in lines[1]
     assert part in str(run)
     assert lines[-1] == "measuring retrain: test-accuracy, 1 of 1"

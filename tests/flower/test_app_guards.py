@@ -44,18 +44,18 @@ def test_an_app_that_hides_it_gets_no_exact_claim():
 
 
 def test_the_network_is_not_rewound():
-    with pytest.raises(DflUnlearnError, match=r"rewind_network.*other code"):
+    with pytest.raises(DflUnlearnError, match=r"rewind_network.*external code"):
         unlearn(trained(), ROWS, REWIND)
 
 
 def test_influence_has_no_derivative():
-    with pytest.raises(DflUnlearnError, match="other code"):
+    with pytest.raises(DflUnlearnError, match="external code"):
         track_influence(trained(), 1, "exact")
 
 
 def test_influence_has_no_bound():
     run = simulate("ring", DATA, MODEL, settings())
-    assert "other code" in run.record.dynamics.uncovered  # for who has only the record
+    assert "external code" in run.record.dynamics.uncovered  # stored in the record
     with pytest.raises(DflUnlearnError, match="'mixing_power' for local steps"):
         track_influence(run, 1, "norm_bound")
 

@@ -101,7 +101,7 @@ def test_a_refusal_makes_later_claims_on_the_same_data_conditional(
     refused, then, again
 ):
     before = solved(whole_karate())
-    with pytest.raises(ResidualExceedsCapError, match="conditional from now on"):
+    with pytest.raises(ResidualExceedsCapError, match="samples is conditional"):
         forget(before, GRAPH(**refused), STRICT)
     copy = replace(before)
     for method, best in (("idea", "certified"), ("retrain", "exact")):
@@ -136,7 +136,7 @@ def test_a_solver_that_fails_under_a_claim_tells_no_numbers():
     short = InfluenceStep(gradient="full", max_iterations=1)
     with pytest.raises(SolverNotConvergedError, match=r"got 1 with 0\."):
         forget(before, GRAPH(nodes=[5]), Gif(step=short))
-    with pytest.raises(SolverNotConvergedError, match="conditional from") as refusal:
+    with pytest.raises(SolverNotConvergedError, match="is conditional") as refusal:
         forget(before, GRAPH(nodes=[5]), Idea(step=short))
     assert not any(digit.isdigit() for digit in str(refusal.value).replace("l2", ""))
     assert "relative residual" in str(refusal.value.__context__)
@@ -155,7 +155,7 @@ def test_numbers_that_were_measured_are_evidence_and_in_no_certificate():
         assert measured.value == outcome.info[key] > 0
         shown = outcome.certificate.to_json() + str(outcome.certificate)
         assert str(measured.value)[:6] not in shown
-        assert f"{measured.name} = held" in shown
+        assert f"{measured.name} = not disclosed   set, held" in shown
 
 
 def test_a_network_trained_again_has_noise_of_its_own():

@@ -143,9 +143,9 @@ def test_rows_and_graphs_have_requests_of_their_own():
     with pytest.raises(UnsupportedRequestError, match=r"ForgetRequest\.graph"):
         apply_request(whole_karate(), ForgetRequest.samples(0, [1]))
     rows = PeerData.load("digits", peers=2)
-    with pytest.raises(UnsupportedRequestError, match="must be about rows"):
+    with pytest.raises(UnsupportedRequestError, match="must be about samples"):
         ForgetRequest.graph(nodes=[1]).resolve(rows)
-    with pytest.raises(UnsupportedRequestError, match="must be about rows"):
+    with pytest.raises(UnsupportedRequestError, match="must be about samples"):
         ForgetRequest.graph(edges=[(0, 1)]).mask(rows)
 
 

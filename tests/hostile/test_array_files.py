@@ -401,7 +401,7 @@ def test_states_that_do_not_fit_are_refused(tmp_path):
     cases = [
         (np.zeros((3, 5), np.float32), InvalidArgumentError, r"shape \(3, 33\)"),
         (np.zeros((3, 33), np.int64), InvalidArgumentError, "must be float32"),
-        (np.full((3, 33), np.nan), NumericalError, "must be finite, got peer 0"),
+        (np.full((3, 33), np.nan), NumericalError, "non-finite values at peer 0"),
     ]
     for rows, error, message in cases:
         np.savez(tmp_path / "p.npz", params=rows)

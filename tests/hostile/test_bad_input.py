@@ -600,7 +600,7 @@ def test_a_run_goes_on_with_its_own_data_only(command, tmp_path):
     code, _, complaint = command("resume", "small", "--rounds", 4)
     assert re.search(
         r"(DataMismatch|StoreCorrupt)Error: .*data must have the finger.*"
-        r", got \w{16}\.\.\.; .*mine\.npz was changed since then: put the old file",
+        r", got \w{16}\.\.\.; .*mine\.npz has changed since training: restore the",
         complaint,
     ), complaint
     assert code in (2, 6)
@@ -642,7 +642,7 @@ WORDS = {
     ),
     "an override of a list that is not there": (
         ["report.3.x=1"],
-        r"ConfigError: report\.3\.x: must lead to an entry of a list at '3', got",
+        r"ConfigError: report\.3\.x: must index a list at '3', got",
     ),
     "an index that is no number": (
         ["forget.\u00b2.peer=1"],
@@ -752,13 +752,13 @@ REQUESTS = {
     ),
     "a fraction as index": (
         ["--peer=2", "--indices=1.5"],
-        r"InvalidArgumentError: --indices: must be integers with commas .* got '1\.5'",
+        r"InvalidArgumentError: --indices: must be comma-separated integers, got '1\.5'",
     ),
     "a huge index": (
         ["--peer=2", f"--indices={'9' * 5000}"],
         r"InvalidArgumentError: --indices: must be integers .*9\.\.\.$",
     ),
-    "no index": (["--peer=2", "--indices="], r"--indices: must be integers"),
+    "no index": (["--peer=2", "--indices="], r"--indices: must be comma-sep"),
     "all by number": (
         ["--peer=2", f"--indices={','.join(map(str, range(15)))}"],
         r"InvalidForgetSetError: .*peer",
@@ -776,7 +776,7 @@ REQUESTS = {
         r"fraction: must be .*> 0 and <= 1",
     ),
     "a share of nan": (["--peer=2", "--fraction=nan"], r"fraction: must be .*got nan"),
-    "nothing": ([], r"MissingInputError: request: say what to forget"),
+    "nothing": ([], r"MissingInputError: request: specify what to forget"),
     "two things": (["--class=1", "--peer=1", "--all"], r"cannot be combined; give one"),
     "an unknown protocol": (
         ["--class=1", "--protocol=x"],

@@ -164,9 +164,9 @@ def test_peers_that_average_products_train_and_forget_as_others_do(aggregation):
     assert outcome.certificate is None
     trace = track_influence(run, 0, "mixing_power")
     assert trace.mode == "mixing_power"
-    with pytest.raises(UnsupportedRequestError, match="way of its own"):
+    with pytest.raises(UnsupportedRequestError, match="custom averaging rule"):
         track_influence(run, 0)
-    with pytest.raises(UnsupportedRequestError, match="way of its own"):
+    with pytest.raises(UnsupportedRequestError, match="custom averaging rule"):
         track_influence(run, 0, "norm_bound")
     tracking = replace(config, trainer=GradientTracking())
     with pytest.raises(InvalidArgumentError, match="trainer=GradientTracking"):

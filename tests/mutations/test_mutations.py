@@ -89,5 +89,7 @@ class Normalized(nn.Module):
 
 
 def test_batch_norm_statistics_of_forgotten_rows_cannot_exist():
-    with pytest.raises(UnsupportedModelError, match=r"'norm' must treat every sample"):
+    with pytest.raises(
+        UnsupportedModelError, match=r"'norm' must process every sample"
+    ):
         FlatModel.from_module(Normalized(), "cross-entropy")

@@ -21,19 +21,19 @@ class HalfGossip:
         """Accept any settings."""
 
     def start(self, rows, work, t):
-        """Fill nothing: there are no slots."""
+        """Do nothing, because this trainer has no state."""
 
     def before(self, rows, work, t):
         """Take the local steps."""
         return work.steps(t, rows["params"], rows)
 
     def combine(self, heard, t):
-        """Average the own model with the messages as they arrive."""
+        """Average the local model with the rounded messages."""
         rounded = heard.rows.to(torch.bfloat16).to(heard.rows.dtype)
         return replace(heard, rows=rounded).average()
 
     def after(self, old, new, work, t):
-        """Do nothing more."""
+        """Do nothing after the mixing."""
 
     def message_bytes(self, size, item_size):
         """Return two bytes for each parameter."""

@@ -328,7 +328,7 @@ def safetensors_of(header, data):
             8,
             "8 bytes for 'a'",
         ),
-        ('{"a":{"dtype":"F32","shape":[-1],"data_offsets":[0,4]}}', 4, "damaged shape"),
+        ('{"a":{"dtype":"F32","shape":[-1],"data_offsets":[0,4]}}', 4, "invalid shape"),
         ('{"a":{"dtype":"F32","shape":[true],"data_offsets":[0,4]}}', 4, "damaged"),
         ('{"a":{"dtype":"F16","shape":[2],"data_offsets":[0,4]}}', 4, "type 'F16'"),
         ('{"a":{"dtype":[],"shape":[2],"data_offsets":[0,4]}}', 4, "the type"),

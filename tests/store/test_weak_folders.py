@@ -61,7 +61,7 @@ def test_without_locks_folders_are_used_and_it_is_said_once(
     refuse(monkeypatch, fcntl, "flock", number)
     assert use(tmp_path / "x") == use(tmp_path / "y") == "whole"
     (message,) = said(caplog)
-    assert "x/demo knows no locks" in message
+    assert "x/demo does not support locks" in message
     assert "start only one at a time" in message
     (noted,) = log_records(tmp_path / "x" / "demo" / "log.jsonl")
     assert noted["message"] == message
@@ -172,7 +172,7 @@ def test_a_folder_on_a_read_only_disk_can_be_read(tmp_path, monkeypatch, caplog)
         refuse(patch, os, "open", errno.EROFS, lambda _, flags, *__: flags & changes)
         folder = RunFolder(tmp_path / "demo")
         assert list(folder.records()) == [{"type": "event", "n": 1}]
-        assert "is left out; it stays" in caplog.text
+        assert "is ignored; it stays" in caplog.text
         with pytest.raises(StoreWriteError, match="read-only file system"):
             folder.append({"type": "event", "n": 2})
     RunFolder(tmp_path / "demo").append({"type": "event", "n": 2})

@@ -131,9 +131,9 @@ def test_a_run_prints_in_a_few_lines(run):
         "model",
         "training",
     ]
-    assert "few, 4 peers, 4 links" in lines[0]
+    assert "few, 4 peers, 4 edges" in lines[0]
     assert "logistic, 33 parameters" in lines[2]
-    assert "started from fresh weights" in lines[2]
+    assert "random initial weights" in lines[2]
     assert f"test accuracy {run.history.accuracy[-1].mean():.4f}, worst" in lines[3]
     assert len(repr([run])) < 500
     assert "tensor" not in repr(run) + repr(run.history)
@@ -141,7 +141,7 @@ def test_a_run_prints_in_a_few_lines(run):
 
 def test_a_run_says_that_it_started_from_given_weights(run, monkeypatch):
     monkeypatch.setattr(run.model, "start", object(), raising=False)
-    assert "started from given weights" in str(run)
+    assert "user-supplied initial weights" in str(run)
 
 
 def test_an_outcome_prints_in_a_few_lines(outcome):

@@ -22,7 +22,7 @@ from dfl_unlearn.engine.folder.checkpoint import newest_checkpoint, write_checkp
 from dfl_unlearn.engine.folder.progress import Progress
 from dfl_unlearn.engine.folder.stored import read_ledger, request_from
 from dfl_unlearn.engine.folder.stored_parts import read_history, read_topology
-from dfl_unlearn.engine.rounds.history import as_begun, history_to_rows
+from dfl_unlearn.engine.rounds.history import history_to_rows
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.simulator import resume
 from dfl_unlearn.engine.training.loop import train
@@ -33,7 +33,6 @@ from dfl_unlearn.errors import (
     ResumeWouldUndoUnlearningError,
 )
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.rng import RngTree
 from dfl_unlearn.store.folder import RunFolder
 from dfl_unlearn.unlearning.kept.replay import replay_request
 
@@ -114,22 +113,11 @@ def _trained(
     committed = before.manifest["committed"]
     rounds = rounds or int(committed[0]["round"])
     config = replace(before.config, rounds=rounds)
-    arithmetic = before.manifest["info"]["arithmetic"]
+    plan = replace(before.training_plan(execution), config=config)
     if run is not None:
+        plan = replace(plan, topology=run.topology, data=run.data)
         start = Progress(state=run.state, recorded=None)
-    trained = train(
-        before.topology if run is None else run.topology,
-        before.data if run is None else run.data,
-        before.model,
-        config,
-        execution,
-        (),
-        RngTree(config.seed),
-        label="replaying",
-        start=start,
-        arithmetic=as_begun(arithmetic),
-        keeps_record=run is None,
-    )
+    trained = train(plan, label="replaying", start=start, keeps_record=run is None)
     if run is None:
         return trained
     info = {**trained.info, "requests": run.requests}

@@ -74,7 +74,7 @@ def test_a_run_goes_on_from_a_checkpoint_to_the_same_bits(
             folder=tmp_path / "run",
         )
     resume(tmp_path / "run", engine="ray", workers=2)
-    assert "no worker of Ray is used" in caplog.text
+    assert "no Ray worker is used" in caplog.text
     run = resume(tmp_path / "run", rounds=14)
     whole = simulate("ring", data, "logistic", replace(config, rounds=14))
     assert run.digest == whole.digest

@@ -447,7 +447,7 @@ def test_charges_dropped_from_a_trials_ledger_are_noticed(run):
     without_last_line(outcome.ledger.path)
     with pytest.raises(LedgerCorruptError, match=r"line 2 must .* among 1 lines"):
         load_outcomes(again(run))
-    with pytest.raises(LedgerCorruptError, match="charges were removed"):
+    with pytest.raises(LedgerCorruptError, match="entries were removed"):
         commit_outcome(outcome)
     assert again(run).ledger.entries == ()
 
@@ -459,7 +459,7 @@ def test_charges_dropped_from_the_runs_ledger_are_noticed(run):
     without_last_line(run.folder / "ledger.jsonl", drop=2)
     with pytest.raises(LedgerCorruptError, match=r"line 2 must .* among 0 lines"):
         again(run)
-    with pytest.raises(LedgerCorruptError, match="charges were removed"):
+    with pytest.raises(LedgerCorruptError, match="entries were removed"):
         commit_outcome(later)
 
 

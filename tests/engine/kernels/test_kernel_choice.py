@@ -116,7 +116,7 @@ def test_auto_has_the_digest_of_the_run_that_names_its_kernel(
     run = resume(tmp_path / "run", rounds=2)
     assert kernel_of(run) == "compiled"
     assert run.digest == named.digest == retrain(run, DATA).digest
-    assert "other libraries" not in caplog.text
+    assert "different libraries" not in caplog.text
 
 
 @needs_a_compiler

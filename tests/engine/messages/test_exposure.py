@@ -97,10 +97,10 @@ def test_certificates_say_who_holds_what_from_before():
         ).certificate
         assert certificate.exposure[:2] == (
             "messages of 2 training rounds, sent before the request: peer:1 sent 2 to "
-            "each of peers 0, 2 (no epsilon is attached to them)",
+            "each of peers 0, 2 (they have no privacy guarantee)",
             # Peer 4 is three hops away: nothing of peer 1 has reached it.
-            "before/after exposure: model released at round 2 to peers 0, 2, 3, 5; who "
-            "keeps it can compare it with what comes after",
+            "before/after exposure: model released at round 2 to peers 0, 2, 3, 5; "
+            "anyone who stored it can compare it with later models",
         )
     request = ForgetRequest.class_(1).resolve(data)
     assert request.peers == (0, 1, 2, 3, 4, 5)
@@ -121,4 +121,4 @@ def test_models_from_elsewhere_have_an_unknown_past():
     states = run.state.params
     brought = TrainedRun.from_states(run.topology, data, model, states)
     (line,) = exposure_of(brought, ForgetRequest.whole_peer(1))
-    assert "not known: the models were not trained here" in line
+    assert "unknown: the models were trained elsewhere" in line

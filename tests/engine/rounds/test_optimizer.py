@@ -195,7 +195,7 @@ def test_the_state_of_every_optimizer_is_kept_in_the_folder(name, tmp_path):
 
 
 def test_exact_influence_is_refused_by_name():
-    with pytest.raises(UnsupportedRequestError, match="'adam': it adapts its steps"):
+    with pytest.raises(UnsupportedRequestError, match="'adam': its step sizes are"):
         track_influence(trained("adam"), 0)
 
 

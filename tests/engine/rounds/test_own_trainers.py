@@ -89,7 +89,7 @@ def test_a_model_with_its_own_average_is_not_combined_another_way(monkeypatch):
     monkeypatch.setattr(MODEL, "mix_block", lambda rows, weights: weights @ rows)
     with pytest.raises(InvalidArgumentError, match="got trainer=RobustGossip"):
         trained(RobustGossip())
-    with pytest.raises(InvalidArgumentError, match="got peers that forge"):
+    with pytest.raises(InvalidArgumentError, match="got Byzantine peers"):
         trained(DSgd(), SignFlip(peers=(0,)))
 
 

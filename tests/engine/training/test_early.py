@@ -71,7 +71,7 @@ def test_a_claim_names_the_number_of_rounds_that_the_rows_helped_to_choose(stopp
     ("options", "words"),
     [
         ({"evaluate_every": 0}, "evaluate_every=0"),
-        ({"trainer": DpGossip()}, "charged in advance"),
+        ({"trainer": DpGossip()}, "spent in advance"),
         ({"patience": 0}, "patience"),
     ],
 )

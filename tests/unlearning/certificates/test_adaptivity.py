@@ -76,7 +76,7 @@ def test_a_chosen_request_is_conditional_with_the_fixed_reason(plain, protocol):
         "request may depend on released models: the guarantee covers requests fixed in "
         "advance only"
     )
-    assert "adaptive requests: those chosen" in str(outcome.certificate)
+    assert "adaptive requests: requests chosen" in str(outcome.certificate)
     assert outcome.certificate.epsilon == fixed.certificate.epsilon
     assert {e.status for e in outcome.ledger.entries} == {"certified_conditional"}
 

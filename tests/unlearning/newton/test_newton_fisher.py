@@ -532,7 +532,7 @@ def test_a_cap_below_the_rounding_of_the_dtype_is_refused(run):
 
 def test_after_a_refusal_claims_on_the_same_rows_are_conditional(run):
     """Whoever asks again with another cap chooses it by the forgotten rows."""
-    with pytest.raises(ResidualExceedsCapError, match="is conditional from now on"):
+    with pytest.raises(ResidualExceedsCapError, match="samples is conditional"):
         unlearn(run, REQUEST, NewtonFisher(residual_cap=1e-6))
     again = unlearn(run, REQUEST, NewtonFisher()).certificate
     assert again.status == "certified_conditional"

@@ -138,7 +138,7 @@ def test_what_does_not_go_with_leaving_is_refused():
         unlearn(run, LEAVE, "fine-tune", reference=leave_out(run, relay))
     with pytest.raises(UnsupportedRequestError, match="no peer leaves"):
         audit_epsilon(run, LEAVE, "newton-fisher")
-    with pytest.raises(DataError, match="no rows of peer 2"):
+    with pytest.raises(DataError, match="no samples of peer 2"):
         simulate(departed().topology, DATA, "logistic", run.config)
 
 
@@ -219,7 +219,7 @@ def test_a_folder_goes_on_without_those_that_left(tmp_path):
     second = replace(LEAVE, peers=(3,))
     commit_outcome(unlearn(run, second, RrDu(hops=20), folder=path))
     run = resume(path, data=DATA, rounds=16)
-    assert "4 peers, 3 links, after peer 2, peer 3 left" in str(run)
+    assert "4 peers, 3 edges, after peer 2, peer 3 left" in str(run)
     run.save(tmp_path / "b")
     assert load_run(tmp_path / "b", data=DATA).topology.left == (2, 3)
     shutil.rmtree(path / "ckpt", ignore_errors=True)

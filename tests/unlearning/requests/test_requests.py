@@ -81,7 +81,7 @@ def test_an_empty_list_is_measured_reported_and_kept_nowhere(tmp_path, run):
     assert values["cost-messages", "after"] == 0
     assert not any(metric == "forget-accuracy" for metric, _ in values)
     page = report_page(ResultsView.of(outcome))
-    assert "No request: the network is as it was trained." in page
+    assert "No request: the models are unchanged." in page
     assert commit_outcome(outcome) is saved
     assert sorted(saved.folder.rglob("*")) == before
 
@@ -179,7 +179,7 @@ def test_coalesced_requests_are_kept_committed_and_reported(tmp_path, run):
 
 def test_requests_that_do_not_combine_are_refused(run, monkeypatch):
     fixed = replace(THREE[2], normalization="fixed")
-    with pytest.raises(InvalidForgetSetError, match="different retrainings"):
+    with pytest.raises(InvalidForgetSetError, match="different retrained models"):
         unlearn(run, [THREE[0], fixed], NEWTON, coalesce=True)
     monkeypatch.setattr(NewtonFisher, "kinds", frozenset({"peer"}), raising=False)
     peers = [ForgetRequest.whole_peer(1), ForgetRequest.whole_peer(2)]

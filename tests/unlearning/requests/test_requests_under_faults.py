@@ -384,7 +384,8 @@ def test_a_sum_waits_for_a_peer_that_is_down():
 
 def test_a_sum_that_nobody_comes_back_for_is_refused_and_costs_nothing():
     run = ring(6, plan_of((4, 2, "down"), patience=20))
-    with pytest.raises(RefusedError, match="got no way to peer 2; nothing was charged"):
+    words = "got no path to peer 2; no privacy budget was spent"
+    with pytest.raises(RefusedError, match=words):
         unlearn(run, asked(), NewtonFisher())
     assert len(run.ledger.entries) == 0
 
