@@ -59,7 +59,7 @@ def test_another_axis_and_another_colour_change_the_figure(browser, file):
         by_protocol = drawn(page, "explorer")
         assert sorted(name for name, _, _ in by_protocol) == ["newton-fisher", "rr-du"]
         assert set(by_protocol[0][1]) == {0.5, 1, 4}
-        choose(page, "explorer-colour", "network")
+        choose(page, "explorer-colour", "topology")
         names = [name for name, _, _ in drawn(page, "explorer")]
         assert names == ["topology = ring n=8", "topology = torus n=9"]
         choose(page, "explorer-world", "retrained")
