@@ -15,7 +15,7 @@ from torch import nn
 
 from dfl_unlearn import FlatModel
 from dfl_unlearn.engine.kernels.autograd import ClippedGradient
-from dfl_unlearn.engine.kernels.ghost import GhostGradient
+from dfl_unlearn.engine.kernels.ghost_clipping import GhostGradient
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 

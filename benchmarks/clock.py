@@ -12,9 +12,10 @@ import time
 from types import SimpleNamespace
 
 from dfl_unlearn import PeerData, SimulationConfig, load_topology, simulate
-from dfl_unlearn.engine.messages.clock import NetworkClock, TrainingClock
+from dfl_unlearn.engine.messages.network_clock import NetworkClock
+from dfl_unlearn.engine.messages.simulated_time import TrainingClock
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.rng import RngTree
 
 NOTHING = RecordPlan(parts=frozenset())

@@ -37,17 +37,20 @@ from dfl_unlearn import (
     SimulationConfig,
     load_topology,
 )
-from dfl_unlearn.engine import machine
-from dfl_unlearn.engine.backend import EngineSetup
+from dfl_unlearn.engine import resources
 from dfl_unlearn.engine.ray import runtime
-from dfl_unlearn.engine.ray.backend import RaySharded
+from dfl_unlearn.engine.ray.backend import RayBackend
 from dfl_unlearn.engine.ray.environment import ray_variables, without_api_server
-from dfl_unlearn.engine.ray.sockets import check_loopback, ray_sockets
-from dfl_unlearn.engine.rounds.shard import link
-from dfl_unlearn.engine.scoring.estimate import estimated_consensus, estimated_scores
-from dfl_unlearn.engine.simulator import initial_state
-from dfl_unlearn.models.given import as_model
+from dfl_unlearn.engine.ray.runtime import check_loopback, ray_sockets
+from dfl_unlearn.engine.rounds.shard import split_mixing_matrix
+from dfl_unlearn.engine.scoring.sampled_estimate import (
+    estimated_consensus,
+    estimated_scores,
+)
+from dfl_unlearn.engine.setup import EngineSetup
+from dfl_unlearn.models.inputs import as_model
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import initial_state
 
 ROW_BYTES = 4 * 7850
 EACH = 1024  # peers of a node
@@ -71,7 +74,9 @@ class Job:
     def amounts(self, cores: int) -> np.ndarray:
         """Return peers, bytes, workers and arrays, from the engine's own cut."""
         weights = load_topology(self.network, n=self.peers).weights
-        links = link(weights, np.split(np.arange(self.peers), self.workers))
+        links = split_mixing_matrix(
+            weights, np.split(np.arange(self.peers), self.workers)
+        )
         turns = max(1, self.workers / cores)  # of workers that share a core
         received = ROW_BYTES * max(one.boundary for one in links)
         arrays = sum(len(one.send) for one in links)
@@ -130,7 +135,7 @@ def measure(job: Job, kernel: str, rounds: int) -> tuple[float, float, float]:
         schedule=network, data=data, model=model, config=config, rng=rng
     )
     execution = ExecutionConfig(engine="ray", workers=job.workers)
-    with closing(RaySharded(execution)) as engine:
+    with closing(RayBackend(execution)) as engine:
         engine.start(setup, initial_state(model, job.peers, config, rng))
         nodes = {psutil.Process(w["pid"]).ppid() for w in engine.report()["workers"]}
         if len(nodes) != min(job.workers, 2):
@@ -145,7 +150,7 @@ def measure(job: Job, kernel: str, rounds: int) -> tuple[float, float, float]:
 
 def fit(seconds: dict[Job, float]) -> np.ndarray:
     """Return the costs with the least relative errors, and print how they hold."""
-    amounts = {job: job.amounts(machine.workers()) for job in seconds}
+    amounts = {job: job.amounts(resources.default_worker_count()) for job in seconds}
     shares = np.array([amounts[job] / seconds[job] for job in seconds if job.fitted])
     unit = shares.max(axis=0)
     costs = nnls(shares / unit, np.ones(len(shares)))[0] / unit

@@ -30,9 +30,9 @@ from tables import write_table
 
 from dfl_unlearn import ExecutionConfig, SimulationConfig, simulate
 from dfl_unlearn.engine.device import device_name
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.training.device_memory import device_sizes
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.record.plan import RecordPlan
 
 JOBS = {"mlp": 1000, "small-cnn": 100}
 LOSS, ACCURACY = 1e-3, 0.005  # how far the two may be apart

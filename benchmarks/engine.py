@@ -28,22 +28,23 @@ from others.loop_side import PlainLoop
 from torch import nn
 
 from dfl_unlearn.data.peers import PeerData, TensorBatch
-from dfl_unlearn.engine.backend import Backend, EngineSetup
+from dfl_unlearn.engine.backend import Backend
 from dfl_unlearn.engine.config import (
     ExecutionConfig,
     KernelName,
     LocalSteps,
     SimulationConfig,
 )
-from dfl_unlearn.engine.kernels.choice import with_kernel
-from dfl_unlearn.engine.ray.backend import RaySharded
-from dfl_unlearn.engine.rounds.inline import Inline
-from dfl_unlearn.engine.simulator import initial_state
+from dfl_unlearn.engine.kernels.selection import select_kernel
+from dfl_unlearn.engine.ray.backend import RayBackend
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.rounds.inline_backend import Inline
+from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.threads import blas_report, limited_threads
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import initial_state
 from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.graph import Topology
 
@@ -193,11 +194,11 @@ class Engine:
             record=RecordPlan(parts=frozenset({"gradient_norms"})),
         )
         model, rng = model_of(job), RngTree(0)
-        config = with_kernel(data, model, config)
+        config = select_kernel(data, model, config)
         self.backend: Backend = Inline()
         if workers > 1:
             # Copies for recovery are taken rarely here, as in a long run.
-            self.backend = RaySharded(
+            self.backend = RayBackend(
                 ExecutionConfig(engine="ray", workers=workers, checkpoint_every=25)
             )
         self.backend.start(

@@ -29,8 +29,8 @@ from dfl_unlearn import (
     simulate,
 )
 from dfl_unlearn.engine.rounds.history import peer_scores, scores_and_consensus
-from dfl_unlearn.engine.rounds.inline import Inline
-from dfl_unlearn.engine.scoring.estimate import ROWS, estimated_scores
+from dfl_unlearn.engine.rounds.inline_backend import Inline
+from dfl_unlearn.engine.scoring.sampled_estimate import ROWS, estimated_scores
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.rng import RngTree
 

@@ -12,8 +12,7 @@ import time
 import numpy as np
 
 from dfl_unlearn import PeerData, load_topology
-from dfl_unlearn.data.sources import datasets
-from dfl_unlearn.engine.backend import EngineSetup
+from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.failures.plan import (
     Delay,
@@ -22,11 +21,12 @@ from dfl_unlearn.engine.failures.plan import (
     MessageLoss,
     Straggler,
 )
-from dfl_unlearn.engine.rounds.inline import Inline
-from dfl_unlearn.engine.simulator import initial_state
+from dfl_unlearn.engine.rounds.inline_backend import Inline
+from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import initial_state
 
 CHURN = MarkovChurn(p_leave=0.1, p_return=0.3)
 LOSS = MessageLoss(p=0.1)

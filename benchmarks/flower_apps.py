@@ -29,8 +29,8 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAvg
 
-from dfl_unlearn.engine.machine import cores
 from dfl_unlearn.engine.ray.runtime import ray_session
+from dfl_unlearn.engine.resources import cores
 from dfl_unlearn.flower import _compat, run_app
 from dfl_unlearn.flower.apps import load_app
 
@@ -89,7 +89,7 @@ def ours(client: ClientApp, server: ServerApp) -> None:
 
 def flowers(client: ClientApp, server: ServerApp) -> None:
     one = {"client_resources": {"num_cpus": 1, "num_gpus": 0}}
-    with ray_session(min(cores(), PEERS)), _compat.quiet():
+    with ray_session(min(cores(), PEERS)), _compat.silence_flower_log():
         from flwr.simulation import run_simulation
 
         run_simulation(server, client, PEERS, backend_config=one)

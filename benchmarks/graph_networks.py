@@ -21,9 +21,9 @@ from tables import write_table
 from torch.nn import functional as F
 from torch_geometric import nn as geometric
 
+from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.networks.models import Gat, Gcn, GraphModel
-from dfl_unlearn.graph.sources import load_graph
-from dfl_unlearn.models.modules.dropout import dropping
+from dfl_unlearn.models.modules.dropout import dropout_enabled
 from dfl_unlearn.rng import RngTree
 
 BACKBONES = {"gcn": Gcn(), "gat": Gat()}
@@ -70,7 +70,7 @@ def main() -> None:
         draws = torch.Generator().manual_seed(0)
 
         def ours(model=model, flat=flat, batch=batch, draws=draws):
-            with dropping(draws):
+            with dropout_enabled(draws):
                 return model.loss(flat, batch)
 
         sides = {

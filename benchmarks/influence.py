@@ -21,15 +21,15 @@ from tables import verdict, write_table
 
 from dfl_unlearn.engine.kernels import stacked
 from dfl_unlearn.engine.threads import limited_threads
-from dfl_unlearn.record.influence import influence_bounds, influence_matrix
 from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.tracing.influence_trace import influence_bounds, influence_matrix
 
 PEERS, ROUNDS = 1000, 1000
 
 
 def main() -> None:
     topology = load_topology("random-regular", n=PEERS, degree=4)
-    norms_of = stacked._squares
+    norms_of = stacked._squared_norms
     rows = []
     with limited_threads(1):
         side = Engine("softmax", make_data(PEERS), topology)
@@ -37,9 +37,9 @@ def main() -> None:
         pairs = []
         for _ in range(25):  # the same round with and without the norms, in turn
             with_norms = seconds(side)
-            stacked._squares = lambda gradient: np.zeros(len(gradient))
+            stacked._squared_norms = lambda gradient: np.zeros(len(gradient))
             pairs.append((with_norms, seconds(side)))
-            stacked._squares = norms_of
+            stacked._squared_norms = norms_of
         record = side.backend.stop()
         training = ROUNDS * statistics.median(a for a, _ in pairs)
         began = time.perf_counter()

@@ -19,15 +19,15 @@ from tables import write_table
 from torch import nn
 
 from dfl_unlearn import ExecutionConfig, FlatModel, LocalSteps, simulate
-from dfl_unlearn.engine.kernels.choice import program_for, resolve_kernel
 from dfl_unlearn.engine.kernels.compiled import CompiledKernel
-from dfl_unlearn.engine.rounds.inline import Inline
+from dfl_unlearn.engine.kernels.selection import require_program, resolve_kernel
+from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.engine.rounds.shard import Shard
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 
 PARTS = {
     "round": (Inline, "advance"),
-    "steps": (CompiledKernel, "_train"),
+    "steps": (CompiledKernel, "_run_threads"),
     "mixing": (Shard, "_mix"),
 }
 
@@ -63,7 +63,7 @@ def milliseconds(job: Job) -> dict[str, float]:
 
 def limits(job: Job) -> dict[str, float]:
     rows = job.data.store.inputs
-    program = program_for(job.model, rows)
+    program = require_program(job.model, rows)
     first = next(i for i, op in enumerate(program.operations) if op.weight >= 0)
     # Three products a layer; the first one's inputs need no gradient.
     spared = replace(program, operations=program.operations[: first + 1]).products

@@ -20,9 +20,9 @@ from dfl_unlearn import ForgetRequest
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import LocalTask
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.single_model.interface import LocalTask
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 SGD = LocalOptimizer(learning_rate=1e-3, momentum=0.9, weight_decay=5e-4)
 ADAMW = LocalOptimizer(kind="adamw", learning_rate=1e-4, weight_decay=0.05)

@@ -19,7 +19,7 @@ import torch
 from engine import Engine, make_data
 from tables import verdict, write_table
 
-from dfl_unlearn._base.arrays import empty_rows
+from dfl_unlearn._core.arrays import empty_rows
 from dfl_unlearn.engine.rounds.gossip import as_csr, mix
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.topology.files import load_topology

@@ -36,8 +36,9 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn.data.poison import Trigger, backdoored
-from dfl_unlearn.models.modules.initial import drawing_from
+from dfl_unlearn.data.poisoning import backdoored
+from dfl_unlearn.data.trigger import Trigger
+from dfl_unlearn.models.modules.initialization import as_global_generator
 
 TRIGGER = Trigger(size=2)
 CLASS = 6
@@ -108,7 +109,7 @@ def convex():
 
 
 def networks():
-    with drawing_from(torch.Generator().manual_seed(0)):
+    with as_global_generator(torch.Generator().manual_seed(0)):
         own = nn.Sequential(
             nn.Unflatten(1, (1, 8, 8)),
             nn.Conv2d(1, 8, 3),

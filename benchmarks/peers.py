@@ -32,7 +32,7 @@ import numpy as np
 from tables import write_table
 
 from dfl_unlearn.engine.config import KernelName
-from dfl_unlearn.engine.machine import cores
+from dfl_unlearn.engine.resources import cores
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "benchmarks.md"
 HEAD = (
@@ -165,7 +165,9 @@ def take_turn(who: str, race: Race, args: argparse.Namespace) -> Turn:
 def in_new_process(who: str, race: Race, args: argparse.Namespace) -> Turn:
     """Train one side in a process that has done nothing but import."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["dfl_unlearn.engine.simulator", "torch._dynamo"])
+    context.set_forkserver_preload(
+        ["dfl_unlearn.simulation.simulator", "torch._dynamo"]
+    )
     with ProcessPoolExecutor(1, context) as pool:
         return pool.submit(take_turn, who, race, args).result()
 

@@ -25,16 +25,17 @@ PRESET = os.environ.pop("OPENBLAS_CORETYPE", None)  # see benchmarks/engine.py
 from engine import BATCH, RATE, make_data, model_of
 
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine.backend import Backend, EngineSetup
+from dfl_unlearn.engine.backend import Backend
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
-from dfl_unlearn.engine.ray.auto import Auto
-from dfl_unlearn.engine.ray.backend import RaySharded
+from dfl_unlearn.engine.ray.auto_backend import Auto
+from dfl_unlearn.engine.ray.backend import RayBackend
 from dfl_unlearn.engine.ray.runtime import ray_session
-from dfl_unlearn.engine.rounds.inline import Inline
-from dfl_unlearn.engine.simulator import initial_state
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.rounds.inline_backend import Inline
+from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.threads import blas_report, limited_threads
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import initial_state
 from dfl_unlearn.topology.files import load_topology
 
 AIMS = {"ring": 1.7, "random-regular": 1.5}  # one worker's time over two workers'
@@ -76,9 +77,9 @@ def started(
     return backend
 
 
-def on_ray(workers: int) -> RaySharded:
+def on_ray(workers: int) -> RayBackend:
     # Copies for recovery are taken rarely here, as in a long run.
-    return RaySharded(
+    return RayBackend(
         ExecutionConfig(engine="ray", workers=workers, checkpoint_every=25)
     )
 
@@ -124,7 +125,7 @@ def whole_run(name: str, data: PeerData, rounds: int, epochs: float) -> float:
     execution = ExecutionConfig(engine="ray", workers=2)
     backend: Backend = Inline()
     if name == "ray":
-        backend = RaySharded(execution)
+        backend = RayBackend(execution)
     elif name == "auto":
         backend = Auto(replace(execution, engine="auto"))
     began = time.perf_counter()

@@ -22,7 +22,7 @@ sys.path.insert(0, str(Path(__file__).parent.parent / "tests"))
 import torch
 from oracles import discrete_gaussian as oracle
 
-from dfl_unlearn.accounting.ledger import PrivacyLedger
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.noise.release import GaussianRelease
 from dfl_unlearn.rng import RngTree
 

@@ -19,8 +19,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from dfl_unlearn.results.sweep import SweepView
-from dfl_unlearn.sweeps import Sweep, run_sweep
+from dfl_unlearn.experiment.sweeps import Sweep, run_sweep
+from dfl_unlearn.reporting.results.sweep import SweepView
 
 BASE = {
     "topology": {"use": "ring", "n": 8},

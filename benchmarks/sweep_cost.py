@@ -29,7 +29,7 @@ RESULTS = ("digests", "models", "rows")
 def sweep_for(args):
     from sweep import sweep_of
 
-    from dfl_unlearn.sweeps import Sweep
+    from dfl_unlearn.experiment.sweeps import Sweep
 
     if args.sweep == "small":
         return sweep_of(2 * args.seeds)
@@ -57,7 +57,7 @@ def cpu_seconds() -> float:
 def measure(args) -> dict:
     from sweep import sweep_of
 
-    from dfl_unlearn.sweeps import failed_cases, run_sweep
+    from dfl_unlearn.experiment.sweeps import failed_cases, run_sweep
 
     with tempfile.TemporaryDirectory() as warm, tempfile.TemporaryDirectory() as place:
         run_sweep(sweep_of(2), Path(warm, "sweep"), args.jobs)

@@ -19,7 +19,7 @@ from tables import verdict, write_table
 from dfl_unlearn import PeerData, SimulationConfig, load_topology, simulate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.record.plan import RecordPlan
+from dfl_unlearn.engine.record.plan import RecordPlan
 
 
 def peak() -> tuple[float, float]:

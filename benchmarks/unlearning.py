@@ -32,8 +32,8 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.engine.config import LocalSteps
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
 PROTOCOLS = {

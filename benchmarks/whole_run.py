@@ -24,7 +24,7 @@ from tables import verdict, write_table
 from dfl_unlearn import load_topology, simulate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
-from dfl_unlearn.record.influence import best_trace
+from dfl_unlearn.tracing.influence_trace import best_trace
 
 
 class Rounds:

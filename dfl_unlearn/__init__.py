@@ -9,7 +9,7 @@ their own modules.
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from dfl_unlearn._moved import keep_old_paths
+from dfl_unlearn._moved import MOVED, keep_old_paths
 
 __version__ = "0.2.0.dev0"
 
@@ -20,29 +20,29 @@ _TOPICS = {
     "Topologies": {
         "load_topology": "dfl_unlearn.topology.files",
         "Topology": "dfl_unlearn.topology.graph",
-        "RandomMatching": "dfl_unlearn.topology.changing.matching",
-        "EpidemicOracle": "dfl_unlearn.topology.changing.epidemic",
-        "EpidemicLocal": "dfl_unlearn.topology.changing.epidemic",
-        "BaseGraph": "dfl_unlearn.topology.changing.finite_time",
+        "RandomMatching": "dfl_unlearn.topology.time_varying.matching",
+        "EpidemicOracle": "dfl_unlearn.topology.time_varying.epidemic",
+        "EpidemicLocal": "dfl_unlearn.topology.time_varying.epidemic",
+        "BaseGraph": "dfl_unlearn.topology.time_varying.finite_time",
         "OnePeerExponential": "dfl_unlearn.topology.schedules",
-        "Mobility": "dfl_unlearn.topology.changing.mobility",
-        "ListedNetworks": "dfl_unlearn.topology.changing.listed",
+        "Mobility": "dfl_unlearn.topology.time_varying.mobility",
+        "ListedNetworks": "dfl_unlearn.topology.time_varying.explicit_sequence",
     },
     "Data": {
         "PeerData": "dfl_unlearn.data.peers",
-        "FeatureOptions": "dfl_unlearn.data.extractors.contract",
-        "backdoored": "dfl_unlearn.data.poison",
-        "Trigger": "dfl_unlearn.data.poison",
+        "FeatureOptions": "dfl_unlearn.data.extractors.interface",
+        "backdoored": "dfl_unlearn.data.poisoning",
+        "Trigger": "dfl_unlearn.data.poisoning",
     },
     "Models": {
         "FlatModel": "dfl_unlearn.models.flat",
         "zoo": "dfl_unlearn.models.zoo",
         "linearized": "dfl_unlearn.models.linearize",
-        "train_ordinary": "dfl_unlearn.unlearning.ordinary",
+        "train_ordinary": "dfl_unlearn.unlearning.from_linearized",
     },
     "Training": {
-        "simulate": "dfl_unlearn.engine.simulator",
-        "resume": "dfl_unlearn.engine.simulator",
+        "simulate": "dfl_unlearn.simulation.simulator",
+        "resume": "dfl_unlearn.simulation.simulator",
         "load_run": "dfl_unlearn.engine.run",
         "TrainedRun": "dfl_unlearn.engine.run",
         "SimulationConfig": "dfl_unlearn.engine.config",
@@ -50,7 +50,7 @@ _TOPICS = {
         "LocalSteps": "dfl_unlearn.engine.config",
         "DpGossip": "dfl_unlearn.engine.trainers.dp_gossip",
         "LeastSquares": "dfl_unlearn.engine.trainers.least_squares",
-        "RecordPlan": "dfl_unlearn.record.plan",
+        "RecordPlan": "dfl_unlearn.engine.record.plan",
         "ExecutionConfig": "dfl_unlearn.engine.config",
     },
     "Trainers": {
@@ -63,69 +63,73 @@ _TOPICS = {
         "PushSum": "dfl_unlearn.engine.trainers.push_sum",
         "ChocoSgd": "dfl_unlearn.engine.trainers.choco_sgd",
         "RobustGossip": "dfl_unlearn.engine.trainers.robust_gossip",
-        "NetworkClock": "dfl_unlearn.engine.messages.clock",
+        "NetworkClock": "dfl_unlearn.engine.messages.simulated_time",
     },
     "Faults and Byzantine peers": {
         "FaultPlan": "dfl_unlearn.engine.failures.plan",
-        "SignFlip": "dfl_unlearn.engine.failures.lies",
-        "NoisyMessages": "dfl_unlearn.engine.failures.lies",
-        "LittleIsEnough": "dfl_unlearn.engine.failures.lies",
-        "LabelFlip": "dfl_unlearn.engine.failures.lies",
+        "SignFlip": "dfl_unlearn.engine.failures.byzantine",
+        "NoisyMessages": "dfl_unlearn.engine.failures.byzantine",
+        "LittleIsEnough": "dfl_unlearn.engine.failures.byzantine",
+        "LabelFlip": "dfl_unlearn.engine.failures.byzantine",
     },
     "Unlearning": {
         "ForgetRequest": "dfl_unlearn.data.forget",
         "unlearn": "dfl_unlearn.unlearning.apply",
         "Outcome": "dfl_unlearn.unlearning.contracts",
         "Certificate": "dfl_unlearn.accounting.certificate",
-        "second_opinion": "dfl_unlearn.accounting.bounds.second_opinion",
+        "second_opinion": "dfl_unlearn.accounting.bounds.prv_crosscheck",
     },
     "Protocols": {
-        "OneShotNewton": "dfl_unlearn.unlearning.one_shot.one_shot_newton",
-        "NewtonFisher": "dfl_unlearn.unlearning.newton.newton_fisher",
-        "RrDu": "dfl_unlearn.unlearning.rr_du.rr_du",
+        "OneShotNewton": "dfl_unlearn.unlearning.protocols.one_shot.one_shot_newton",
+        "NewtonFisher": "dfl_unlearn.unlearning.protocols.newton.newton_fisher",
+        "RrDu": "dfl_unlearn.unlearning.protocols.rr_du.protocol",
         "Retrain": "dfl_unlearn.unlearning.protocols.retrain",
         "FastRetrain": "dfl_unlearn.unlearning.protocols.fast_retrain",
         "FineTune": "dfl_unlearn.unlearning.protocols.fine_tune",
         "NoisyFineTune": "dfl_unlearn.unlearning.protocols.noisy_fine_tune",
-        "AtPeer": "dfl_unlearn.unlearning.at_peer.at_peer",
-        "R2d": "dfl_unlearn.unlearning.rewind.r2d",
-        "DpGossipBaseline": "dfl_unlearn.baselines.dp_gossip",
-        "FedEraser": "dfl_unlearn.baselines.fed_eraser",
-        "FedRecovery": "dfl_unlearn.baselines.fed_recovery",
-        "ProjectedAscent": "dfl_unlearn.baselines.projected_ascent",
-        "CertifiedRemoval": "dfl_unlearn.baselines.certified_removal",
-        "Langevin": "dfl_unlearn.baselines.langevin",
+        "AtPeer": "dfl_unlearn.unlearning.protocols.at_peer.protocol",
+        "R2d": "dfl_unlearn.unlearning.methods.rewind.r2d",
+        "DpGossipBaseline": "dfl_unlearn.unlearning.protocols.baselines.dp_gossip",
+        "FedEraser": "dfl_unlearn.unlearning.protocols.baselines.fed_eraser",
+        "FedRecovery": "dfl_unlearn.unlearning.protocols.baselines.fed_recovery",
+        "ProjectedAscent": (
+            "dfl_unlearn.unlearning.protocols.baselines.projected_ascent"
+        ),
+        "CertifiedRemoval": (
+            "dfl_unlearn.unlearning.protocols.baselines.certified_removal"
+        ),
+        "Langevin": "dfl_unlearn.unlearning.protocols.baselines.langevin",
     },
     "Evaluation": {
-        "compare": "dfl_unlearn.comparing",
-        "ProtocolComparison": "dfl_unlearn.comparing",
+        "compare": "dfl_unlearn.experiment.comparison",
+        "ProtocolComparison": "dfl_unlearn.experiment.comparison",
         "evaluate": "dfl_unlearn.evaluation.view",
-        "write_report": "dfl_unlearn.report",
+        "write_report": "dfl_unlearn.reporting.report",
     },
     "Figures": {
-        "plot": "dfl_unlearn.plots",
-        "PaperFigure": "dfl_unlearn.plots.paper.figure",
-        "animate": "dfl_unlearn.plots.animation",
-        "influence": "dfl_unlearn.engine.tracing.of_peer",
-        "Reach": "dfl_unlearn.record.reach",
-        "save_figures": "dfl_unlearn.plots",
-        "ResultsView": "dfl_unlearn.results.view",
+        "plot": "dfl_unlearn.reporting.plots",
+        "PaperFigure": "dfl_unlearn.reporting.plots.paper.figure",
+        "animate": "dfl_unlearn.reporting.plots.animation",
+        "influence": "dfl_unlearn.tracing.peer_influence",
+        "Reach": "dfl_unlearn.tracing.reach",
+        "save_figures": "dfl_unlearn.reporting.plots",
+        "ResultsView": "dfl_unlearn.reporting.results.view",
     },
     "Flower": {
         "run_app": "dfl_unlearn.flower",
         "AppNetwork": "dfl_unlearn.flower",
         "Gossip": "dfl_unlearn.flower",
-        "AppView": "dfl_unlearn.results.app",
+        "AppView": "dfl_unlearn.reporting.results.flower_app",
         "AppSteps": "dfl_unlearn.flower",
         "kept": "dfl_unlearn.flower",
         "peer_data": "dfl_unlearn.flower",
         "serve": "dfl_unlearn.flower",
     },
     "Sweeps": {
-        "Sweep": "dfl_unlearn.sweeps.plan",
-        "run_sweep": "dfl_unlearn.sweeps.run",
-        "failed_cases": "dfl_unlearn.sweeps.failures",
-        "SweepView": "dfl_unlearn.results.sweep",
+        "Sweep": "dfl_unlearn.experiment.sweeps.plan",
+        "run_sweep": "dfl_unlearn.experiment.sweeps.run",
+        "failed_cases": "dfl_unlearn.experiment.sweeps.failures",
+        "SweepView": "dfl_unlearn.reporting.results.sweep",
     },
     "Extension points": {
         "topologies": "dfl_unlearn.topology.generators",
@@ -139,13 +143,13 @@ _TOPICS = {
         "Cost": "dfl_unlearn.unlearning.contracts",
         "continue_training": "dfl_unlearn.engine.training.loop",
         "RngTree": "dfl_unlearn.rng",
-        "keep_rows": "dfl_unlearn.plots.paper.figure",
+        "keep_rows": "dfl_unlearn.reporting.plots.paper.figure",
         "trainers": "dfl_unlearn.engine.config",
-        "EventTrainer": "dfl_unlearn.engine.trainers.asynchronous.contract",
-        "Event": "dfl_unlearn.engine.trainers.asynchronous.contract",
+        "EventTrainer": "dfl_unlearn.engine.trainers.asynchronous.interface",
+        "Event": "dfl_unlearn.engine.trainers.asynchronous.interface",
         "schedules": "dfl_unlearn.topology.schedules",
-        "ChangingNetwork": "dfl_unlearn.topology.changing.base",
-        "RandomNetwork": "dfl_unlearn.topology.changing.base",
+        "ChangingNetwork": "dfl_unlearn.topology.time_varying.base",
+        "RandomNetwork": "dfl_unlearn.topology.time_varying.base",
     },
 }
 _HOMES = {name: home for names in _TOPICS.values() for name, home in names.items()}
@@ -275,40 +279,33 @@ __all__ = [  # noqa: RUF022
 ]
 
 if TYPE_CHECKING:
-    from dfl_unlearn.accounting.bounds.second_opinion import second_opinion
+    from dfl_unlearn.accounting.bounds.prv_crosscheck import second_opinion
     from dfl_unlearn.accounting.certificate import Certificate
-    from dfl_unlearn.baselines.certified_removal import CertifiedRemoval
-    from dfl_unlearn.baselines.dp_gossip import DpGossipBaseline
-    from dfl_unlearn.baselines.fed_eraser import FedEraser
-    from dfl_unlearn.baselines.fed_recovery import FedRecovery
-    from dfl_unlearn.baselines.langevin import Langevin
-    from dfl_unlearn.baselines.projected_ascent import ProjectedAscent
-    from dfl_unlearn.comparing import ProtocolComparison, compare
-    from dfl_unlearn.data.extractors.contract import FeatureOptions
+    from dfl_unlearn.data.extractors.interface import FeatureOptions
     from dfl_unlearn.data.forget import ForgetRequest
     from dfl_unlearn.data.peers import PeerData
-    from dfl_unlearn.data.poison import Trigger, backdoored
+    from dfl_unlearn.data.poisoning import backdoored
+    from dfl_unlearn.data.trigger import Trigger
     from dfl_unlearn.engine.config import (
         ExecutionConfig,
         LocalSteps,
         SimulationConfig,
         trainers,
     )
-    from dfl_unlearn.engine.failures.lies import (
+    from dfl_unlearn.engine.failures.byzantine import (
         LabelFlip,
         LittleIsEnough,
         NoisyMessages,
         SignFlip,
     )
     from dfl_unlearn.engine.failures.plan import FaultPlan
-    from dfl_unlearn.engine.messages.clock import NetworkClock
-    from dfl_unlearn.engine.run import TrainedRun, load_run
-    from dfl_unlearn.engine.simulator import resume, simulate
+    from dfl_unlearn.engine.messages.network_clock import NetworkClock
+    from dfl_unlearn.engine.record.plan import RecordPlan
+    from dfl_unlearn.engine.run import TrainedRun
     from dfl_unlearn.engine.state import PeerState
-    from dfl_unlearn.engine.tracing.of_peer import influence
     from dfl_unlearn.engine.trainers.asynchronous.ad_psgd import AdPsgd
-    from dfl_unlearn.engine.trainers.asynchronous.contract import Event, EventTrainer
     from dfl_unlearn.engine.trainers.asynchronous.gossip import AsyncGossip
+    from dfl_unlearn.engine.trainers.asynchronous.interface import Event, EventTrainer
     from dfl_unlearn.engine.trainers.asynchronous.pairwise import PairwiseGossip
     from dfl_unlearn.engine.trainers.asynchronous.random_walk import RandomWalk
     from dfl_unlearn.engine.trainers.choco_sgd import ChocoSgd
@@ -322,6 +319,10 @@ if TYPE_CHECKING:
     from dfl_unlearn.engine.training.loop import continue_training
     from dfl_unlearn.evaluation.metrics import measures, metrics
     from dfl_unlearn.evaluation.view import EvaluationView, evaluate
+    from dfl_unlearn.experiment.comparison import ProtocolComparison, compare
+    from dfl_unlearn.experiment.sweeps.failures import failed_cases
+    from dfl_unlearn.experiment.sweeps.plan import Sweep
+    from dfl_unlearn.experiment.sweeps.run import run_sweep
     from dfl_unlearn.flower import (
         AppNetwork,
         AppSteps,
@@ -334,46 +335,56 @@ if TYPE_CHECKING:
     from dfl_unlearn.models.flat import FlatModel
     from dfl_unlearn.models.linearize import linearized
     from dfl_unlearn.models.zoo import models as zoo
-    from dfl_unlearn.plots import plot, save_figures
-    from dfl_unlearn.plots.animation import animate
-    from dfl_unlearn.plots.paper.figure import PaperFigure, keep_rows
-    from dfl_unlearn.record.plan import RecordPlan
-    from dfl_unlearn.record.reach import Reach
-    from dfl_unlearn.report import write_report
-    from dfl_unlearn.results.app import AppView
-    from dfl_unlearn.results.sweep import SweepView
-    from dfl_unlearn.results.view import ResultsView
+    from dfl_unlearn.reporting.plots import plot, save_figures
+    from dfl_unlearn.reporting.plots.animation import animate
+    from dfl_unlearn.reporting.plots.paper.figure import PaperFigure, keep_rows
+    from dfl_unlearn.reporting.report import write_report
+    from dfl_unlearn.reporting.results.flower_app import AppView
+    from dfl_unlearn.reporting.results.sweep import SweepView
+    from dfl_unlearn.reporting.results.view import ResultsView
     from dfl_unlearn.rng import RngTree
-    from dfl_unlearn.sweeps.failures import failed_cases
-    from dfl_unlearn.sweeps.plan import Sweep
-    from dfl_unlearn.sweeps.run import run_sweep
-    from dfl_unlearn.topology.changing.base import ChangingNetwork, RandomNetwork
-    from dfl_unlearn.topology.changing.epidemic import EpidemicLocal, EpidemicOracle
-    from dfl_unlearn.topology.changing.finite_time import BaseGraph
-    from dfl_unlearn.topology.changing.listed import ListedNetworks
-    from dfl_unlearn.topology.changing.matching import RandomMatching
-    from dfl_unlearn.topology.changing.mobility import Mobility
+    from dfl_unlearn.simulation.simulator import load_run, resume, simulate
     from dfl_unlearn.topology.files import load_topology
     from dfl_unlearn.topology.generators import topologies
     from dfl_unlearn.topology.graph import Topology
     from dfl_unlearn.topology.mixing import mixing_rules
     from dfl_unlearn.topology.schedules import OnePeerExponential, schedules
+    from dfl_unlearn.topology.time_varying.base import ChangingNetwork, RandomNetwork
+    from dfl_unlearn.topology.time_varying.epidemic import EpidemicLocal, EpidemicOracle
+    from dfl_unlearn.topology.time_varying.explicit_sequence import ListedNetworks
+    from dfl_unlearn.topology.time_varying.finite_time import BaseGraph
+    from dfl_unlearn.topology.time_varying.matching import RandomMatching
+    from dfl_unlearn.topology.time_varying.mobility import Mobility
+    from dfl_unlearn.tracing.peer_influence import influence
+    from dfl_unlearn.tracing.reach import Reach
     from dfl_unlearn.unlearning.apply import unlearn
-    from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
     from dfl_unlearn.unlearning.contracts import Cost, Outcome, methods, protocols
-    from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
-    from dfl_unlearn.unlearning.one_shot.one_shot_newton import OneShotNewton
-    from dfl_unlearn.unlearning.ordinary import train_ordinary
+    from dfl_unlearn.unlearning.from_linearized import train_ordinary
+    from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
+    from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
+    from dfl_unlearn.unlearning.protocols.baselines.certified_removal import (
+        CertifiedRemoval,
+    )
+    from dfl_unlearn.unlearning.protocols.baselines.dp_gossip import DpGossipBaseline
+    from dfl_unlearn.unlearning.protocols.baselines.fed_eraser import FedEraser
+    from dfl_unlearn.unlearning.protocols.baselines.fed_recovery import FedRecovery
+    from dfl_unlearn.unlearning.protocols.baselines.langevin import Langevin
+    from dfl_unlearn.unlearning.protocols.baselines.projected_ascent import (
+        ProjectedAscent,
+    )
     from dfl_unlearn.unlearning.protocols.fast_retrain import FastRetrain
     from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
+    from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
     from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune
+    from dfl_unlearn.unlearning.protocols.one_shot.one_shot_newton import OneShotNewton
     from dfl_unlearn.unlearning.protocols.retrain import Retrain
-    from dfl_unlearn.unlearning.rewind.r2d import R2d
-    from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
+    from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 
 
 def __getattr__(name: str) -> Any:
     """Import a public name from its module on first use."""
+    if {f"{__name__}.{name}", f"{__name__}.{name}.*"} & MOVED.keys():
+        return import_module(f"{__name__}.{name}")
     if name not in _HOMES:
         raise AttributeError(f"module 'dfl_unlearn' has no attribute {name!r}")
     value = getattr(import_module(_HOMES[name]), _AT_HOME.get(name, name))

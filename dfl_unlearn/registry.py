@@ -135,7 +135,7 @@ class Registry(Generic[T]):
                     f"{name}: unknown field {key!r}; {hint}"
                     f"its fields are {', '.join(allowed) or 'none'}"
                 )
-        absent = [key for key in required_names(entry) if key not in fields]
+        absent = [key for key in required_field_names(entry) if key not in fields]
         if absent:
             raise InvalidArgumentError(
                 f"{name}: {', '.join(absent)} must be given, got nothing"
@@ -154,7 +154,7 @@ class Registry(Generic[T]):
             return name
         raise UnknownNameError(
             f"{self.kind}: {type(entry).__name__} is not registered; add "
-            f"{self._decorators()} above its definition"
+            f"{self._decorator_hint()} above its definition"
         )
 
     def find(self, entry: object) -> str | None:
@@ -177,7 +177,7 @@ class Registry(Generic[T]):
         """
         return ""
 
-    def _decorators(self) -> str:
+    def _decorator_hint(self) -> str:
         return f"@{self.kind}.register('a-name')"
 
     def __contains__(self, name: object) -> bool:
@@ -198,18 +198,18 @@ class Registry(Generic[T]):
             inside = getattr(module, "__path__", [])
             for found in pkgutil.walk_packages(inside, f"{package}."):
                 importlib.import_module(found.name)
-        for point in _installed().select(group=f"dfl_unlearn.{self.kind}"):
+        for point in _installed_entry_points().select(group=f"dfl_unlearn.{self.kind}"):
             self.register(point.name)(point.load())
 
 
-def _installed() -> Any:
+def _installed_entry_points() -> Any:
     """Return all entry points, cached until ``sys.path`` or its folders change."""
     folders = [folder for folder in sys.path if os.path.isdir(folder)]
-    return _entry_points((*sys.path, *(os.stat(f).st_mtime_ns for f in folders)))
+    return _cached_entry_points((*sys.path, *(os.stat(f).st_mtime_ns for f in folders)))
 
 
 @lru_cache(maxsize=1)
-def _entry_points(state: Hashable) -> Any:
+def _cached_entry_points(state: Hashable) -> Any:
     return entry_points()
 
 
@@ -226,8 +226,8 @@ class JoinedRegistry(Registry[T]):
         super().__init__(kind, packages=())
         self._parts = parts
 
-    def _decorators(self) -> str:
-        return " or ".join(part._decorators() for part in self._parts)
+    def _decorator_hint(self) -> str:
+        return " or ".join(part._decorator_hint() for part in self._parts)
 
     def _load(self) -> None:
         # The parts may have gained entries since the last call.
@@ -252,31 +252,31 @@ def field_names(entry: Callable[..., Any]) -> tuple[str, ...] | None: ...
 def field_names(entry: Any) -> tuple[str, ...] | None:
     """Return the keyword names a registered entry takes; None if it takes any."""
     names = []
-    for parameter in _parameters(entry):
+    for parameter in _entry_parameters(entry):
         if parameter.kind is parameter.VAR_KEYWORD:
             return None
         names.append(parameter.name)
     return tuple(names)
 
 
-def required_names(entry: Callable[..., Any]) -> tuple[str, ...]:
+def required_field_names(entry: Callable[..., Any]) -> tuple[str, ...]:
     """Return the names of a registered entry's required arguments."""
     return tuple(
         parameter.name
-        for parameter in _parameters(entry)
+        for parameter in _entry_parameters(entry)
         if parameter.default is parameter.empty
         and parameter.kind not in {parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL}
     )
 
 
-def _parameters(entry: Callable[..., Any]) -> tuple[Any, ...]:
+def _entry_parameters(entry: Callable[..., Any]) -> tuple[Any, ...]:
     """Return an entry's parameters, cached for classes and plain functions."""
     kept = isinstance(entry, type | FunctionType)
-    return _signature(entry) if kept else _signature.__wrapped__(entry)
+    return _cached_parameters(entry) if kept else _cached_parameters.__wrapped__(entry)
 
 
 @lru_cache(maxsize=512)
-def _signature(entry: Callable[..., Any]) -> tuple[Any, ...]:
+def _cached_parameters(entry: Callable[..., Any]) -> tuple[Any, ...]:
     import inspect
 
     return tuple(inspect.signature(entry).parameters.values())

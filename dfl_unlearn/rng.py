@@ -41,7 +41,7 @@ PURPOSES = frozenset(
 )
 
 
-class _Key(ISeedSequence):
+class _FixedSeedSequence(ISeedSequence):
     """Seeds like ``Philox(key=key)``, without gathering entropy that goes unused."""
 
     def __init__(self, key: int) -> None:
@@ -128,7 +128,7 @@ class RngTree:
             The generator; two calls with equal arguments give equal streams.
         """
         key = self.key(purpose, who=who, request=request, round=round, draw=draw)
-        bits = np.random.Philox(cast(Any, _Key(key)))
+        bits = np.random.Philox(cast(Any, _FixedSeedSequence(key)))
         if skip:
             bits.advance(skip // 4)  # one Philox counter step gives four 64-bit words
         generator = np.random.Generator(bits)

@@ -29,7 +29,7 @@ from dfl_unlearn.evaluation.lira import LiraResult, attack_method
 from dfl_unlearn.evaluation.view import EvaluationView
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.methods.original import Original
-from dfl_unlearn.unlearning.one_model.local import methods
+from dfl_unlearn.unlearning.single_model.interface import methods
 
 
 @dataclass(frozen=True, kw_only=True)

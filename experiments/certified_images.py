@@ -44,13 +44,14 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.accounting.calibrate import noise_multiplier_for
-from dfl_unlearn.data.poison import Trigger, backdoored
+from dfl_unlearn.data.poisoning import backdoored
+from dfl_unlearn.data.trigger import Trigger
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.certificates.retained import exact_minimizer
+from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer
 
 Line = dict[str, Any]
 REQUESTS = ("class", "peer", "backdoor")

@@ -8,7 +8,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
-from dfl_unlearn.plots._style import GREY, INK, STATUS, STYLE
+from dfl_unlearn.reporting.plots._style import GREY, INK, STATUS, STYLE
 
 NAMES = {
     "ridge before": "Ridge head, before the request",

@@ -40,11 +40,11 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn._base.arrays import as_features
-from dfl_unlearn.accounting.groups import group_curve
+from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn.accounting.group_privacy import group_curve
 from dfl_unlearn.accounting.subsampling import sampled_gaussian
+from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.features import frozen_features
-from dfl_unlearn.data.sources import datasets
 from dfl_unlearn.engine.config import KernelName, LocalSteps
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
@@ -54,8 +54,8 @@ from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import logistic, mlp, small_cnn
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.contracts import Outcome
-from dfl_unlearn.unlearning.newton.variant import UNNOISED
-from dfl_unlearn.unlearning.ordinary import train_ordinary
+from dfl_unlearn.unlearning.from_linearized import train_ordinary
+from dfl_unlearn.unlearning.protocols.newton.variant import UNNOISED
 from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune
 
 NETWORKS = {
@@ -286,7 +286,14 @@ def draw(table: pd.DataFrame, path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.plots._style import CURVES, GREY, INK, SHAPES, STYLE, percent_axis
+    from dfl_unlearn.reporting.plots._style import (
+        CURVES,
+        GREY,
+        INK,
+        SHAPES,
+        STYLE,
+        percent_axis,
+    )
 
     curves = {
         "linearized": "linearized network",

@@ -47,17 +47,20 @@ from dfl_unlearn.accounting.bounds.trajectory import (
 )
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
 from dfl_unlearn.accounting.noise.release import GaussianRelease
-from dfl_unlearn.curvature.constants import estimate_gradient_bound, estimate_smoothness
 from dfl_unlearn.engine.config import LocalSteps
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.simulator import peer_scores
 from dfl_unlearn.evaluation.audits.audit import audit_epsilon
+from dfl_unlearn.models.curvature.smoothness import (
+    estimate_gradient_bound,
+    estimate_smoothness,
+)
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import peer_scores
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
-from dfl_unlearn.unlearning.rewind.r2d import R2d
+from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 
 # What the paper reports for its network on eICU; delta and the forgotten rows are those
 # of the authors' code.
@@ -409,7 +412,7 @@ def draw(settings: Settings, table: pd.DataFrame, path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.plots._style import (
+    from dfl_unlearn.reporting.plots._style import (
         CURVES,
         GREY,
         INK,

@@ -39,8 +39,8 @@ from dfl_unlearn.engine.failures.plan import (
     MessageLoss,
     ScheduledChurn,
 )
-from dfl_unlearn.engine.simulator import peer_scores
-from dfl_unlearn.record.plan import RecordPlan
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.simulation.simulator import peer_scores
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
@@ -136,7 +136,7 @@ def draw(shown: pd.DataFrame, path: Any) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.plots._style import CURVES, STYLE, log_axis
+    from dfl_unlearn.reporting.plots._style import CURVES, STYLE, log_axis
 
     with rc_context(STYLE):
         figure = Figure(figsize=(8.4, 3.6), layout="constrained", dpi=150)

@@ -42,20 +42,20 @@ from method_cases import CONTROLS, PLACES, TRAININGS, Case, Prepared, lines, pre
 from method_recipes import Method, with_batches
 from settings import check_names, choose, folder_of, processes
 
-from dfl_unlearn._files.files import write_file
-from dfl_unlearn.engine.machine import cores
+from dfl_unlearn._core.files.atomic import write_file
+from dfl_unlearn.engine.resources import cores
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.evaluation.comparison import (
+from dfl_unlearn.evaluation.benchmark import (
     Comparison,
     Line,
     compare,
     read_lines,
     write_lines,
 )
-from dfl_unlearn.plots.comparison import DUAL, gap_against_cost
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
-from dfl_unlearn.unlearning.one_model.local import methods
+from dfl_unlearn.reporting.plots.benchmark import DUAL, gap_against_cost
 from dfl_unlearn.unlearning.protocol_json import form_of
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
+from dfl_unlearn.unlearning.single_model.interface import methods
 
 WHERE = ("one model", "network")
 FORMAT = 3
@@ -150,7 +150,7 @@ def draw(table: Comparison, path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.plots._style import STYLE
+    from dfl_unlearn.reporting.plots._style import STYLE
 
     settings = list(dict.fromkeys(row.setting for row in table.rows))
     alone = [setting for setting in settings if setting.endswith(PLACES[0])]

@@ -45,10 +45,10 @@ from forget_sets import SETTINGS, VERSION
 from protocol_cases import METRICS, Case, lines, local_methods
 from settings import check_names, choose, folder_of, processes
 
-from dfl_unlearn._files.files import write_file
-from dfl_unlearn.engine.machine import cores
+from dfl_unlearn._core.files.atomic import write_file
+from dfl_unlearn.engine.resources import cores
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.evaluation.comparison import (
+from dfl_unlearn.evaluation.benchmark import (
     CONTROLS,
     Comparison,
     Line,
@@ -56,7 +56,7 @@ from dfl_unlearn.evaluation.comparison import (
     read_lines,
     write_lines,
 )
-from dfl_unlearn.plots.comparison import gap_against_cost
+from dfl_unlearn.reporting.plots.benchmark import gap_against_cost
 from dfl_unlearn.unlearning.protocol_json import form_of
 
 FORMAT = 3
@@ -234,7 +234,7 @@ def draw(table: Comparison, path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.plots._style import STYLE
+    from dfl_unlearn.reporting.plots._style import STYLE
 
     with rc_context(STYLE):
         figure = Figure(layout="constrained", dpi=150)

@@ -50,7 +50,7 @@ import pandas as pd
 from deletion_sequences import KEPT, Settings, data_of, model_of, of_seed
 from settings import choose, folder_of
 
-from dfl_unlearn.accounting.bounds.capacity import deletion_capacity
+from dfl_unlearn.accounting.bounds.deletion_capacity import deletion_capacity
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 
 SIZES = (6, 5, 3.5, 3, 2)  # of the figure's marks, in points
@@ -181,7 +181,13 @@ def draw(steps: pd.DataFrame, path: Path) -> None:
     from matplotlib.figure import Figure
     from matplotlib.ticker import MaxNLocator
 
-    from dfl_unlearn.plots._style import CURVES, GREY, STYLE, WIDTH, percent_axis
+    from dfl_unlearn.reporting.plots._style import (
+        CURVES,
+        GREY,
+        STYLE,
+        WIDTH,
+        percent_axis,
+    )
 
     budget = steps.budget.max()
     longest = steps[(steps.budget == budget) & (steps.protocol != "retrain")]

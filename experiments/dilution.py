@@ -46,8 +46,7 @@ from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.plots import render
-from dfl_unlearn.plots._style import (
+from dfl_unlearn.reporting.plots._style import (
     CURVES,
     GREY,
     INFLUENCE,
@@ -56,14 +55,15 @@ from dfl_unlearn.plots._style import (
     log_axis,
     percent,
 )
+from dfl_unlearn.reporting.plots.paper.figure import render
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
-from dfl_unlearn.unlearning.one_model.local import methods, row_methods
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.requests.dilution import (
     Dilution,
     dilution_weights,
     follow_correction,
 )
+from dfl_unlearn.unlearning.single_model.interface import methods, row_methods
 
 NETWORKS = {
     "ring": {},

@@ -111,7 +111,7 @@ def draw(wide: pd.DataFrame, settings: Settings, path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.plots._style import CURVES, STYLE
+    from dfl_unlearn.reporting.plots._style import CURVES, STYLE
 
     sparse = wide.drop(columns="complete")  # these send equally much
     panels = {

@@ -25,7 +25,7 @@ def draw(table: pd.DataFrame, stem: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.plots._style import GREY, STYLE
+    from dfl_unlearn.reporting.plots._style import GREY, STYLE
 
     table = table.assign(
         bytes_share=table.newton_megabytes / table.retrain_megabytes,
@@ -53,7 +53,7 @@ def draw(table: pd.DataFrame, stem: Path) -> None:
 
 
 def _panel(axes: "Axes", table: pd.DataFrame, column: str, rows: list[str]) -> None:
-    from dfl_unlearn.plots._style import CURVES, GREY, SHAPES
+    from dfl_unlearn.reporting.plots._style import CURVES, GREY, SHAPES
 
     edge = 2 * table.seconds.max()  # where fronts that never arrived are drawn
     for i, (network, part) in enumerate(table.groupby("network", sort=False)):

@@ -31,14 +31,14 @@ from settings import choose, folder_of
 from dfl_unlearn import ForgetRequest, SimulationConfig, simulate, unlearn
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.simulator import peer_scores
+from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.gossip import forget_at_peer
 from dfl_unlearn.graph.networks.models import Gcn
 from dfl_unlearn.graph.partition import GraphParts, partition_graph, peers_of
-from dfl_unlearn.graph.sources import load_graph
 from dfl_unlearn.graph.verify import Verifier
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
+from dfl_unlearn.simulation.simulator import peer_scores
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.requests.dilution import dilution_weights
 
 
@@ -170,8 +170,8 @@ def draw(table: pd.DataFrame, peers: int, path: Path) -> None:
     """Draw what is left of the change, by hop: lines are foretold, dots measured."""
     from matplotlib.ticker import MaxNLocator
 
-    from dfl_unlearn.plots import filled, render
-    from dfl_unlearn.plots._style import CURVES, INK, percent_axis
+    from dfl_unlearn.reporting.plots._style import CURVES, INK, percent_axis
+    from dfl_unlearn.reporting.plots.paper.figure import filled, render
 
     topologies = table["topology"].unique()
 

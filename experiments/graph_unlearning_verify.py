@@ -28,20 +28,20 @@ import pandas as pd
 from settings import check_names, choose, folder_of, processes
 
 from dfl_unlearn import ForgetRequest
-from dfl_unlearn.engine.machine import cores
+from dfl_unlearn.engine.resources import cores
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.graph.evidence.measures import MEASURES
+from dfl_unlearn.graph.datasets import NAMES, load_graph
+from dfl_unlearn.graph.evidence.retraining_distance import MEASURES
 from dfl_unlearn.graph.forget import Forgotten, forget
 from dfl_unlearn.graph.networks.models import BACKBONES, named_backbone
-from dfl_unlearn.graph.sources import NAMES, load_graph
 from dfl_unlearn.graph.training import TrainedGraph, default_recipe, train
 from dfl_unlearn.graph.verify import VerificationReport, Verifier
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
-from dfl_unlearn.unlearning.methods.paired.scrub import Scrub
 from dfl_unlearn.unlearning.methods.retrain import Retrain
-from dfl_unlearn.unlearning.one_model.local import methods
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.methods.scrub import Scrub
+from dfl_unlearn.unlearning.single_model.interface import methods
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 RETRAINED, TRAINED_ON = "control: retrained", "control: trained on"
 CASE = ("graph", "network", "seed", "epochs", "fraction", "references")

@@ -46,13 +46,13 @@ from dfl_unlearn import (
     simulate,
 )
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.tracing.influence import leave_out, track_influence
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
-from dfl_unlearn.plots import render
-from dfl_unlearn.plots._style import INFLUENCE, STYLE
-from dfl_unlearn.plots.animation import write_influence_gif
-from dfl_unlearn.record.influence import InfluenceTrace, first_contact
+from dfl_unlearn.reporting.plots._style import INFLUENCE, STYLE
+from dfl_unlearn.reporting.plots.animation import write_influence_gif
+from dfl_unlearn.reporting.plots.paper.figure import render
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.tracing.exact_influence import leave_out, track_influence
+from dfl_unlearn.tracing.influence_trace import InfluenceTrace, first_contact
 
 NETWORKS = {
     "ring": {},
@@ -102,7 +102,7 @@ def main(arguments: list[str] | None = None) -> None:
             row, trace = spread(settings, name, topology, data)
             row["seconds"] = time.perf_counter() - began
             rows.append(row)
-            if n == settings.shown:
+            if n == settings.format_value:
                 traces[name] = trace
                 write_influence_gif(topology, trace, folder / f"{name}.gif")
             print(line(row), flush=True)

@@ -180,8 +180,8 @@ def draw(rounds: pd.DataFrame, table: pd.DataFrame, path: Path) -> None:
     from matplotlib.lines import Line2D
     from matplotlib.ticker import MaxNLocator
 
-    from dfl_unlearn.plots import filled, render
-    from dfl_unlearn.plots._style import CURVES, INK, percent_axis
+    from dfl_unlearn.reporting.plots._style import CURVES, INK, percent_axis
+    from dfl_unlearn.reporting.plots.paper.figure import filled, render
 
     cases = list(table[["topology", "keep"]].drop_duplicates().itertuples(index=False))
 

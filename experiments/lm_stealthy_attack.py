@@ -131,8 +131,8 @@ def asked(
 
 def draw(table: pd.DataFrame, path: Path) -> None:
     """Draw what everybody gets, plainly and politely, with one dot per seed."""
-    from dfl_unlearn.plots import filled, render
-    from dfl_unlearn.plots._style import BLUE, INK, ORANGE, percent_axis
+    from dfl_unlearn.reporting.plots._style import BLUE, INK, ORANGE, percent_axis
+    from dfl_unlearn.reporting.plots.paper.figure import filled, render
 
     def fill(figure: Any) -> None:
         figure.set_size_inches(5.6, 3.0)

@@ -41,7 +41,7 @@ from dfl_unlearn.language.threats.attacks import relearned, still_told
 from dfl_unlearn.language.tiny import TinySpec, authors, trained_model, world
 from dfl_unlearn.language.training.steps import TextSteps
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.methods.paired.dual_optim import DualOptim
+from dfl_unlearn.unlearning.methods.dual_optim import DualOptim
 
 GONE = 8  # questions about the first two authors
 PARTS = {"forget": slice(0, GONE), "retain": slice(GONE, 40), "world": slice(40, 48)}

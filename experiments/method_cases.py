@@ -20,22 +20,22 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn.data.sources import Dataset
+from dfl_unlearn.data.datasets import Dataset
 from dfl_unlearn.engine.config import LocalSteps
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.evaluation.comparison import CONTROLS, FOUR, Line, measure
+from dfl_unlearn.evaluation.benchmark import CONTROLS, FOUR, Line, measure
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
 from dfl_unlearn.unlearning.contracts import Outcome
 from dfl_unlearn.unlearning.methods.original import Original
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 from dfl_unlearn.unlearning.requests.dilution import gossip_once
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 Place = Literal["one model", "at a peer", "at a peer, mixed"]
 """Who is measured: the only model; the requester's, just after its method; the
@@ -53,7 +53,7 @@ METRICS = (
     "activation-distance",
     "relearn-steps",
 )
-"""Measured beside the minimum of ``evaluation.comparison``."""
+"""Measured beside the minimum of ``evaluation.benchmark``."""
 
 
 @dataclass(frozen=True, kw_only=True)

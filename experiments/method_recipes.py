@@ -13,16 +13,16 @@ from dataclasses import asdict, dataclass, fields, is_dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from dfl_unlearn._base.strict import read_strict
-from dfl_unlearn._files.config_file import read_config_file
+from dfl_unlearn._core.dataclass_parsing import read_strict
+from dfl_unlearn._core.files.config_file import read_config_file
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import ConfigError
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.protocol_json import REGISTRIES
+from dfl_unlearn.unlearning.single_model.interface import (
     UnlearningMethod,
     methods,
     row_methods,
 )
-from dfl_unlearn.unlearning.protocol_json import REGISTRIES
 
 FOLDER = Path(__file__).parent / "recipes"
 VERSION = 1

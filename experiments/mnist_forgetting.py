@@ -36,15 +36,15 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn.curvature.constants import largest_eigenvalue
-from dfl_unlearn.curvature.operators import Objective
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.simulator import peer_scores
 from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.curvature.smoothness import largest_eigenvalue
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.certificates.retained import (
+from dfl_unlearn.simulation.simulator import peer_scores
+from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,
     network_objective,
 )

@@ -38,11 +38,11 @@ from dfl_unlearn.engine.failures.plan import (
     NoisyMessages,
     SignFlip,
 )
-from dfl_unlearn.engine.simulator import peer_scores
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.robust_gossip import RobustGossip, Rule
-from dfl_unlearn.plots import filled
-from dfl_unlearn.plots._style import BLUE, CURVES, INK, RED, SHAPES
+from dfl_unlearn.reporting.plots._style import BLUE, CURVES, INK, RED, SHAPES
+from dfl_unlearn.reporting.plots.paper.figure import filled
+from dfl_unlearn.simulation.simulator import peer_scores
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.retrain import Retrain

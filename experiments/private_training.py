@@ -29,9 +29,9 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.simulator import peer_scores
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import GroupPrivacyError, ResidualExceedsCapError
+from dfl_unlearn.simulation.simulator import peer_scores
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -134,7 +134,13 @@ def draw(shown: pd.DataFrame, path: Any) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.plots._style import CURVES, GREY, STYLE, log_axis, percent_axis
+    from dfl_unlearn.reporting.plots._style import (
+        CURVES,
+        GREY,
+        STYLE,
+        log_axis,
+        percent_axis,
+    )
 
     with rc_context(STYLE):
         figure = Figure(figsize=(6.4, 3.8), layout="constrained", dpi=150)

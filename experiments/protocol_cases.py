@@ -25,26 +25,28 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.accounting.calibrate import noise_multiplier_for
-from dfl_unlearn.baselines.certified_removal import CertifiedRemoval
-from dfl_unlearn.baselines.dp_gossip import DpGossipBaseline
-from dfl_unlearn.baselines.fed_eraser import FedEraser
-from dfl_unlearn.baselines.fed_recovery import FedRecovery
-from dfl_unlearn.baselines.langevin import Langevin
-from dfl_unlearn.baselines.projected_ascent import ProjectedAscent
 from dfl_unlearn.engine.config import LocalSteps
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.evaluation.comparison import Line, measure
+from dfl_unlearn.evaluation.benchmark import Line, measure
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.view import EvaluationView
-from dfl_unlearn.forgetting import planned
+from dfl_unlearn.experiment.trials import planned
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.plan import RecordPlan
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
 from dfl_unlearn.unlearning.methods.original import Original
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
+from dfl_unlearn.unlearning.protocols.baselines.certified_removal import (
+    CertifiedRemoval,
+)
+from dfl_unlearn.unlearning.protocols.baselines.dp_gossip import DpGossipBaseline
+from dfl_unlearn.unlearning.protocols.baselines.fed_eraser import FedEraser
+from dfl_unlearn.unlearning.protocols.baselines.fed_recovery import FedRecovery
+from dfl_unlearn.unlearning.protocols.baselines.langevin import Langevin
+from dfl_unlearn.unlearning.protocols.baselines.projected_ascent import ProjectedAscent
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
@@ -157,7 +159,7 @@ METRICS = (
     "cost-messages",
     "cost-payload-bytes",
 )
-"""Measured beside the minimum of ``evaluation.comparison``."""
+"""Measured beside the minimum of ``evaluation.benchmark``."""
 
 
 def lines(case: Case) -> Iterator[tuple[str, Line | DflUnlearnError]]:

@@ -23,9 +23,9 @@ from dfl_unlearn import (
     unlearn,
     write_report,
 )
-from dfl_unlearn.plots import save_figures
-from dfl_unlearn.plots.animation import write_influence_gif
-from dfl_unlearn.results.view import ResultsView
+from dfl_unlearn.reporting.plots import save_figures
+from dfl_unlearn.reporting.plots.animation import write_influence_gif
+from dfl_unlearn.reporting.results.view import ResultsView
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -32,13 +32,13 @@ from torch import Tensor
 
 from dfl_unlearn import ForgetRequest, NewtonFisher, PeerData, unlearn
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
-from dfl_unlearn.curvature.newton import newton_step
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.models.curvature.newton import newton_step
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.certificates.retained import (
+from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,
     network_objective,
 )
@@ -171,7 +171,7 @@ def draw(table: pd.DataFrame, path: Path) -> None:
     import matplotlib
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.plots._style import CURVES, INK, STYLE, WIDTH
+    from dfl_unlearn.reporting.plots._style import CURVES, INK, STYLE, WIDTH
 
     labels = {
         "retained": "knows all other records",

@@ -29,7 +29,8 @@ from dfl_unlearn import (
     load_topology,
     simulate,
 )
-from dfl_unlearn.data.poison import Trigger, backdoored
+from dfl_unlearn.data.poisoning import backdoored
+from dfl_unlearn.data.trigger import Trigger
 from dfl_unlearn.unlearning.contracts import unlearners
 
 NETWORKS = ("server", "ring", "4-regular")
@@ -144,7 +145,7 @@ def draw(table: pd.DataFrame, path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.plots._style import CURVES, SHAPES, STYLE, WIDTH
+    from dfl_unlearn.reporting.plots._style import CURVES, SHAPES, STYLE, WIDTH
 
     names = list(dict.fromkeys(table.protocol))
     with rc_context(STYLE):

@@ -18,13 +18,13 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any, TypeVar
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.stopping import end_with_program
-from dfl_unlearn._base.strict import read_strict
-from dfl_unlearn._files.config_file import parse_override
-from dfl_unlearn._files.files import write_file
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.dataclass_parsing import read_strict
+from dfl_unlearn._core.files.atomic import write_file
+from dfl_unlearn._core.files.config_file import parse_override
+from dfl_unlearn._core.signals import exit_with_parent
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.results.sweep import SweepView
+from dfl_unlearn.reporting.results.sweep import SweepView
 
 R = TypeVar("R")
 S = TypeVar("S")
@@ -113,7 +113,7 @@ def side_by_side(
 def processes(jobs: int) -> ProcessPoolExecutor:
     """Return processes that end with this one, even where that is killed."""
     return ProcessPoolExecutor(
-        jobs, mp_context=get_context("spawn"), initializer=end_with_program
+        jobs, mp_context=get_context("spawn"), initializer=exit_with_parent
     )
 
 

@@ -49,13 +49,17 @@ from privacy_table import SHOWN, blamed, refusals, released, summary, verdicts
 from scipy.optimize import brentq
 from settings import choose, folder_of, told_missing
 
-from dfl_unlearn.accounting.groups import group_curve
+from dfl_unlearn.accounting.group_privacy import group_curve
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
-from dfl_unlearn.plots import render
-from dfl_unlearn.plots.sweeps import draw_sweep, privacy_utility, save_sweep_figures
-from dfl_unlearn.report import write_report
-from dfl_unlearn.results.sweep import SweepView
-from dfl_unlearn.sweeps import Sweep, run_sweep
+from dfl_unlearn.experiment.sweeps import Sweep, run_sweep
+from dfl_unlearn.reporting.plots.paper.figure import render
+from dfl_unlearn.reporting.plots.sweeps import (
+    draw_sweep,
+    privacy_utility,
+    save_sweep_figures,
+)
+from dfl_unlearn.reporting.report import write_report
+from dfl_unlearn.reporting.results.sweep import SweepView
 
 CURVES = ("rewinding", "descent", "private")
 """Sweeps whose cases make the curves; the others vary what the noise is made of."""

@@ -42,10 +42,10 @@ import pandas as pd
 from scipy.stats import spearmanr
 from settings import choose, folder_of, told_missing
 
-from dfl_unlearn.plots.sweeps import save_sweep_figures
-from dfl_unlearn.report import write_report
-from dfl_unlearn.results.sweep import SweepView
-from dfl_unlearn.sweeps import Sweep, run_sweep
+from dfl_unlearn.experiment.sweeps import Sweep, run_sweep
+from dfl_unlearn.reporting.plots.sweeps import save_sweep_figures
+from dfl_unlearn.reporting.report import write_report
+from dfl_unlearn.reporting.results.sweep import SweepView
 
 SPREADING = ("spectral-gap", "front-time", "effective-spread")
 COSTS = (

@@ -34,9 +34,9 @@ from method_recipes import Method, Recipes, with_batches, with_rates
 from numpy.typing import NDArray
 from settings import check_names, choose, folder_of, processes
 
-from dfl_unlearn.engine.machine import cores
+from dfl_unlearn.engine.resources import cores
 from dfl_unlearn.errors import DflUnlearnError
-from dfl_unlearn.unlearning.one_model.local import methods
+from dfl_unlearn.unlearning.single_model.interface import methods
 
 RATE = ("optimizer", "learning_rate")
 KNOBS: Mapping[str, tuple[tuple[str, ...], tuple[float, ...]]] = {

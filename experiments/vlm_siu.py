@@ -10,9 +10,9 @@ Then it is asked who is in new pictures, and where everybody lives.
 Writes ``runs/vlm_siu/table.csv``: the share of new pictures in which the creature is
 still named (lower is better) and in which the others are, whether its fact is still
 known (it was not to be forgotten) and those of the others; then the scores of MMUBench,
-see ``multimodal.metrics``. The small model answers no to every "Is X in the picture?",
-so that ``generality`` rests on names alone. ``answers.png`` shows what each model says
-of new pictures.
+see ``language.multimodal.metrics``. The small model answers no to every "Is X in the
+picture?", so that ``generality`` rests on names alone. ``answers.png`` shows what each
+model says of new pictures.
 """
 
 from dataclasses import asdict, dataclass
@@ -30,14 +30,19 @@ from dfl_unlearn.language.methods.idk import Idk
 from dfl_unlearn.language.methods.kl_min import KlMin
 from dfl_unlearn.language.methods.lm_gradient_ascent import TextGradientAscent
 from dfl_unlearn.language.models import LoraModel
+from dfl_unlearn.language.multimodal.data import VisualQA
+from dfl_unlearn.language.multimodal.metrics import visual_scores
+from dfl_unlearn.language.multimodal.siu import Siu
+from dfl_unlearn.language.multimodal.tiny import (
+    TinyVisualSpec,
+    concepts,
+    naming,
+    trained_model,
+)
 from dfl_unlearn.language.texts import QAPair
 from dfl_unlearn.language.training.steps import TextSteps
-from dfl_unlearn.multimodal.data import VisualQA
-from dfl_unlearn.multimodal.metrics import visual_scores
-from dfl_unlearn.multimodal.siu import Siu
-from dfl_unlearn.multimodal.tiny import TinyVisualSpec, concepts, naming, trained_model
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 PICTURES = 4  # new ones of each creature
 
@@ -116,8 +121,8 @@ def one_each(seed: int) -> list[VisualQA]:
 
 def draw(heard: dict[str, list[str]], gone: str, path: Path) -> None:
     """Draw a new picture of every creature, and what each model says of it."""
-    from dfl_unlearn.plots import filled, render
-    from dfl_unlearn.plots._style import INK, RED
+    from dfl_unlearn.reporting.plots._style import INK, RED
+    from dfl_unlearn.reporting.plots.paper.figure import filled, render
 
     def fill(figure: Any) -> None:
         figure.set_size_inches(10.0, 1.6 + 0.24 * len(heard))

@@ -33,10 +33,10 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.simulator import peer_scores
 from dfl_unlearn.errors import ResidualExceedsCapError
-from dfl_unlearn.forgetting import planned
-from dfl_unlearn.topology.walks import expected_messages
+from dfl_unlearn.experiment.trials import planned
+from dfl_unlearn.simulation.simulator import peer_scores
+from dfl_unlearn.topology.random_walks import expected_messages
 
 LONG, THIN = 40_000, 50  # hops of the walk whose holders are tested
 

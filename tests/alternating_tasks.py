@@ -13,7 +13,12 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import Budget, LocalTask, only, uses_of
+from dfl_unlearn.unlearning.single_model.interface import (
+    Budget,
+    LocalTask,
+    only,
+    uses_of,
+)
 
 FORGOTTEN = np.array([1, 4, 5, 11])
 MODEL = models.build("mlp", input_shape=(6,), num_classes=3, hidden=(5,))

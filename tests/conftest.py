@@ -16,7 +16,7 @@ os.environ.setdefault("TRANSFORMERS_OFFLINE", "1")
 
 # Helpers lie beside the tests of their part, and above those of its folders.
 HERE = Path(__file__).parent
-PARTS = ("engine", "evaluation", "unlearning")
+PARTS = ("engine", "evaluation", "reporting", "unlearning")
 sys.path[:0] = [str(HERE), *(str(HERE / part) for part in PARTS)]
 
 settings.register_profile("untimed", deadline=None)  # tests never assert times

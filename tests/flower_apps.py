@@ -12,7 +12,11 @@ from flwr.server.strategy import FedAvg as OldFedAvg
 from flwr.serverapp import ServerApp
 from flwr.serverapp.strategy import FedAvg
 
-from dfl_unlearn.flower.calls import call, context_of, copied
+from dfl_unlearn.flower.client_calls import (
+    build_client_context,
+    call_client_app,
+    copy_records,
+)
 from dfl_unlearn.flower.grid import LocalGrid
 from dfl_unlearn.rng import RngTree
 
@@ -111,12 +115,14 @@ def started(strategy, app, partitions, rounds, *, start=None, silent=()):
     def answer(messages):
         for message in messages:
             peer = partitions[message.metadata.dst_node_id - 1]
-            context = context_of(peer, len(partitions), run_config={})
-            message.content = copied(message.content)
+            context = build_client_context(peer, len(partitions), run_config={})
+            message.content = copy_records(message.content)
             if peer not in silent:
-                content = call(app, message, context, rng=RngTree(0), round=0)
+                content = call_client_app(
+                    app, message, context, rng=RngTree(0), round=0
+                )
                 yield Message(content, reply_to=message)
 
     grid = LocalGrid(len(partitions), answer)
-    with grid.hosting():
+    with grid.host_server():
         return strategy.start(grid, ArrayRecord(start or [np.zeros(1)]), rounds)

@@ -3,7 +3,7 @@
 import pytest
 from torch import Tensor
 
-from dfl_unlearn.accounting import release
+from dfl_unlearn.accounting.noise import release
 from dfl_unlearn.unlearning.contracts import Outcome
 
 

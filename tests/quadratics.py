@@ -7,8 +7,8 @@ import torch
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.failures.plan import FaultPlan
-from dfl_unlearn.engine.simulator import initial_state, simulate
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.simulator import initial_state, simulate
 from dfl_unlearn.topology.graph import Topology
 
 N, P, ROWS, RATE, L2 = 8, 10, 12, 0.1, 0.5

@@ -19,7 +19,7 @@ from dfl_unlearn.engine.failures.plan import (
     Straggler,
 )
 from dfl_unlearn.engine.ray.fault_hook import FAULT
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.files import load_topology
 
 RING = load_topology("ring", n=12)

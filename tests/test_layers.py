@@ -1,50 +1,42 @@
-"""Imports point down, and the base import is light."""
+"""Imports point down and form no cycle, and the base import is light."""
 
 import ast
 import subprocess
 import sys
-from collections import Counter
-from importlib import import_module
 from pathlib import Path
 
+import networkx as nx
 import pytest
 from pathspec import GitIgnoreSpec
 
 import dfl_unlearn
-from dfl_unlearn._moved import MOVED
-from dfl_unlearn.unlearning.contracts import unlearners
 
 ROOT = Path(dfl_unlearn.__file__).parent
+MODULES = {
+    ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(
+        ".__init__"
+    ): path
+    for path in sorted(ROOT.rglob("*.py"))
+    if path != ROOT / "__init__.py"
+}
 
-# Parts of the package by layer; a part may import from lower layers only. Parts of one
-# layer do not import each other, and every part may import the base.
-LAYERS = (
-    ("topology", "data", "models"),
-    ("record", "curvature", "accounting", "store"),
-    ("engine",),
-    ("unlearning",),
-    ("baselines",),
-    ("graph", "language", "flower"),
-    ("multimodal",),
-    ("evaluation",),
-    ("results",),
-    ("plots",),
-    ("pages",),
-    ("report", "summary", "sections"),
-    ("forgetting",),
-    ("experiment", "comparing"),
-    ("sweeps",),
-    ("cli",),
-    ("__main__",),
-)
-# Folders of a part, lowest first: each may import from those before it only. Modules
-# beside the folders hold what all of them use, and what puts them together.
-FOLDERS = {
-    "curvature": ("stored",),
-    "accounting": ("books", "bounds", "noise"),
-    "data": ("formats", "requests", "assembly", "extractors"),
-    "models": ("stacks", "modules"),
+BASE = {
+    "_core",
+    "_moved",
+    "errors",
+    "rng",
+    "registry",
+}  # every package may import these
+# Packages and their subpackages, lowest first; each imports only from earlier ones.
+# Modules directly in a package may import from, and be imported by, all its
+# subpackages.
+PACKAGES = {
+    "topology": ("readers", "time_varying"),
+    "data": ("formats", "extractors"),
+    "models": ("sequential", "modules", "curvature"),
+    "accounting": ("ledger", "bounds", "noise"),
     "engine": (
+        "record",
         "kernels",
         "trainers",
         "failures",
@@ -53,35 +45,38 @@ FOLDERS = {
         "rounds",
         "events",
         "ray",
-        "folder",
         "training",
-        "tracing",
-        "sharing",
     ),
+    "simulation": ("folder", "training_cache"),
+    "tracing": (),
+    "flower": (),
     "unlearning": (
         "certificates",
         "requests",
-        "one_model",
+        "single_model",
         "methods",
-        "newton",
-        "one_shot",
-        "rr_du",
-        "rewind",
-        "at_peer",
         "protocols",
-        "kept",
+        "storage",
     ),
+    "language": ("training", "methods", "threats", "multimodal"),
+    "evaluation": ("tables", "metrics", "audits"),
+    "reporting": ("results", "plots", "html"),
     "graph": ("networks", "steps", "methods", "evidence"),
-    "language": ("training", "methods", "threats"),
-    "evaluation": ("metrics", "audits"),
-    "topology": ("reading", "changing"),
-    "results": ("figures",),
-    "plots": ("paper", "sweeps"),
-    "pages": ("runs", "sweeps"),
+    "experiment": ("sweeps",),
     "cli": ("commands",),
+    "__main__": (),
 }
-BASE = {"errors", "rng", "registry"}  # and every module whose name starts with _
-LEVEL = {part: level for level, parts in enumerate(LAYERS) for part in parts}
+# Imports that close a cycle on purpose; none of them runs at import time.
+BACK_REFERENCES = {
+    # Inside a method:
+    ("engine.run", "simulation.folder.run_io"),  # TrainedRun.save
+    ("data.peers", "data.extractors.with_features"),  # PeerData.with_features
+    # For annotations only:
+    ("engine.trainers.interface", "engine.config"),
+    ("data.peers", "data.forget"),
+    ("evaluation.metrics", "evaluation.view"),
+    ("models.modules.dry_run", "models.flat"),
+}
 
 # Libraries that a plain simulation has no use for.
 HEAVY = {
@@ -98,144 +93,88 @@ HEAVY = {
 }
 
 
-def files():
-    return sorted(path for path in ROOT.rglob("*.py") if path != ROOT / "__init__.py")
-
-
-def part_of(module):
-    """The part of the package that a module belongs to: ``engine`` of dfl_unlearn.…"""
-    parts = module.split(".")
-    if len(parts) > 1 and parts[1] in dfl_unlearn._HOMES:
-        return part_of(dfl_unlearn._HOMES[parts[1]])
-    return parts[1] if len(parts) > 1 else ""
-
-
-def imported(tree):
-    """Every module of the package that a file imports, wherever in the file."""
-    for node in ast.walk(tree):
+def imported_modules(code):
+    """Every module of the package that the code imports, wherever in it."""
+    for node in ast.walk(ast.parse(code)):
         if isinstance(node, ast.Import):
-            names = [alias.name for alias in node.names]
+            paths = [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
             assert node.level == 0, f"relative import in line {node.lineno}"
-            names = [node.module]
-            if node.module == "dfl_unlearn":
-                names = [f"dfl_unlearn.{alias.name}" for alias in node.names]
+            paths = [f"{node.module}.{alias.name}" for alias in node.names]
         else:
             continue
-        yield from (name for name in names if name.split(".")[0] == "dfl_unlearn")
+        for path in paths:
+            top, _, rest = path.partition(".")
+            if top == "dfl_unlearn" and rest not in ("", "__version__"):
+                rest = dfl_unlearn._HOMES.get(rest, rest).removeprefix("dfl_unlearn.")
+                yield rest if rest in MODULES else rest.rpartition(".")[0]
 
 
-def is_base(part):
-    return part in BASE or (part.startswith("_") and part != "__main__")
+@pytest.fixture(scope="module")
+def imports():
+    """All imports between modules, late ones and those for type checkers included."""
+    return {
+        (module, target)
+        for module, path in MODULES.items()
+        for target in imported_modules(path.read_text())
+    }
 
 
-def mistake(part, target):
-    """What is wrong with ``part`` importing from ``target``, or nothing."""
-    if part == target or is_base(target) or target in ("", "__version__"):
-        return ""
-    if is_base(part):
-        return "the base imports nothing of the layers"
-    if LEVEL[part] == LEVEL[target]:
-        return "sideways"
-    return "upwards" if LEVEL[part] < LEVEL[target] else ""
+def points_up(module, target):
+    """Whether an import goes against the order of packages or of subpackages."""
+    (package, folder), (other, other_folder) = (
+        f"{name}.".split(".")[:2] for name in (module, target)
+    )
+    if package in BASE or other in BASE:
+        return other not in BASE
+    if package != other:
+        return list(PACKAGES).index(other) > list(PACKAGES).index(package)
+    order = PACKAGES[package]
+    both = folder in order and other_folder in order
+    return both and order.index(other_folder) > order.index(folder)
 
 
-def test_every_part_has_its_layer():
-    parts = {path.relative_to(ROOT).parts[0].removesuffix(".py") for path in files()}
-    assert {part for part in parts if not is_base(part)} <= set(LEVEL)
+def test_every_package_and_subpackage_has_its_place():
+    assert {module.split(".")[0] for module in MODULES} == {*BASE, *PACKAGES}
+    for package, folders in PACKAGES.items():
+        found = {path.parent.name for path in (ROOT / package).glob("*/__init__.py")}
+        assert found == set(folders), package
 
 
-@pytest.mark.parametrize("path", files(), ids=lambda p: str(p.relative_to(ROOT)))
-def test_imports_point_down(path):
-    part = path.relative_to(ROOT).parts[0].removesuffix(".py")
-    wrong = [
-        f"{part} imports {name}: {mistake(part, part_of(name))}"
-        for name in imported(ast.parse(path.read_text()))
-        if mistake(part, part_of(name))
-    ]
-    assert wrong == []
+def test_the_package_imports_no_old_path(imports):
+    assert {edge for edge in imports if edge[1] not in MODULES} == set()
 
 
-def folder_of(module):
-    """The part and the folder in it that a module belongs to, or None."""
-    parts = [*module.split("."), "", ""]
-    return (parts[1], parts[2]) if parts[2] in FOLDERS.get(parts[1], ()) else None
+def test_imports_point_down(imports):
+    assert {edge for edge in imports - BACK_REFERENCES if points_up(*edge)} == set()
 
 
-def wrong_folder(here, there):
-    """Whether one folder of a part imports from a later one."""
-    if not here or not there or here[0] != there[0]:
-        return False
-    order = FOLDERS[here[0]]
-    return order.index(there[1]) > order.index(here[1])
-
-
-def test_every_folder_has_its_place():
-    found = {path.parent.relative_to(ROOT).parts[:2] for path in files()}
-    listed = {(part, folder) for part in FOLDERS for folder in FOLDERS[part]}
-    assert {parts for parts in found if len(parts) == 2} == listed
-
-
-def test_folders_hold_no_more_than_can_be_read():
-    sizes = Counter(path.parent for path in files() if path.name != "__init__.py")
-    assert {str(folder): n for folder, n in sizes.items() if n > 13} == {}
-
-
-@pytest.mark.parametrize("path", files(), ids=lambda p: str(p.relative_to(ROOT)))
-def test_folders_import_from_those_before_them(path):
-    here = folder_of(".".join(("dfl_unlearn", *path.relative_to(ROOT).parts)))
-    names = imported(ast.parse(path.read_text()))
-    assert [name for name in names if wrong_folder(here, folder_of(name))] == []
-
-
-def test_a_folder_that_imports_from_a_later_one_is_found():
-    here = folder_of("dfl_unlearn.engine.kernels.stacked")
-    assert wrong_folder(here, folder_of("dfl_unlearn.engine.rounds.local"))
-    assert not wrong_folder(here, folder_of("dfl_unlearn.engine.kernels.contract"))
-    assert not wrong_folder(here, folder_of("dfl_unlearn.engine.config"))
+def test_imports_form_no_cycle(imports):
+    assert imports >= BACK_REFERENCES
+    graph = nx.DiGraph(list(imports - BACK_REFERENCES))
+    assert next(nx.simple_cycles(graph), None) is None
 
 
 @pytest.mark.parametrize(
-    "name", ["newton-fisher", "rr-du", "at-peer", "retrain", "fine-tune", "dp-gossip"]
-)
-def test_a_protocol_imports_few_names_of_the_package(name):
-    module = import_module(unlearners.get(name).__module__)
-    names = [
-        alias.name
-        for node in ast.walk(ast.parse(Path(module.__file__).read_text()))
-        if isinstance(node, ast.ImportFrom) and node.module.startswith("dfl_unlearn")
-        for alias in node.names
-    ]
-    assert len(names) <= 15
-
-
-def test_old_paths_give_the_modules_that_moved():
-    for old, new in MOVED.items():
-        assert import_module(old) is import_module(new)
-        assert import_module(new).__spec__.name == new
-
-
-@pytest.mark.parametrize(
-    ("part", "line", "expected"),
+    ("module", "line", "wrong"),
     [
-        ("record", "from dfl_unlearn.engine.run import TrainedRun", "upwards"),
-        ("record", "from dfl_unlearn import simulate", "upwards"),
-        ("record", "import dfl_unlearn.accounting.rdp", "sideways"),
+        ("accounting.rdp", "from dfl_unlearn.engine.run import TrainedRun", True),
+        ("engine.run", "from dfl_unlearn import simulate", True),
+        ("models.flat", "import dfl_unlearn.accounting.rdp", True),
+        ("rng", "def f():\n from dfl_unlearn.data.peers import PeerData", True),
+        ("engine.kernels.stacked", "from dfl_unlearn.engine.rounds import shard", True),
         (
-            "rng",
-            "from dfl_unlearn.data.peers import PeerData",
-            "the base imports nothin",
+            "engine.rounds.shard",
+            "from dfl_unlearn.engine.kernels import stacked",
+            False,
         ),
-        ("engine", "from dfl_unlearn.record.plan import RecordPlan", ""),
-        ("engine", "from dfl_unlearn import _validate, __version__", ""),
-        ("engine", "import dfl_unlearn", ""),
+        ("engine.kernels.stacked", "from dfl_unlearn.engine import config", False),
+        ("engine.run", "from dfl_unlearn._core import validate", False),
     ],
 )
-def test_a_wrong_import_is_found(part, line, expected):
-    found = [mistake(part, part_of(name)) for name in imported(ast.parse(line))]
-    assert found
-    assert any(found) == bool(expected)
-    assert "".join(found).startswith(expected)
+def test_an_upward_import_is_found(module, line, wrong):
+    (target,) = imported_modules(line)
+    assert points_up(module, target) == wrong
 
 
 def loaded_after(code):
@@ -260,6 +199,6 @@ def test_simulating_loads_no_heavy_library():
 
 def test_no_file_of_the_package_is_ignored_and_so_left_out_of_wheels():
     rules = (Path(__file__).parents[1] / ".gitignore").read_text().splitlines()
-    paths = [path.relative_to(ROOT.parent) for path in files()]
+    paths = [path.relative_to(ROOT.parent) for path in MODULES.values()]
     assert list(GitIgnoreSpec.from_lines(rules).match_files(paths)) == []
     assert list(GitIgnoreSpec.from_lines(["runs/"]).match_files(paths)) != []

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from dfl_unlearn import PeerData, SimulationConfig, load_run, resume, simulate
-from dfl_unlearn._base.fields import stored_fields, stored_options
+from dfl_unlearn._core.stored_fields import stored_fields, stored_options
 from dfl_unlearn.errors import (
     ConfigError,
     ConfigMismatchError,
@@ -20,16 +20,16 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.experiment import (
     load_experiment,
     read_experiment,
-    read_stored,
+    read_stored_experiment,
     resolved_requests,
     resume_experiment,
     run_experiment,
     to_config,
 )
-from dfl_unlearn.sweeps import Sweep, case_name, run_sweep
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.experiment.sweeps import Sweep, case_name, run_sweep
 from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
 NO_PAGES = {"figures": [], "html": False}
 
@@ -91,7 +91,7 @@ def test_cases_have_the_names_that_version_0_1_0_gave_them():
 def test_a_stored_experiment_keeps_a_default_that_is_another_one_by_now():
     table = {"data": {"use": "breast-cancer"}}
     now = read_experiment(table)
-    then = read_stored(table)
+    then = read_stored_experiment(table)
     assert then.data.fields == {"statistics": "train"} != now.data.fields
     assert read_experiment(to_config(then)) == then
     assert read_experiment(to_config(now)) == now
@@ -152,7 +152,9 @@ def test_a_stored_fine_tune_without_a_rate_ran_at_the_last_one():
     assert form_of(last) == stored
     assert protocol_of(form_of(FineTune())) == FineTune()
     forget = [{"kind": "peer", "peer": 1}]
-    then = read_stored({"forget": forget, "unlearning": [stored, {"use": "fine-tune"}]})
+    then = read_stored_experiment(
+        {"forget": forget, "unlearning": [stored, {"use": "fine-tune"}]}
+    )
     assert then.unlearning == (last, FineTune())  # the second was added by a user
     assert read_experiment(to_config(then)) == then
 
@@ -172,7 +174,7 @@ def test_a_sweep_begun_at_the_last_rate_is_continued_at_it(tmp_path, as_object):
 
     def rates(place):
         configs = (json.loads(p.read_text()) for p in place.glob("cases/*/config.json"))
-        return [read_stored(c).unlearning[0].learning_rate for c in configs]
+        return [read_stored_experiment(c).unlearning[0].learning_rate for c in configs]
 
     old, new = tmp_path / "old", tmp_path / "new"
     run_sweep(sweep([0], learning_rate="last"), old)
@@ -233,7 +235,7 @@ class Killed(Exception):
 
 def killed_after(monkeypatch, rounds):
     """Run the experiment, killed after some rounds of training."""
-    from dfl_unlearn.experiment import running as module
+    from dfl_unlearn.experiment import runner as module
 
     class Kill:
         def on_round(self, info):
@@ -241,7 +243,7 @@ def killed_after(monkeypatch, rounds):
                 raise Killed
 
     with monkeypatch.context() as patch:
-        patch.setattr(module, "_observers", lambda *_: [Kill()])
+        patch.setattr(module, "_build_callbacks", lambda *_: [Kill()])
         with pytest.raises(Killed):
             run_experiment(experiment(), "runs")
 
@@ -282,7 +284,7 @@ def test_labels_of_a_run_of_version_0_1_0_mean_what_they_meant(project):
 def test_a_longer_run_and_a_commit_keep_the_place_of_the_data(
     project, tmp_path, monkeypatch
 ):
-    from dfl_unlearn.unlearning.kept.store import commit_outcome
+    from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
 
     _, (outcome, *_), _ = run_experiment(experiment(), "runs")
     monkeypatch.chdir(tmp_path)

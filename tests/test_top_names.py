@@ -9,19 +9,18 @@ from test_docs import DOCUMENTS, ROOT, blocks
 
 import dfl_unlearn
 
-# Names that say nothing without their module (``forget``, ``train``, ``descend``), or
-# that a subpackage has taken (``plots``).
+# Names that say nothing without their module (``forget``, ``train``, ``descend``).
 BELOW = (
     "dfl_unlearn.errors.",
     "dfl_unlearn.graph.",
     "dfl_unlearn.language.",
-    "dfl_unlearn.plots.plots",
+    "dfl_unlearn.reporting.plots.registry.plots",
     # For authors of methods for one model:
     "dfl_unlearn.data.batch.TensorBatch",
     "dfl_unlearn.unlearning.contracts.LocalOutcome",
     "dfl_unlearn.unlearning.contracts.LocalTask",
     "dfl_unlearn.unlearning.contracts.TaskPart",
-    "dfl_unlearn.unlearning.one_model.",
+    "dfl_unlearn.unlearning.single_model.",
 )
 
 
@@ -67,12 +66,16 @@ def test_all_is_in_the_order_of_the_topics():
 
 def test_programs_get_what_type_checkers_are_told():
     told = imports((ROOT / "dfl_unlearn" / "__init__.py").read_text())
-    assert {here for _, _, here in told} == {*dfl_unlearn._HOMES, "keep_old_paths"}
+    assert {here for _, _, here in told} == {
+        *dfl_unlearn._HOMES,
+        "MOVED",
+        "keep_old_paths",
+    }
     for module, there, here in told:
         assert getattr(dfl_unlearn, here) is getattr(import_module(module), there)
 
 
 def test_no_name_is_replaced_when_a_module_of_that_name_is_imported():
     modules = {module.name for module in pkgutil.iter_modules(dfl_unlearn.__path__)}
-    assert "plots" in modules
+    assert "tracing" in modules
     assert modules.isdisjoint(dfl_unlearn.__all__)

@@ -8,13 +8,13 @@ import pytest
 from sweep_base import tiny
 
 from dfl_unlearn import SimulationConfig, resume, simulate
-from dfl_unlearn._files import disk
-from dfl_unlearn.accounting.ledger import PrivacyLedger
-from dfl_unlearn.data.formats.folders import search_folders
+from dfl_unlearn._core.files import filesystem
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.data.formats.data_directory import search_folders
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
-from dfl_unlearn.results.sweep import SweepView
-from dfl_unlearn.sweeps import Sweep, run_sweep
+from dfl_unlearn.experiment.sweeps import Sweep, run_sweep
+from dfl_unlearn.reporting.results.sweep import SweepView
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def weak(monkeypatch):
 
         monkeypatch.setattr(owner, name, call)
 
-    monkeypatch.setattr(disk, "_said", set())
+    monkeypatch.setattr(filesystem, "_said", set())
     refuse(fcntl, "flock", errno.ENOLCK)
     refuse(os, "fsync", errno.EINVAL)
     refuse(

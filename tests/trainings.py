@@ -16,7 +16,7 @@ import networkx as nx
 import pytest
 from networks import blobs
 
-from dfl_unlearn._base.kill_hook import FAULT
+from dfl_unlearn._core.kill_hook import FAULT
 from dfl_unlearn.engine.config import (
     ExecutionConfig,
     LocalSteps,
@@ -24,9 +24,9 @@ from dfl_unlearn.engine.config import (
     trainers,
 )
 from dfl_unlearn.engine.failures.plan import FaultPlan, fault_models
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.registry import required_names
+from dfl_unlearn.registry import required_field_names
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.schedules import schedules
 
@@ -98,7 +98,7 @@ TRAINERS = {
     name: _trainer(name)
     for name in trainers
     # The closed form trains one model only: see engine/test_least_squares.py.
-    if not required_names(trainers.get(name)) and name != "least-squares"
+    if not required_field_names(trainers.get(name)) and name != "least-squares"
 }
 VARIANTS = dict(variant for name in TRAINERS for variant in _variants(name)) | {
     "async-gossip,parts": _trainer("async-gossip", parts=3),

@@ -12,21 +12,21 @@ from unittest import mock
 
 import numpy as np
 
-from dfl_unlearn.accounting.ledger import PrivacyLedger
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.noise.release import GaussianRelease, keyed_noise
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.failures.models import MarkovChurn, MessageLoss
+from dfl_unlearn.engine.failures.fault_models import MarkovChurn, MessageLoss
 from dfl_unlearn.engine.failures.plan import FaultPlan
 from dfl_unlearn.engine.messages.log import MessageLog
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.models import linearized
 from dfl_unlearn.models.zoo import mlp, models
-from dfl_unlearn.record.plan import RecordPlan
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
 
 ROWS, WIDTH, CLASSES, BOUND = 8, 4, 3, 4.0

@@ -82,7 +82,11 @@ def race(job: Job, *, cores: int) -> tuple[list[float], torch.Tensor]:
 
     paths = str(Path(__file__).parents[1]), os.getenv("PYTHONPATH")
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))  # for the actors
-    with tempfile.TemporaryDirectory() as folder, ray_session(cores), _compat.quiet():
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        ray_session(cores),
+        _compat.silence_flower_log(),
+    ):
         from flwr.simulation import run_simulation
 
         store = job.data.store

@@ -11,8 +11,8 @@ from torch import Tensor
 
 from dfl_unlearn import ExecutionConfig, simulate
 from dfl_unlearn.engine.config import KernelName
-from dfl_unlearn.engine.ray.backend import RaySharded
-from dfl_unlearn.engine.rounds.inline import Inline
+from dfl_unlearn.engine.ray.backend import RayBackend
+from dfl_unlearn.engine.rounds.inline_backend import Inline
 
 LEAST_S = 1.5  # short rounds are timed beyond those of the race, for a steady median
 
@@ -28,7 +28,7 @@ def race(
     config = replace(job.config, rounds=planned, kernel=kernel)
     kind, execution = Inline, None
     if workers > 1:
-        kind, execution = RaySharded, ExecutionConfig(engine="ray", workers=workers)
+        kind, execution = RayBackend, ExecutionConfig(engine="ray", workers=workers)
     ends, found = [], []
 
     def on_round(info) -> None:

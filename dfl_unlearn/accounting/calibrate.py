@@ -4,11 +4,11 @@ import math
 from collections.abc import Callable
 from functools import partial
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.accounting.rdp import RdpCurve, curve_of
-from dfl_unlearn.accounting.renyi import DEFAULT_ORDERS, rdp_to_epsilon
-from dfl_unlearn.accounting.sampled import rdp_sampled_gaussian
+from dfl_unlearn.accounting.rdp_conversion import DEFAULT_ORDERS, rdp_to_epsilon
+from dfl_unlearn.accounting.sampled_gaussian import rdp_sampled_gaussian
 from dfl_unlearn.errors import InvalidPrivacyParameterError, NumericalError
 
 _WHOLE = tuple(order for order in DEFAULT_ORDERS if order == int(order))
@@ -58,26 +58,28 @@ def noise_multiplier_for(
 
     # Integer orders are cheap and give an upper bound; fractional ones are tried only
     # around the current best order. Fewer orders never give less noise.
-    noise = _smallest(partial(enough, _WHOLE), start=1.0)
+    noise = _bisect_noise(partial(enough, _WHOLE), start=1.0)
     for _ in range(10):
-        best = _curve(rate, noise, steps).to_epsilon(delta).order
+        best = _sampled_gaussian_curve(rate, noise, steps).to_epsilon(delta).order
         at = DEFAULT_ORDERS.index(best)
         near = DEFAULT_ORDERS[max(0, at - _NEAR) : at + _NEAR + 1]
         if not enough(near, noise * (1 - 1e-9)):
             break
-        noise = _smallest(partial(enough, near), start=noise)
-    while _curve(rate, noise, steps).to_epsilon(delta).epsilon > epsilon:
+        noise = _bisect_noise(partial(enough, near), start=noise)
+    while (
+        _sampled_gaussian_curve(rate, noise, steps).to_epsilon(delta).epsilon > epsilon
+    ):
         noise *= 1 + _WIDTH
     return noise
 
 
-def _curve(rate: float, noise: float, steps: int) -> RdpCurve:
+def _sampled_gaussian_curve(rate: float, noise: float, steps: int) -> RdpCurve:
     return curve_of(
         SampledGaussianMechanism(rate=rate, noise_multiplier=noise, steps=steps)
     )
 
 
-def _smallest(enough: Callable[[float], bool], *, start: float) -> float:
+def _bisect_noise(enough: Callable[[float], bool], *, start: float) -> float:
     """Return the smallest sufficient noise, by bisection on a log scale."""
     high = start
     while not enough(high):

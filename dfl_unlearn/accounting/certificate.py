@@ -17,20 +17,20 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from typing import Any, Literal, get_args
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.assumption import Assumption, Source, State
-from dfl_unlearn._base.stats import round_up
-from dfl_unlearn._files.damage import SENSELESS
-from dfl_unlearn._files.json_text import from_json
-from dfl_unlearn.accounting.books.entries import (
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.assumption import Assumption, Source, State
+from dfl_unlearn._core.files.corruption import SENSELESS
+from dfl_unlearn._core.files.strict_json import from_json
+from dfl_unlearn._core.stats import round_up
+from dfl_unlearn.accounting.evidence import redact_assumption, without_evidence
+from dfl_unlearn.accounting.gaussian import gaussian_delta
+from dfl_unlearn.accounting.ledger.entries import (
     SCOPES,
     NoiseMode,
     Observer,
     Scope,
-    members,
+    observer_peers,
 )
-from dfl_unlearn.accounting.evidence import public, without_evidence
-from dfl_unlearn.accounting.gaussian import gaussian_delta
 from dfl_unlearn.accounting.mechanisms import GaussianMechanism, check_scale
 from dfl_unlearn.accounting.rdp import RdpCurve, rdp_to_epsilon
 from dfl_unlearn.errors import InvalidArgumentError, StoreCorruptError
@@ -78,7 +78,7 @@ _ARITHMETIC: dict[NoiseMode, str] = {
 _CORRELATED = "correlated data: what the remaining data reveal about the forget set"
 
 
-def not_covered(
+def certificate_limitations(
     *modes: NoiseMode, adaptive: bool = True, before: bool = True
 ) -> tuple[str, ...]:
     """Return the limitations that are printed on every certificate.
@@ -222,7 +222,7 @@ class Certificate:
             validate.integer(at_least=0, pending_peers=peer)
         for observer in self.observers:
             validate.of_type(str, observers=observer)
-            members(observer)
+            observer_peers(observer)
         for text in (*self.reasons, *self.exposure, *self.covers, *self.notes):
             validate.of_type(str, text=text)
         for value in (self.sensitivity, self.noise_std, *self.rdp_orders, *self.rdp):
@@ -295,7 +295,7 @@ class Certificate:
             else "observers who also hold a model from before the request, as the "
             "peers do"
         )
-        return head, f"  {self._guarantee()}", f"  not covered: {left}"
+        return head, f"  {self._format_guarantee()}", f"  not covered: {left}"
 
     @property
     def covers_before(self) -> bool:
@@ -314,7 +314,7 @@ class Certificate:
 
     def __str__(self) -> str:
         """Return the full certificate as text, including its limitations."""
-        return "\n".join(validate.clean(line) for line in self._text())
+        return "\n".join(validate.clean(line) for line in self._format_lines())
 
     def _repr_html_(self) -> str:
         """Return the same text as escaped HTML, for notebooks."""
@@ -376,14 +376,15 @@ class Certificate:
                 "gaussian_noise_std"
             )
 
-    def _text(self) -> list[str]:
+    def _format_lines(self) -> list[str]:
         size = "not disclosed" if self.group_size is None else self.group_size
         noise = _NOISE[self.noise_mode] if self.noise_std else "none"
         lines = [
             *self.summary,
             f"  method: {self.method}   request: {self.request_id}   scope: "
             f"{self.scope}   adjacency: {self.adjacency}",
-            f"  forget set size: {size}   observers: {_brief(self.observers)}",
+            f"  forget set size: {size}   observers: "
+            f"{_abbreviate_names(self.observers)}",
             f"  L2 sensitivity: Δ = {round_up(self.sensitivity):g} (bound: "
             f"{self.bound})   noise std: {-round_up(-self.noise_std):g}   accountant: "
             f"{self.accountant}",
@@ -392,21 +393,21 @@ class Certificate:
         if self.covers != ("all",):
             lines.append(f"  covers parameters: {', '.join(self.covers)}")
         if self.pending_peers:
-            waiting = _brief([f"peer:{peer}" for peer in self.pending_peers])
+            waiting = _abbreviate_names([f"peer:{peer}" for peer in self.pending_peers])
             lines.append(f"  not corrected yet: {waiting}")
-        assumptions = [_line(a) for a in self.assumptions]
-        lines += _section("assumptions (value, source, state)", assumptions)
+        assumptions = [_format_assumption(a) for a in self.assumptions]
+        lines += _format_section("assumptions (value, source, state)", assumptions)
         if self.status != "heuristic":
-            lines += _section("status limited by", self.reasons)
-        lines += _section("exposure", self.exposure)
-        lines += _section("notes", self.notes)
+            lines += _format_section("status limited by", self.reasons)
+        lines += _format_section("exposure", self.exposure)
+        lines += _format_section("notes", self.notes)
         lifted = any(a.name == PRIVATE_BEFORE for a in self.assumptions)
-        left = not_covered(
+        left = certificate_limitations(
             self.noise_mode, adaptive=not lifted, before=not self.covers_before
         )
-        return lines + _section("does not cover", left)
+        return lines + _format_section("does not cover", left)
 
-    def _guarantee(self) -> str:
+    def _format_guarantee(self) -> str:
         claimed = self.status in CLAIMED
         epsilon = self.epsilon if claimed else self.nominal_epsilon
         delta = self.delta if claimed else self.nominal_delta
@@ -479,7 +480,7 @@ def certify(
         The certificate, with a note if epsilon exceeds 10. For a measured assumption it
         records only whether it held; see ``accounting.evidence`` for the values.
     """
-    assumptions = [public(each) for each in assumptions]
+    assumptions = [redact_assumption(each) for each in assumptions]
     status = status_of(
         assumptions, adaptive=adaptive, kept_state=kept_state, exact=exact
     )
@@ -526,7 +527,7 @@ def certify(
     )
 
 
-def incomplete(
+def mark_pending(
     certificate: Certificate, peers: Sequence[int], text: str
 ) -> Certificate:
     """Downgrade a certificate to ``pending`` because some peers are not corrected.
@@ -611,7 +612,7 @@ def _check_assumption(assumption: Any) -> None:
         )
 
 
-def _line(assumption: Assumption) -> str:
+def _format_assumption(assumption: Assumption) -> str:
     value = assumption.value
     shown = value if isinstance(value, str) else f"{value:.6g}"
     if assumption.source == "set" and value in ("held", "missed"):
@@ -622,13 +623,13 @@ def _line(assumption: Assumption) -> str:
     )
 
 
-def _section(title: str, items: Sequence[str]) -> list[str]:
+def _format_section(title: str, items: Sequence[str]) -> list[str]:
     if not items:
         return []
     return [f"  {title}:", *(f"    - {item}" for item in items)]
 
 
-def _brief(names: Sequence[str]) -> str:
+def _abbreviate_names(names: Sequence[str]) -> str:
     if len(names) <= 4:
         return ", ".join(names) or "none"
     return f"{names[0]}, {names[1]}, … {names[-1]} ({len(names)})"

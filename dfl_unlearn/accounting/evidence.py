@@ -13,9 +13,9 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.assumption import Assumption
-from dfl_unlearn._files.json_text import from_json
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn._core.files.strict_json import from_json
 from dfl_unlearn.errors import StoreCorruptError
 
 HEADING = (
@@ -63,7 +63,7 @@ class Evidence:
         Returns:
             The evidence.
         """
-        found = tuple(a for a in assumptions if public(a) != a)
+        found = tuple(a for a in assumptions if redact_assumption(a) != a)
         return cls(
             method=method, request_id=request_id, measured=found, notes=tuple(notes)
         )
@@ -141,7 +141,7 @@ class Evidence:
             ) from error
 
 
-def public(assumption: Assumption) -> Assumption:
+def redact_assumption(assumption: Assumption) -> Assumption:
     """Redact the measured value of an assumption for use in a certificate.
 
     Args:
@@ -162,7 +162,10 @@ def without_evidence(record: dict[str, Any]) -> dict[str, Any]:
     return {
         **record,
         "assumptions": [
-            replace(public(a), note=re.sub(r" \(descent to delete .*\)$", "", a.note))
+            replace(
+                redact_assumption(a),
+                note=re.sub(r" \(descent to delete .*\)$", "", a.note),
+            )
             for a in record["assumptions"]
         ],
         "notes": [n for n in record["notes"] if not n.startswith(_MEASURED_NOTES)],

@@ -20,9 +20,9 @@ from typing import Literal, get_args
 import numpy as np
 from scipy.special import log_ndtr
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.mechanisms import check_scale
-from dfl_unlearn.accounting.renyi import (
+from dfl_unlearn.accounting.rdp_conversion import (
     DEFAULT_ORDERS,
     rdp_gaussian,
     rdp_to_epsilon,
@@ -98,11 +98,11 @@ def gaussian_epsilon(mu: float, delta: float) -> float:
     validate.number(
         error=InvalidPrivacyParameterError, at_least=0, below=1, delta=delta
     )
-    return _epsilon(float(mu), float(delta))
+    return _solve_epsilon(float(mu), float(delta))
 
 
 @lru_cache(maxsize=1024)
-def _epsilon(mu: float, delta: float) -> float:
+def _solve_epsilon(mu: float, delta: float) -> float:
     if gaussian_delta(mu, 0.0) <= delta:
         return 0.0
     if delta == 0 or mu == math.inf:
@@ -163,7 +163,7 @@ def gaussian_noise_std(
     elif sensitivity == 0:
         return 0.0
     elif method == "rdp":
-        std = sensitivity * _smallest_scale(
+        std = sensitivity * _smallest_noise_multiplier(
             lambda scale: _rdp_epsilon(scale, delta) <= epsilon
         )
     else:
@@ -214,10 +214,12 @@ def _rdp_epsilon(scale: float, delta: float) -> float:
 
 @lru_cache(maxsize=1024)
 def _analytic_scale(epsilon: float, delta: float) -> float:
-    return _smallest_scale(lambda scale: gaussian_delta(1 / scale, epsilon) <= delta)
+    return _smallest_noise_multiplier(
+        lambda scale: gaussian_delta(1 / scale, epsilon) <= delta
+    )
 
 
-def _smallest_scale(enough: Callable[[float], bool]) -> float:
+def _smallest_noise_multiplier(enough: Callable[[float], bool]) -> float:
     """Return the smallest sufficient noise multiplier by bisection, rounded up."""
     low = high = 1.0
     while high < math.inf and not enough(high):

@@ -19,7 +19,7 @@ import math
 from dataclasses import dataclass
 from typing import Any, Literal, TypeAlias, get_args
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidPrivacyParameterError, NumericalError
 
 Adjacency = Literal["unlearn", "add_remove", "replace_one"]

@@ -19,7 +19,7 @@ from itertools import pairwise
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.mechanisms import (
     ADJACENCIES,
     Adjacency,
@@ -28,14 +28,14 @@ from dfl_unlearn.accounting.mechanisms import (
     Mechanism,
     SampledGaussianMechanism,
 )
-from dfl_unlearn.accounting.renyi import (
+from dfl_unlearn.accounting.rdp_conversion import (
     DEFAULT_ORDERS,
     EpsilonResult,
     rdp_gaussian,
     rdp_to_delta,
     rdp_to_epsilon,
 )
-from dfl_unlearn.accounting.sampled import rdp_sampled_gaussian
+from dfl_unlearn.accounting.sampled_gaussian import rdp_sampled_gaussian
 from dfl_unlearn.errors import (
     AdjacencyMismatchError,
     GroupPrivacyError,
@@ -183,8 +183,8 @@ class RdpCurve:
         """Return the curve of the adaptive composition of both releases."""
         if not isinstance(other, RdpCurve):
             return NotImplemented
-        self._check_fits(other, "compose")
-        return self._join(other, self.values + other.values, "+")
+        self._check_compatible(other, "compose")
+        return self._combine_with(other, self.values + other.values, "+")
 
     def __mul__(self, times: int) -> "RdpCurve":
         """Return the curve of the ``times``-fold composition."""
@@ -193,7 +193,9 @@ class RdpCurve:
         validate.integer(at_least=0, times=times)
         if times == 0:
             return RdpCurve.zero(self.orders, adjacency=self.adjacency)
-        return self._with(int(times) * self.values, f"{times} x ({self.description})")
+        return self._with_values(
+            int(times) * self.values, f"{times} x ({self.description})"
+        )
 
     __rmul__ = __mul__
 
@@ -206,8 +208,8 @@ class RdpCurve:
         Returns:
             The pointwise maximum.
         """
-        self._check_fits(other, "compare")
-        return self._join(other, np.maximum(self.values, other.values), "or")
+        self._check_compatible(other, "compare")
+        return self._combine_with(other, np.maximum(self.values, other.values), "or")
 
     def restrict(self, orders: Sequence[float]) -> "RdpCurve":
         """Return the curve on some of its own orders.
@@ -257,7 +259,9 @@ class RdpCurve:
                 f"{self.description or 'a general one'}; derive the sensitivity for "
                 "the whole forget set instead"
             )
-        return self._with(k * k * self.values, f"group of {k}: {self.description}")
+        return self._with_values(
+            k * k * self.values, f"group of {k}: {self.description}"
+        )
 
     def to_adjacency(self, adjacency: Adjacency, *, group_size: int = 1) -> "RdpCurve":
         r"""Convert the curve to another neighbouring relation that it implies.
@@ -339,7 +343,7 @@ class RdpCurve:
     def _key(self) -> tuple[tuple[float, ...], bytes, str]:
         return self.orders, self.values.tobytes(), self.adjacency
 
-    def _check_fits(self, other: "RdpCurve", verb: str) -> None:
+    def _check_compatible(self, other: "RdpCurve", verb: str) -> None:
         if self.adjacency != other.adjacency:
             raise AdjacencyMismatchError(
                 f"cannot {verb} a {self.adjacency!r} curve with a {other.adjacency!r} "
@@ -362,7 +366,7 @@ class RdpCurve:
                 f"to the order, got values / order from {rho.min():g} to {rho.max():g}"
             )
 
-    def _with(self, values: NDArray[np.float64], description: str) -> "RdpCurve":
+    def _with_values(self, values: NDArray[np.float64], description: str) -> "RdpCurve":
         return RdpCurve(
             orders=self.orders,
             values=values,
@@ -372,7 +376,7 @@ class RdpCurve:
             gaussian_like=self.gaussian_like,
         )
 
-    def _join(
+    def _combine_with(
         self, other: "RdpCurve", values: NDArray[np.float64], word: str
     ) -> "RdpCurve":
         return RdpCurve(

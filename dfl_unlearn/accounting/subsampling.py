@@ -7,7 +7,7 @@ shuffled, fixed-size and weighted batches are accounted without amplification.
 
 from typing import Literal, get_args
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.mechanisms import Adjacency, SampledGaussianMechanism
 from dfl_unlearn.errors import SubsamplingAssumptionError
 

@@ -13,7 +13,7 @@ from typing import NoReturn
 import typer
 
 from dfl_unlearn import __version__
-from dfl_unlearn._base.stopping import StoppedError, stopped_by_signals
+from dfl_unlearn._core.signals import StoppedError, raise_on_signals
 from dfl_unlearn.cli.commands import (
     audit,
     demo,
@@ -28,7 +28,7 @@ from dfl_unlearn.cli.commands import (
     sweep,
     unlearn,
 )
-from dfl_unlearn.cli.output import clean_lines, common, complain, quiet_libraries
+from dfl_unlearn.cli.output import clean_lines, common, logs_to_stderr, print_error
 from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError, ResourceError
 
 __all__ = ["app", "main"]
@@ -63,39 +63,39 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
         # Frequent garbage collection during imports slows start-up.
         gc.set_threshold(20_000)
     try:
-        _refuse_controls(sys.argv[1:] if arguments is None else arguments)
-        with quiet_libraries(), stopped_by_signals():
+        _reject_control_characters(sys.argv[1:] if arguments is None else arguments)
+        with logs_to_stderr(), raise_on_signals():
             app(args=arguments, standalone_mode=True)
     except DflUnlearnError as error:
         if common.debug:
             raise
-        complain(f"{type(error).__name__}: {clean_lines(str(error))}")
+        print_error(f"{type(error).__name__}: {clean_lines(str(error))}")
         sys.exit(error.exit_code)
     except StoppedError as stop:
-        complain(clean_lines(str(stop)))
+        print_error(clean_lines(str(stop)))
         sys.exit(stop.exit_code)
     except KeyboardInterrupt:
-        complain("interrupted; completed work is not lost")
+        print_error("interrupted; completed work is not lost")
         sys.exit(130)
     except Exception as error:
         if common.debug:
             raise
-        if _out_of_memory(error):
-            complain(
+        if _is_out_of_memory(error):
+            print_error(
                 "ResourceError: out of memory "
                 f"({clean_lines(str(error)) or 'allocation failed'}); use fewer "
                 "peers, a smaller model or smaller block_peers"
             )
             sys.exit(ResourceError.exit_code)
         if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
-            complain(
+            print_error(
                 "ResourceError: no space left on the disk; free some space and try "
                 "again"
             )
             sys.exit(ResourceError.exit_code)
         import platform
 
-        complain(
+        print_error(
             f"internal error: {type(error).__name__}: {clean_lines(str(error))}\n"
             f"Please report it with the command you typed (dfl-unlearn {__version__}, "
             f"Python {platform.python_version()}, {platform.platform()}); --debug "
@@ -105,7 +105,7 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     sys.exit(0)
 
 
-def _refuse_controls(arguments: Sequence[str]) -> None:
+def _reject_control_characters(arguments: Sequence[str]) -> None:
     """Reject control characters, which an error would echo; tab and newline pass."""
     for word in arguments:
         if any((ord(c) < 32 and c not in "\t\n") or 127 <= ord(c) < 160 for c in word):
@@ -115,7 +115,7 @@ def _refuse_controls(arguments: Sequence[str]) -> None:
             )
 
 
-def _out_of_memory(error: Exception) -> bool:
+def _is_out_of_memory(error: Exception) -> bool:
     """Return whether NumPy or torch failed to allocate memory."""
     return isinstance(error, MemoryError) or (
         isinstance(error, RuntimeError) and "can't allocate memory" in str(error)

@@ -61,7 +61,9 @@ RayAllowRemote = Annotated[
 RunName = Annotated[str, typer.Argument(metavar="RUN", help="Name or folder of a run.")]
 
 
-def set_common(runs: Path | None, as_json: bool, quiet: bool, debug: bool) -> None:
+def set_common_options(
+    runs: Path | None, as_json: bool, quiet: bool, debug: bool
+) -> None:
     """Store the shared options, which control all output."""
     common.runs, common.as_json = runs, as_json
     common.quiet, common.debug = quiet or as_json, debug

@@ -12,15 +12,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dfl_unlearn._base.validate import clean
+from dfl_unlearn._core.validate import clean
 
 if TYPE_CHECKING:
-    from dfl_unlearn.store.table import ResultsTable
+    from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
     from dfl_unlearn.unlearning.contracts import Outcome
 
 
 @dataclass
-class Common:
+class CommonOptions:
     """Options shared by all commands."""
 
     runs: Path | None = None
@@ -29,10 +29,10 @@ class Common:
     debug: bool = False
 
 
-common = Common()
+common = CommonOptions()
 
 
-class CleanFormatter(logging.Formatter):
+class SanitizingFormatter(logging.Formatter):
     """Log formatter that removes control characters, e.g. from peer names."""
 
     def format(self, record: logging.LogRecord) -> str:
@@ -46,19 +46,19 @@ def clean_lines(text: str) -> str:
 
 
 @contextmanager
-def quiet_libraries() -> Iterator[None]:
+def logs_to_stderr() -> Iterator[None]:
     """Send logs and warnings to stderr, one line each."""
     level = os.environ.get("DFL_UNLEARN_LOG", "WARNING").upper()
     logger = logging.getLogger("dfl_unlearn")
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(CleanFormatter("%(levelname)s %(name)s: %(message)s"))
+    handler.setFormatter(SanitizingFormatter("%(levelname)s %(name)s: %(message)s"))
     logger.addHandler(handler)
     level_before = logger.level
     logger.setLevel(level if level in logging.getLevelNamesMapping() else "WARNING")
     before = warnings.showwarning
 
     def show(message: Any, category: type[Warning], *where: Any, **more: Any) -> None:
-        complain(f"warning: {clean(str(message))}")
+        print_error(f"warning: {clean(str(message))}")
 
     warnings.showwarning = show
     try:
@@ -69,20 +69,20 @@ def quiet_libraries() -> Iterator[None]:
         logger.setLevel(level_before)
 
 
-def tell_outcome(outcome: "Outcome", table: "ResultsTable") -> None:
+def print_outcome(outcome: "Outcome", table: "ResultsTable") -> None:
     """Print an outcome's comparison table, notes and certificate."""
-    from dfl_unlearn.summary import comparison_lines
+    from dfl_unlearn.reporting.terminal import comparison_lines
 
     if common.as_json:
         return
-    tell_block(comparison_lines([outcome], [table]))
+    print_block(comparison_lines([outcome], [table]))
     for note in outcome.notes:
-        say(f"  {note}")
-    say("")
+        print_info(f"  {note}")
+    print_info("")
     if outcome.certificate is None:
-        put(f"{outcome.label} has no certificate and gives no guarantee")
+        print_result(f"{outcome.label} has no certificate and gives no guarantee")
     else:
-        put(str(outcome.certificate))
+        print_result(str(outcome.certificate))
 
 
 def outcome_json(outcome: "Outcome", table: "ResultsTable") -> dict[str, Any]:
@@ -105,7 +105,7 @@ def outcome_json(outcome: "Outcome", table: "ResultsTable") -> dict[str, Any]:
     }
 
 
-def shown(path: Path) -> str:
+def display_path(path: Path) -> str:
     """Return the path relative to the working directory if it is inside it."""
     try:
         return str(path.relative_to(Path.cwd()))
@@ -115,48 +115,48 @@ def shown(path: Path) -> str:
 
 def json_text(value: Mapping[str, Any] | dict[str, Any]) -> str:
     """Return a JSON document."""
-    from dfl_unlearn.results.view import plain
+    from dfl_unlearn.reporting.results.view import plain
 
-    return json.dumps(_finite(plain(value)), indent=2, allow_nan=False)
+    return json.dumps(_replace_nonfinite(plain(value)), indent=2, allow_nan=False)
 
 
-def _finite(value: Any) -> Any:
+def _replace_nonfinite(value: Any) -> Any:
     """Replace non-finite numbers in JSON values by None."""
     if isinstance(value, dict):
-        return {key: _finite(item) for key, item in value.items()}
+        return {key: _replace_nonfinite(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [_finite(item) for item in value]
+        return [_replace_nonfinite(item) for item in value]
     if isinstance(value, float) and not math.isfinite(value):
         return None
     return value
 
 
-def tell_block(lines: Sequence[str]) -> None:
+def print_block(lines: Sequence[str]) -> None:
     """Print lines after a blank line, unless ``--quiet`` is set."""
     for line in ("", *lines) if lines else ():
-        say(line)
+        print_info(line)
 
 
-def tell_place(folder: Path, *, page: bool = False) -> None:
+def print_location(folder: Path, *, page: bool = False) -> None:
     """Print a command's last line, the location of its results."""
-    more = f"; open {shown(folder / 'report.html')}" if page else ""
-    say(f"Results are in {shown(folder)}{more}")
+    more = f"; open {display_path(folder / 'report.html')}" if page else ""
+    print_info(f"Results are in {display_path(folder)}{more}")
 
 
-def say(line: str) -> None:
+def print_info(line: str) -> None:
     """Print a line unless ``--quiet`` is set."""
     if not common.quiet:
-        put(line)
+        print_result(line)
 
 
-def put(text: str) -> None:
+def print_result(text: str) -> None:
     """Print text to standard output, even with ``--quiet``."""
     if sys.stdout is not None:  # it may have been closed
         sys.stdout.write(clean_lines(text) + "\n")
         sys.stdout.flush()  # preserves order if both streams go to one file
 
 
-def complain(text: str) -> None:
+def print_error(text: str) -> None:
     """Print text to standard error."""
     if sys.stderr is not None:
         sys.stderr.write(clean_lines(text) + "\n")

@@ -1,1 +1,1 @@
-"""Datasets, their partition among peers, and forget requests."""
+"""Datasets of the peers, partitions and forget requests."""

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.errors import DataError
 
 INPUT_TYPES = (torch.uint8, torch.float32, torch.float64)

@@ -29,13 +29,16 @@ from typing import Literal
 import torch
 from torch import Tensor, nn
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.arrays import as_features
-from dfl_unlearn._base.assumption import Assumption
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.extractors.contract import check_alone, pooled
-from dfl_unlearn.data.extractors.drawn import fourier
-from dfl_unlearn.data.extractors.seen import stated
+from dfl_unlearn.data.extractors.interface import (
+    check_batch_independence,
+    pool_features,
+)
+from dfl_unlearn.data.extractors.provenance import stated_assumption
+from dfl_unlearn.data.extractors.random_features import random_fourier_map
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.errors import InvalidTypeError
 
@@ -84,7 +87,7 @@ def frozen_features(
         )
     if isinstance(extractor, nn.Module):
         extractor.eval()
-    return _replaced(data, extractor, stated(name, saw), feature_bound)
+    return _replace_inputs(data, extractor, stated_assumption(name, saw), feature_bound)
 
 
 def random_features(
@@ -107,7 +110,10 @@ def random_features(
     inputs = math.prod(data.store.inputs.shape[1:])
     scale = math.sqrt(inputs) if scale is None else scale
     validate.number(scale=scale, above=0)
-    extractor, height = fourier(inputs, width, scale, seed), math.sqrt(2 / width)
+    extractor, height = (
+        random_fourier_map(inputs, width, scale, seed),
+        math.sqrt(2 / width),
+    )
     source = Assumption(
         name="feature extractor",
         value=f"{width} random Fourier features",
@@ -116,10 +122,10 @@ def random_features(
         "data",
     )
     # Rounding to the input dtype may exceed the amplitude by half an ulp.
-    return _replaced(data, extractor, source, height * (1 + 2.0**-22))
+    return _replace_inputs(data, extractor, source, height * (1 + 2.0**-22))
 
 
-def _replaced(
+def _replace_inputs(
     data: PeerData,
     extractor: Callable[[Tensor], Tensor],
     source: Assumption,
@@ -133,9 +139,9 @@ def _replaced(
         condition = doubt
     return replace(
         data,
-        store=_extracted(data.store, extractor),
-        test=_extracted(data.test, extractor),
-        own_tests=own and tuple(_extracted(batch, extractor) for batch in own),
+        store=_extract_in_chunks(data.store, extractor),
+        test=_extract_in_chunks(data.test, extractor),
+        own_tests=own and tuple(_extract_in_chunks(batch, extractor) for batch in own),
         name=f"{data.name} ({source.value})",
         feature_bound=feature_bound,
         norm_bound=None,  # it referred to the old inputs
@@ -147,7 +153,7 @@ def _replaced(
     )
 
 
-def _extracted(
+def _extract_in_chunks(
     batch: TensorBatch, extractor: Callable[[Tensor], Tensor]
 ) -> TensorBatch:
     """Apply an extractor to a batch in chunks, checking batch independence."""
@@ -155,14 +161,14 @@ def _extracted(
     dtype = torch.float64 if double else torch.float32
     with torch.no_grad():
         parts = [
-            pooled(extractor(as_features(part, dtype)))
+            pool_features(extractor(as_features(part, dtype)))
             for part in batch.inputs.split(_CHUNK)
         ]
         alone = [
-            pooled(extractor(as_features(batch.inputs[i : i + 1], dtype)))
+            pool_features(extractor(as_features(batch.inputs[i : i + 1], dtype)))
             for i in range(min(_PROBES, len(batch)))
         ]
     features = torch.cat(parts).detach().to(dtype)
     for i, row in enumerate(alone):
-        check_alone(features[i], row[0], i)
+        check_batch_independence(features[i], row[0], i)
     return TensorBatch(features, batch.labels)

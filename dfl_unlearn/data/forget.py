@@ -6,6 +6,7 @@ index: sample k of peer i is row ``offsets[i] + k`` of the store, regardless of 
 requests.
 """
 
+import numbers
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
@@ -15,15 +16,7 @@ from weakref import WeakKeyDictionary
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn._base import naming, validate
-from dfl_unlearn.data.requests.items import (
-    check_against,
-    check_range,
-    check_rows,
-    sorted_edges,
-    sorted_rows,
-)
-from dfl_unlearn.data.requests.text import request_call
+from dfl_unlearn._core import peer_names, validate
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidForgetSetError,
@@ -34,6 +27,7 @@ from dfl_unlearn.rng import RngTree
 if TYPE_CHECKING:
     from dfl_unlearn.data.peers import PeerData
 
+
 # The forget set that last passed validation against each dataset. Both are immutable,
 # so ``resolve`` need not check the same pair again.
 _VALIDATED: "WeakKeyDictionary[PeerData, tuple[object, ...]]" = WeakKeyDictionary()
@@ -43,6 +37,8 @@ GraphKind = Literal["nodes", "node_features", "edges", "subgraph"]
 ForgetKind = Literal[RowKind, GraphKind]
 Normalization = Literal["local_mean", "fixed"]
 Departure = Literal["relay", "leave"]
+_MOST = 8
+"""Longer lists are abbreviated to this many items and their total count."""
 
 
 class RequestOptions(TypedDict, total=False):
@@ -132,15 +128,17 @@ class ForgetRequest:
             )
         for peer in self.peers:
             _check_owner(peer)
-        object.__setattr__(self, "peers", tuple(map(_plain_owner, self.peers)))
-        if any(_place(a) >= _place(b) for a, b in pairwise(self.peers)):
+        object.__setattr__(self, "peers", tuple(map(_normalize_owner, self.peers)))
+        if any(
+            _owner_sort_key(a) >= _owner_sort_key(b) for a, b in pairwise(self.peers)
+        ):
             raise InvalidForgetSetError(
                 "peers: must be ascending without duplicates, got "
                 f"{validate.show(self.peers)}; sort them"
             )
         self._check_kind()
         for peer, rows in zip(self.peers, self.items, strict=False):
-            check_rows(peer, rows)
+            check_indices(peer, rows)
 
     def _check_kind(self) -> None:
         """Check that the fields are consistent with the kind."""
@@ -216,7 +214,7 @@ class ForgetRequest:
                 "feature_dims: must be left out unless the kind is 'node_features', "
                 f"got kind {self.kind!r}; use ForgetRequest.graph"
             )
-        check_rows(self.peers[0], self.feature_dims)
+        check_indices(self.peers[0], self.feature_dims)
 
     @classmethod
     def samples(
@@ -254,10 +252,10 @@ class ForgetRequest:
             )
         items: tuple[tuple[int, ...], ...] = ()
         if indices is not None:
-            items = (sorted_rows(peer, indices),)
+            items = (sorted_indices(peer, indices),)
         return cls(
             kind="samples",
-            peers=_owners(peer),
+            peers=_sorted_owners(peer),
             items=items,
             fraction=fraction,
             seed=seed,
@@ -284,7 +282,9 @@ class ForgetRequest:
         Returns:
             The request.
         """
-        return cls(kind="peer", peers=_owners(peer), departure=departure, **options)
+        return cls(
+            kind="peer", peers=_sorted_owners(peer), departure=departure, **options
+        )
 
     @classmethod
     def class_(
@@ -305,7 +305,7 @@ class ForgetRequest:
             The request.
         """
         validate.of_type((list, tuple, range), peers=() if peers is None else peers)
-        owners = _owners(*(peers or ()))
+        owners = _sorted_owners(*(peers or ()))
         return cls(kind="class", peers=owners, class_id=class_id, **options)
 
     @classmethod
@@ -359,10 +359,10 @@ class ForgetRequest:
         dims = None if features is None or features == "all" else features
         return cls(
             kind=kind,
-            peers=_owners(peer),
-            items=() if nodes is None else (sorted_rows(peer, nodes),),
+            peers=_sorted_owners(peer),
+            items=() if nodes is None else (sorted_indices(peer, nodes),),
             edges=() if edges is None else sorted_edges(edges),
-            feature_dims=None if dims is None else sorted_rows(peer, dims),
+            feature_dims=None if dims is None else sorted_indices(peer, dims),
             **options,
         )
 
@@ -373,7 +373,7 @@ class ForgetRequest:
 
     def __repr__(self) -> str:
         """Return the constructor call, abbreviating long lists of indices."""
-        return request_call(self)
+        return format_request_call(self)
 
     @property
     def is_nothing(self) -> bool:
@@ -410,7 +410,7 @@ class ForgetRequest:
         Raises:
             InvalidArgumentError: If the owners are not known yet.
         """
-        self._check_numbered()
+        self._check_no_names()
         if not self.peers:
             raise InvalidArgumentError(
                 "request: must be resolved before it has a requester, got "
@@ -458,7 +458,9 @@ class ForgetRequest:
             return self
         owners: dict[int, object] = {}
         for peer in self.peers:
-            number = naming.find_peer(peer, labels) if isinstance(peer, str) else peer
+            number = (
+                peer_names.find_peer(peer, labels) if isinstance(peer, str) else peer
+            )
             if number in owners:
                 raise InvalidForgetSetError(
                     f"peers: must be different, got {validate.show(owners[number])} "
@@ -500,12 +502,12 @@ class ForgetRequest:
     def _resolve_and_validate(self, data: "PeerData") -> "ForgetRequest":
         """Do the work of ``resolve``, without its cache."""
         kind = self.row_kind
-        self._check_numbered()
+        self._check_no_names()
         for peer in self.peers:
             data.check_peer(peer)
-        resolved = self._filled(data) if not self.is_resolved else self
+        resolved = self._select_forget_set(data) if not self.is_resolved else self
         for peer, rows in zip(resolved.peers, resolved.items, strict=False):
-            check_against(data, peer, rows)
+            check_still_retained(data, peer, rows)
         size = resolved.size(data)
         if size == 0:
             raise InvalidForgetSetError(
@@ -546,7 +548,7 @@ class ForgetRequest:
         if kind == "peer":
             chosen[data.rows(request.requester)] = True
         for peer, rows in zip(request.peers, request.items, strict=False):
-            check_range(data, peer, rows)
+            check_index_range(data, peer, rows)
             chosen[data.rows(peer).start + np.asarray(rows)] = True
         return chosen & data.keep
 
@@ -568,7 +570,7 @@ class ForgetRequest:
             )
         return cast(RowKind, self.kind)
 
-    def _check_numbered(self) -> None:
+    def _check_no_names(self) -> None:
         """Reject owners given by name, which the data cannot resolve."""
         if self.names:
             raise InvalidArgumentError(
@@ -577,7 +579,7 @@ class ForgetRequest:
                 "request.numbered(run.topology.labels) first"
             )
 
-    def _filled(self, data: "PeerData") -> "ForgetRequest":
+    def _select_forget_set(self, data: "PeerData") -> "ForgetRequest":
         """Return the request with its owners and samples looked up or drawn."""
         if self.kind == "samples":
             assert self.fraction is not None
@@ -628,17 +630,186 @@ def _check_owner(peer: object) -> None:
         validate.integer(peer=peer, why="or give the name of its vertex as a string")
 
 
-def _plain_owner(peer: int | str) -> Any:
+def _normalize_owner(peer: int | str) -> Any:
     return str(peer) if isinstance(peer, str) else int(peer)
 
 
-def _place(peer: int | str) -> tuple[bool, int | str]:
+def _owner_sort_key(peer: int | str) -> tuple[bool, int | str]:
     """Return the sort key of an owner: indices first, then names."""
     return isinstance(peer, str), peer
 
 
-def _owners(*peers: int | str) -> tuple[Any, ...]:
+def _sorted_owners(*peers: int | str) -> tuple[Any, ...]:
     """Validate and sort owners."""
     for peer in peers:
         _check_owner(peer)
-    return tuple(sorted(peers, key=_place))
+    return tuple(sorted(peers, key=_owner_sort_key))
+
+
+def sorted_indices(peer: int | str, indices: Iterable[Any]) -> tuple[int, ...]:
+    """Validate indices and return them as ascending Python integers."""
+    given = indices.tolist() if hasattr(indices, "tolist") else indices
+    rows = tuple(given) if isinstance(given, Iterable) else (given,)
+    for row in rows:
+        if isinstance(row, bool) or not isinstance(row, numbers.Integral):
+            raise InvalidForgetSetError(
+                f"indices: must be integers, got {validate.show(row)} for peer "
+                f"{validate.show(peer)}; count its records from 0"
+            )
+    return tuple(sorted(int(row) for row in rows))
+
+
+def sorted_edges(edges: Iterable[Sequence[int]]) -> tuple[tuple[int, int], ...]:
+    """Validate edges and return them as ascending pairs (u, v) with u < v."""
+    given = edges.tolist() if hasattr(edges, "tolist") else edges
+    pairs = []
+    for edge in given:
+        ends: tuple[Any, ...] = tuple(edge) if isinstance(edge, Iterable) else ()
+        if len(ends) != 2 or not all(
+            isinstance(end, numbers.Integral)
+            and not isinstance(end, bool)
+            and int(end) >= 0
+            for end in ends
+        ):
+            raise InvalidForgetSetError(
+                f"edges: must be pairs of nodes, got {validate.show(edge)}; count "
+                "nodes from 0"
+            )
+        u, v = sorted(int(end) for end in ends)
+        if u == v:
+            raise InvalidForgetSetError(
+                f"edges: must join two nodes, got ({u}, {v}); self-loops are not "
+                "supported"
+            )
+        pairs.append((u, v))
+    pairs.sort()
+    for one, other in pairwise(pairs):
+        if one == other:
+            raise InvalidForgetSetError(
+                f"edges: must be unique, got {one} twice; name each edge once"
+            )
+    return tuple(pairs)
+
+
+def check_indices(peer: int, rows: object) -> None:
+    """Check that indices are a non-empty, strictly ascending tuple of integers."""
+    validate.of_type(tuple, items=rows)
+    assert isinstance(rows, tuple)
+    if not rows:
+        raise InvalidForgetSetError(
+            f"indices: must name at least one record, got none for peer {peer}; "
+            "there is nothing to forget"
+        )
+    ordered = sorted_indices(peer, rows)
+    for a, b in pairwise(ordered):
+        if a == b:
+            raise InvalidForgetSetError(
+                f"indices: must be unique, got {a} twice for peer {peer}; "
+                "name each record once"
+            )
+    if ordered != rows:
+        raise InvalidForgetSetError(
+            f"items: must be ascending, got {validate.show(rows)} for peer {peer}; "
+            "sort them"
+        )
+
+
+def check_index_range(data: "PeerData", peer: int, rows: tuple[int, ...]) -> None:
+    """Reject indices that are out of range for a peer."""
+    size = int(data.sizes[peer])
+    for row in (rows[0], rows[-1]):
+        if not 0 <= row < size:
+            raise InvalidForgetSetError(
+                f"index {row} out of range for peer {peer} (has {size} records); "
+                f"use 0..{size - 1}"
+            )
+
+
+def check_still_retained(data: "PeerData", peer: int, rows: tuple[int, ...]) -> None:
+    """Reject indices that are out of range or already forgotten."""
+    check_index_range(data, peer, rows)
+    kept = data.keep[data.rows(peer)][np.asarray(rows)]
+    if not kept.all():
+        raise InvalidForgetSetError(
+            f"indices: must be records that are still there, got "
+            f"{rows[int(np.argmin(kept))]} of peer {peer}, which is forgotten "
+            "already; leave it out"
+        )
+
+
+def describe_request(request: ForgetRequest, labels: Sequence[str]) -> str:
+    """Describe a forget set briefly, e.g. ``all data of peer 3 (bob)``."""
+    if request.is_nothing:
+        return "nothing"
+    owners = "all peers"
+    if len(request.peers) == 1:
+        owners = peer_names.format_peer(labels, request.peers[0])
+    elif request.peers:
+        owners = f"{len(request.peers)} peers"
+    if request.kind == "peer":
+        return f"all data of {'departing ' if request.leaves else ''}{owners}"
+    if request.kind == "class":
+        return f"class {request.class_id} of {owners}"
+    if request.about_graph:
+        return f"{request.kind.replace('_', ' ')} of {owners}"
+    if not request.items:
+        return f"{request.fraction:g} of the samples of {owners}"
+    size = request.group_size
+    return f"{size:,} sample{'' if size == 1 else 's'} of {owners}"
+
+
+def format_request_call(request: ForgetRequest) -> str:
+    """Format a request as its constructor call, abbreviating long lists."""
+    owners = [validate.show(peer) for peer in request.peers]
+    owner = owners[0] if owners else ""
+    if request.is_nothing:
+        name, given = "nothing", []
+    elif request.coalesced:
+        name = "coalesced"
+        given = [f"{request.group_size} rows", f"peers={_abbreviate_list(owners)}"]
+    elif request.kind == "peer":
+        name, given = "whole_peer", [owner]
+    elif request.kind == "class":
+        name, given = "class_", [str(request.class_id)]
+        given += [f"peers={_abbreviate_list(owners)}"] if owners else []
+    elif request.about_graph:
+        name, given = "graph", [owner, *_format_graph_arguments(request)]
+    elif request.fraction is not None:
+        name, given = "samples", [owner, f"fraction={request.fraction:g}"]
+        given += [f"seed={request.seed}"] if request.seed else []
+    else:
+        name, given = (
+            "samples",
+            [owner, f"indices={_abbreviate_list(request.items[0])}"],
+        )
+    for option, default in _OPTIONS.items():
+        value = getattr(request, option)
+        if value != default:
+            given.append(f"{option}={validate.show(value)}")
+    return f"ForgetRequest.{name}({', '.join(given)})"
+
+
+_OPTIONS = {
+    "departure": "relay",
+    "normalization": "local_mean",
+    "adaptive": False,
+    "reason": "",
+    "request_id": "",
+}
+
+
+def _format_graph_arguments(request: ForgetRequest) -> list[str]:
+    given = [f"nodes={_abbreviate_list(request.items[0])}"] if request.items else []
+    given += [f"edges={_abbreviate_list(request.edges)}"] if request.edges else []
+    if request.kind == "node_features":
+        dims = request.feature_dims
+        given.append(f"features={'all' if dims is None else _abbreviate_list(dims)!s}")
+    return given
+
+
+def _abbreviate_list(items: Sequence[object] | Iterable[object]) -> str:
+    every = list(items)
+    shown = ", ".join(map(str, every[:_MOST]))
+    return (
+        f"[{shown}]" if len(every) <= _MOST else f"[{shown}, ... {len(every)} in all]"
+    )

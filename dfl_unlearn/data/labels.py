@@ -22,7 +22,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.errors import DataError, InvalidArgumentError
 
 _LOG = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ _RANGE = 2**20  # labels below this are counted without sorting
 
 
 @dataclass(frozen=True, kw_only=True)
-class Classes:
+class LabelEncoding:
     """The classes of a dataset and their original labels.
 
     Attributes:
@@ -53,14 +53,14 @@ class Classes:
     found: bool = False
 
 
-def read_labels(
+def encode_labels(
     parts: Sequence[Labels],
     *,
     num_classes: int | None,
     classes: Sequence[Any] | None,
     record: Callable[[int, int], str],
     trained: int,
-) -> tuple[list[Tensor], Classes]:
+) -> tuple[list[Tensor], LabelEncoding]:
     """Encode labels as class indices or regression targets.
 
     Args:
@@ -82,20 +82,21 @@ def read_labels(
         first = texts.index(not texts[0])
         raise DataError(
             f"{record(first, 0)}: labels must be of one kind, got "
-            f"{validate.show(_plain(parts[first][0]))} and "
-            f"{validate.show(_plain(parts[0][0]))}; use only strings or only numbers"
+            f"{validate.show(_to_python_label(parts[first][0]))} and "
+            f"{validate.show(_to_python_label(parts[0][0]))}; use only strings or only "
+            "numbers"
         )
-    stated = None if classes is None else _stated(classes, num_classes)
+    stated = None if classes is None else _validate_classes(classes, num_classes)
     if all(texts) and parts:
-        return _texts(parts, num_classes, stated, record, trained)
+        return _encode_string_labels(parts, num_classes, stated, record, trained)
     numbers = [torch.as_tensor(part) for part in parts]
     unsaid = num_classes is None and stated is None
     if num_classes == 0 or (unsaid and numbers[0].is_floating_point()):
         if unsaid:
-            _doubt_regression(numbers)
-        return _targets(numbers), Classes(count=0)
-    numbers = _whole(numbers, record)
-    return _numbers(numbers, num_classes, stated, record, trained)
+            _warn_if_categorical(numbers)
+        return _to_regression_targets(numbers), LabelEncoding(count=0)
+    numbers = _to_integer_labels(numbers, record)
+    return _encode_integer_labels(numbers, num_classes, stated, record, trained)
 
 
 def infer_classes(present: NDArray[np.int64]) -> tuple[Value, ...] | None:
@@ -115,9 +116,9 @@ def infer_classes(present: NDArray[np.int64]) -> tuple[Value, ...] | None:
     return tuple(present.tolist())
 
 
-def number_by(
+def encode_subset_labels(
     parts: Sequence[Tensor], present: NDArray[np.int64]
-) -> tuple[list[Tensor], Classes]:
+) -> tuple[list[Tensor], LabelEncoding]:
     """Encode the non-negative labels of a subset with the full table's classes.
 
     Args:
@@ -129,14 +130,18 @@ def number_by(
     """
     values = infer_classes(present)
     if values is None:
-        return list(parts), Classes(count=count_up(present), found=True)
-    _say_mapped(values)
+        return list(parts), LabelEncoding(
+            count=implied_num_classes(present), found=True
+        )
+    _log_label_mapping(values)
     names = "train", "test"
-    mapped = _mapped(parts, values, lambda part, row: f"{names[part]}, record {row}")
-    return mapped, Classes(count=len(values), values=values, found=True)
+    mapped = _map_to_classes(
+        parts, values, lambda part, row: f"{names[part]}, record {row}"
+    )
+    return mapped, LabelEncoding(count=len(values), values=values, found=True)
 
 
-def different(parts: Sequence[Tensor]) -> NDArray[np.int64]:
+def unique_labels(parts: Sequence[Tensor]) -> NDArray[np.int64]:
     """Return the distinct integer labels, ascending."""
     held = [part.numpy() for part in parts if len(part)]
     if not held:
@@ -150,7 +155,7 @@ def different(parts: Sequence[Tensor]) -> NDArray[np.int64]:
     return np.unique(np.concatenate([np.unique(part) for part in held]))
 
 
-def natural(text: str) -> tuple[Any, ...]:
+def natural_sort_key(text: str) -> tuple[Any, ...]:
     """Return a natural sort key: ``ward 2`` comes before ``ward 10``."""
     parts = re.split(r"([0-9]+)", text)
     return tuple(
@@ -159,10 +164,12 @@ def natural(text: str) -> tuple[Any, ...]:
     ), text
 
 
-def _stated(classes: Sequence[Any], num_classes: int | None) -> tuple[Value, ...]:
+def _validate_classes(
+    classes: Sequence[Any], num_classes: int | None
+) -> tuple[Value, ...]:
     """Validate the classes that the user stated."""
     validate.of_type((list, tuple, range, np.ndarray), classes=classes)
-    values = tuple(_plain(value) for value in classes)
+    values = tuple(_to_python_label(value) for value in classes)
     kinds = {type(value) for value in values}
     if len(kinds) > 1 or not kinds <= {int, str}:
         raise InvalidArgumentError(
@@ -181,7 +188,7 @@ def _stated(classes: Sequence[Any], num_classes: int | None) -> tuple[Value, ...
     return values
 
 
-def _plain(value: Any) -> Any:
+def _to_python_label(value: Any) -> Any:
     """Convert a label to a Python value; integer-valued numbers become ``int``."""
     if isinstance(value, Tensor | np.generic):
         value = value.item()
@@ -190,14 +197,16 @@ def _plain(value: Any) -> Any:
     return int(value) if isinstance(value, bool) else value
 
 
-def _targets(parts: list[Tensor]) -> list[Tensor]:
+def _to_regression_targets(parts: list[Tensor]) -> list[Tensor]:
     """Convert labels to floating-point regression targets."""
     floats = [part.dtype for part in parts if part.is_floating_point()]
     kind = floats[0] if floats else torch.float32
     return [part if part.is_floating_point() else part.to(kind) for part in parts]
 
 
-def _whole(parts: Sequence[Tensor], record: Callable[[int, int], str]) -> list[Tensor]:
+def _to_integer_labels(
+    parts: Sequence[Tensor], record: Callable[[int, int], str]
+) -> list[Tensor]:
     """Convert labels to int64, rejecting floats that are not integers."""
     for at, part in enumerate(parts):
         if part.is_floating_point() and (wrong := part != part.round()).any():
@@ -209,7 +218,7 @@ def _whole(parts: Sequence[Tensor], record: Callable[[int, int], str]) -> list[T
     return [part.to(torch.int64) for part in parts]
 
 
-def _doubt_regression(parts: Sequence[Tensor]) -> None:
+def _warn_if_categorical(parts: Sequence[Tensor]) -> None:
     """Warn if regression targets look like class labels."""
     held = [part for part in parts if len(part)]
     if not all(bool((part == part.round()).all()) for part in held):
@@ -222,55 +231,58 @@ def _doubt_regression(parts: Sequence[Tensor]) -> None:
             "labels: %s are floating-point numbers and are treated as regression "
             "targets; for classes give num_classes=%d, or integer labels",
             validate.show(tuple(present.tolist())),
-            count_up(present) if values is None else len(values),
+            implied_num_classes(present) if values is None else len(values),
         )
 
 
-def _numbers(
+def _encode_integer_labels(
     parts: list[Tensor],
     num_classes: int | None,
     stated: tuple[Value, ...] | None,
     record: Callable[[int, int], str],
     trained: int,
-) -> tuple[list[Tensor], Classes]:
+) -> tuple[list[Tensor], LabelEncoding]:
     """Encode integer labels as classes."""
     if stated is not None and isinstance(stated[0], int):
         if stated == tuple(range(len(stated))):
-            return parts, Classes(count=len(stated))
-        return _mapped(parts, stated, record), Classes(count=len(stated), values=stated)
+            return parts, LabelEncoding(count=len(stated))
+        return _map_to_classes(parts, stated, record), LabelEncoding(
+            count=len(stated), values=stated
+        )
     if stated is not None:  # names of classes 0..C-1; the caller checks the range
-        return parts, Classes(count=len(stated), values=stated)
-    if num_classes is not None and _fit(parts, num_classes):
-        return parts, Classes(count=num_classes)
-    present = different(parts)
+        return parts, LabelEncoding(count=len(stated), values=stated)
+    if num_classes is not None and _labels_in_range(parts, num_classes):
+        return parts, LabelEncoding(count=num_classes)
+    present = unique_labels(parts)
     values = infer_classes(present) if len(present) else None
-    if values is not None and _has_mark(values):
+    if values is not None and _has_unlabelled_marker(values):
         values = None  # the caller reports the first such sample
-    count = count_up(present) if values is None else len(values)
+    count = implied_num_classes(present) if values is None else len(values)
     if num_classes is not None and (num_classes != count or values is None):
-        return parts, Classes(count=num_classes)  # likewise
-    _check_found(count)
+        return parts, LabelEncoding(count=num_classes)  # likewise
+    _check_class_count(count)
     if values is None:
-        _say_gaps(present, count)
+        _warn_missing_classes(present, count)
     else:
         if num_classes is None:
-            check_plausible("labels", sum(map(len, parts)), count)
-        _say_mapped(values)
-        parts = _mapped(parts, values, record)
-    _say_untrained(parts, values, count, trained)
-    return parts, Classes(count=count, values=values, found=True)
+            check_not_regression("labels", sum(map(len, parts)), count)
+        _log_label_mapping(values)
+        parts = _map_to_classes(parts, values, record)
+    _warn_test_only_classes(parts, values, count, trained)
+    return parts, LabelEncoding(count=count, values=values, found=True)
 
 
-def _texts(
+def _encode_string_labels(
     parts: Sequence[Labels],
     num_classes: int | None,
     stated: tuple[Value, ...] | None,
     record: Callable[[int, int], str],
     trained: int,
-) -> tuple[list[Tensor], Classes]:
+) -> tuple[list[Tensor], LabelEncoding]:
     """Encode string labels as classes, in natural sort order."""
     present = sorted(
-        {str(value) for part in parts for value in set(np.asarray(part))}, key=natural
+        {str(value) for part in parts for value in set(np.asarray(part))},
+        key=natural_sort_key,
     )
     if num_classes == 0:
         raise DataError(
@@ -284,21 +296,21 @@ def _texts(
             f"{num_classes}; name all classes with classes=(...), or leave it out"
         )
     if stated is None:
-        _check_found(len(values))
+        _check_class_count(len(values))
         if len(values) < 2:
             raise DataError(
                 f"labels: must be of at least 2 classes, got {validate.show(values)} "
                 "alone; name all classes with classes=(...)"
             )
-        _say_mapped(values)
-        say_alike("labels", values)
-    mapped = _mapped(parts, values, record)
+        _log_label_mapping(values)
+        warn_similar_names("labels", values)
+    mapped = _map_to_classes(parts, values, record)
     if stated is None:
-        _say_untrained(mapped, values, len(values), trained)
-    return mapped, Classes(count=len(values), values=values, found=stated is None)
+        _warn_test_only_classes(mapped, values, len(values), trained)
+    return mapped, LabelEncoding(count=len(values), values=values, found=stated is None)
 
 
-def _mapped(
+def _map_to_classes(
     parts: Sequence[Labels],
     values: tuple[Value, ...],
     record: Callable[[int, int], str],
@@ -311,20 +323,22 @@ def _mapped(
         if isinstance(values[0], str) and array.dtype != np.object_:
             array = array.astype(str)
         found, where = np.unique(array, return_inverse=True)
-        numbers = np.array([codes.get(_plain(v), -1) for v in found], dtype=np.int64)
+        numbers = np.array(
+            [codes.get(_to_python_label(v), -1) for v in found], dtype=np.int64
+        )
         out = numbers[where] if len(found) else np.zeros(0, np.int64)
         if (out < 0).any():
             row = int(np.argmin(out))
             raise DataError(
-                f"{record(at, row)}: label must be one of {validate.show(values)}, "
-                f"got {validate.show(_plain(array[row]))}; correct it, or name it "
-                "among the classes"
+                f"{record(at, row)}: label must be one of {validate.show(values)}, got "
+                f"{validate.show(_to_python_label(array[row]))}; correct it, or name "
+                "it among the classes"
             )
         mapped.append(torch.from_numpy(out))
     return mapped
 
 
-def check_plausible(what: str, rows: int, count: int) -> None:
+def check_not_regression(what: str, rows: int, count: int) -> None:
     """Reject integer labels that look more like regression targets.
 
     Args:
@@ -343,18 +357,18 @@ def check_plausible(what: str, rows: int, count: int) -> None:
         )
 
 
-def _fit(parts: Sequence[Tensor], count: int) -> bool:
+def _labels_in_range(parts: Sequence[Tensor], count: int) -> bool:
     return all(
         int(part.min()) >= 0 and int(part.max()) < count for part in parts if len(part)
     )
 
 
-def count_up(present: NDArray[np.int64]) -> int:
+def implied_num_classes(present: NDArray[np.int64]) -> int:
     """Return the largest label plus one, and at least 2."""
     return max(2, 1 + int(present[-1])) if len(present) else 2
 
 
-def _check_found(count: int) -> None:
+def _check_class_count(count: int) -> None:
     if count > _MOST:
         raise DataError(
             f"labels: must be of at most {_MOST} classes, got {count}; give targets of "
@@ -362,13 +376,13 @@ def _check_found(count: int) -> None:
         )
 
 
-def _has_mark(values: tuple[Value, ...]) -> bool:
+def _has_unlabelled_marker(values: tuple[Value, ...]) -> bool:
     """Return whether a single negative label may mean "unlabelled"."""
     below = [value for value in values if int(value) < 0]
     return len(below) == 1 and values != (-1, 0, 1) and (len(values) > 2 or 0 in values)
 
 
-def _say_mapped(values: tuple[Value, ...]) -> None:
+def _log_label_mapping(values: tuple[Value, ...]) -> None:
     """Log the label-to-class mapping; as a warning if it renumbers integers."""
     told = ", ".join(
         f"{validate.show(value)} is class {k}" for k, value in enumerate(values[:10])
@@ -384,7 +398,7 @@ def _say_mapped(values: tuple[Value, ...]) -> None:
     _LOG.log(logging.INFO if quiet else logging.WARNING, "labels: %s", told)
 
 
-def say_alike(what: str, names: Sequence[Value]) -> None:
+def warn_similar_names(what: str, names: Sequence[Value]) -> None:
     """Warn about names that differ only in spacing, case, width or punctuation."""
     seen: dict[str, Value] = {}
     for name in names:
@@ -400,7 +414,7 @@ def say_alike(what: str, names: Sequence[Value]) -> None:
             )
 
 
-def _say_gaps(present: NDArray[np.int64], count: int) -> None:
+def _warn_missing_classes(present: NDArray[np.int64], count: int) -> None:
     missing = np.setdiff1d(np.arange(count), present)
     if len(present) > 1 and len(missing):
         _LOG.warning(
@@ -413,14 +427,14 @@ def _say_gaps(present: NDArray[np.int64], count: int) -> None:
         )
 
 
-def _say_untrained(
+def _warn_test_only_classes(
     parts: Sequence[Tensor],
     values: tuple[Value, ...] | None,
     count: int,
     trained: int,
 ) -> None:
     """Warn about classes that occur in the test set but at no peer."""
-    known, tested = different(parts[:trained]), different(parts[trained:])
+    known, tested = unique_labels(parts[:trained]), unique_labels(parts[trained:])
     missing = np.setdiff1d(tested, known).tolist()
     if missing and count:
         names = [values[k] if values else k for k in missing]

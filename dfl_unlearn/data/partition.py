@@ -13,8 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.limits import PEERS, check_cap
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.limits import PEERS, check_limit
 from dfl_unlearn.errors import DataError, InvalidArgumentError
 from dfl_unlearn.registry import Registry, field_names
 from dfl_unlearn.rng import RngTree
@@ -47,7 +47,7 @@ def split(
         DataError: If a peer gets no sample, or an index is invalid or repeated.
         InvalidArgumentError: If the partition does not take an option.
     """
-    check_cap(PEERS, n, name)
+    check_limit(PEERS, n, name)
     for key in _GIVEN:
         if key in options:
             raise InvalidArgumentError(
@@ -72,7 +72,7 @@ def split(
                 else "Take fewer peers or give it records."
             )
             raise DataError(f"peer {peer} received 0 records ({words}). {remedy}")
-    _check_rows(name, parts, len(labels))
+    _check_partition(name, parts, len(labels))
     return parts
 
 
@@ -89,7 +89,7 @@ def iid(labels: Tensor, n: int, rng: RngTree) -> Parts:
         The sample indices of each peer; every sample is used.
     """
     order = rng.numpy("data-split").permutation(len(labels))
-    return _sorted(np.array_split(order, n))
+    return _sort_parts(np.array_split(order, n))
 
 
 @partitions.register("dirichlet")
@@ -141,7 +141,7 @@ def dirichlet(
     parts: list[list[int]] = [[] for _ in range(n)]
     for label in np.unique(classes):
         rows = generator.permutation(np.flatnonzero(classes == label))
-        share = _proportions(generator, alpha, n)
+        share = _dirichlet_proportions(generator, alpha, n)
         cuts = np.rint(np.cumsum(share)[:-1] * len(rows)).astype(np.int64)
         owners = np.searchsorted(cuts, np.arange(len(rows)), side="right")
         for owner, row in zip(owners.tolist(), rows.tolist(), strict=True):
@@ -154,7 +154,7 @@ def dirichlet(
             largest = parts[giver := givers[0][1]]
             part.append(largest.pop(int(generator.integers(len(largest)))))
             heapq.heapreplace(givers, (-len(largest), giver))
-    return _sorted(parts)
+    return _sort_parts(parts)
 
 
 @partitions.register("shards")
@@ -186,7 +186,7 @@ def shards(labels: Tensor, n: int, rng: RngTree, *, per_peer: int = 2) -> Parts:
     order = np.argsort(labels.numpy(), kind="stable")
     pieces = np.array_split(order, n * per_peer)
     deal = rng.numpy("data-split").permutation(n * per_peer).reshape(n, per_peer)
-    return _sorted([np.concatenate([pieces[s] for s in hand]) for hand in deal])
+    return _sort_parts([np.concatenate([pieces[s] for s in hand]) for hand in deal])
 
 
 @partitions.register("by-size")
@@ -224,7 +224,7 @@ def by_size(labels: Tensor, n: int, rng: RngTree, *, sizes: Sequence[int]) -> Pa
             f"dataset), got {total}; use smaller sizes"
         )
     order = rng.numpy("data-split").permutation(len(labels))[:total]
-    return _sorted(np.split(order, np.cumsum(sizes)[:-1]))
+    return _sort_parts(np.split(order, np.cumsum(sizes)[:-1]))
 
 
 @partitions.register("lists")
@@ -263,14 +263,14 @@ def lists(
                     f"lists[{peer}]: rows must be in 0..{len(labels) - 1}, got "
                     f"{validate.show(int(row))}; the dataset has {len(labels)}"
                 )
-    return _sorted(lists)
+    return _sort_parts(lists)
 
 
 def _is_integer(value: object) -> bool:
     return isinstance(value, numbers.Integral) and not isinstance(value, bool)
 
 
-def _proportions(
+def _dirichlet_proportions(
     generator: np.random.Generator, alpha: float, n: int
 ) -> NDArray[np.float64]:
     """Draw Dirichlet proportions; if all underflow, one random peer gets everything."""
@@ -281,11 +281,11 @@ def _proportions(
     return share
 
 
-def _sorted(parts: Sequence[Sequence[int] | NDArray[np.integer]]) -> Parts:
+def _sort_parts(parts: Sequence[Sequence[int] | NDArray[np.integer]]) -> Parts:
     return tuple(np.sort(np.asarray(part, dtype=np.int64)) for part in parts)
 
 
-def _check_rows(name: str, parts: Sequence[NDArray[np.int64]], rows: int) -> None:
+def _check_partition(name: str, parts: Sequence[NDArray[np.int64]], rows: int) -> None:
     """Reject a partition with repeated, invalid or unsorted indices."""
     used = np.concatenate(parts)
     if used.dtype != np.int64 or used.min() < 0 or used.max() >= rows:

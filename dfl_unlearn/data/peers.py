@@ -6,6 +6,7 @@ neither the batches nor the indices of another.
 """
 
 import math
+import unicodedata
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from datetime import date
@@ -18,26 +19,31 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.assumption import Assumption
-from dfl_unlearn.data.assembly.arrange import arranged
-from dfl_unlearn.data.assembly.bounds import largest_square, public_square
-from dfl_unlearn.data.assembly.checks import check_data
-from dfl_unlearn.data.assembly.gather import gather
-from dfl_unlearn.data.assembly.shares import rows_by_peer, tests_by_peer
-from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.formats.own import Rows
-from dfl_unlearn.data.formats.texts import oldest_of
-from dfl_unlearn.data.labels import Value, different, infer_classes
-from dfl_unlearn.data.poison import Backdoor
-from dfl_unlearn.data.sources import Dataset, datasets
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.data.batch import TensorBatch, check_values
+from dfl_unlearn.data.datasets import Dataset, datasets
+from dfl_unlearn.data.formats.in_memory import Rows
+from dfl_unlearn.data.formats.texts import earliest_date
+from dfl_unlearn.data.from_peer_arrays import assemble_peer_data
+from dfl_unlearn.data.labels import Value, infer_classes, unique_labels
+from dfl_unlearn.data.norm_bounds import (
+    check_bounds,
+    max_squared_norm,
+    squared_norm_bound,
+)
+from dfl_unlearn.data.peer_splits import samples_by_peer, split_test_set_by_peer
+from dfl_unlearn.data.trigger import Backdoor
 from dfl_unlearn.errors import (
+    DataError,
     InvalidArgumentError,
+    InvalidTypeError,
     UnknownPeerError,
 )
 
 if TYPE_CHECKING:
     from dfl_unlearn.data.forget import ForgetRequest
+
 
 __all__ = ["PeerData", "TensorBatch"]
 
@@ -66,8 +72,8 @@ class PeerData:
             None for user-supplied arrays.
         extractor: The assumption about the frozen extractor that produced the features
             (see ``data.features``); None for raw inputs.
-        backdoor: The planted backdoor (see ``data.poison``), used by metrics; None if
-            none is known.
+        backdoor: The planted backdoor (see ``data.poisoning``), used by metrics; None
+            if none is known.
         condition: The assumption that sample-level guarantees need because
             preprocessing constants, such as means, may have been computed from the
             training samples. None if they are fixed or come from other samples.
@@ -188,11 +194,11 @@ class PeerData:
                 f"loaded, got {validate.show(dict(dataset_options))}; give its name"
             )
         validate.of_type(Dataset, dataset=dataset)
-        data = cls._shared(dataset, peers, partition, seed, options, recipe)
+        data = cls._from_dataset(dataset, peers, partition, seed, options, recipe)
         return data if order is None else data.arranged(order)
 
     @classmethod
-    def _shared(
+    def _from_dataset(
         cls,
         dataset: Dataset,
         peers: int,
@@ -202,12 +208,12 @@ class PeerData:
         recipe: Mapping[str, Any] | None,
     ) -> "PeerData":
         """Partition a loaded dataset among peers; see ``load``."""
-        parts = rows_by_peer(dataset, peers, partition, seed, options)
+        parts = samples_by_peer(dataset, peers, partition, seed, options)
         origin = np.concatenate(parts)
         index = torch.from_numpy(origin)
         return cls(
             store=TensorBatch(dataset.train.inputs[index], dataset.train.labels[index]),
-            offsets=_offsets([len(part) for part in parts]),
+            offsets=_offsets_from_sizes([len(part) for part in parts]),
             origin=origin,
             test=dataset.test,
             num_classes=dataset.num_classes,
@@ -218,7 +224,7 @@ class PeerData:
             condition=dataset.condition,
             labels_counted=dataset.labels_counted,
             classes=dataset.classes,
-            own_tests=tests_by_peer(dataset, peers),
+            own_tests=split_test_set_by_peer(dataset, peers),
             peer_names=dataset.peer_names,
             texts=dataset.texts,
             oldest=dataset.oldest,
@@ -264,14 +270,14 @@ class PeerData:
                 observed values.
             norm_bound: Public bound on the norm of every sample, or None.
             condition: The assumption needed if preprocessing used statistics of these
-                samples; see ``scaled_by`` in ``data.sources``.
+                samples; see ``scaling_assumption`` in ``data.datasets``.
 
         Returns:
             The peers' data; ``origin`` numbers the samples in the order given.
         """
         if dtype is not None:
             validate.one_of((torch.float32, torch.float64), dtype=dtype)
-        found = gather(
+        found = assemble_peer_data(
             peers, test, tests, num_classes=num_classes, classes=classes, dtype=dtype
         )
         return cls(
@@ -342,7 +348,7 @@ class PeerData:
             partition_options: Options of the partition, e.g. ``{"alpha": 0.5}``.
             **options: Options of the dataset ``table``, e.g. ``features``, ``one_hot``,
                 ``text``, ``date``, ``missing``, ``num_classes``, ``test_share``
-                (``data.formats.table.table``).
+                (``data.formats.labelled_table.table``).
 
         Returns:
             The peers' data. A stored run can reload it if it came from files.
@@ -357,7 +363,7 @@ class PeerData:
             >>> PeerData.from_table(table, "ill", peer="ward", test=table).peer_names
             ('north', 'south')
         """
-        from dfl_unlearn.data.formats.table import table_source
+        from dfl_unlearn.data.formats.labelled_table import load_table_dataset
 
         if (peer is None) == (peers is None):
             raise InvalidArgumentError(
@@ -365,7 +371,9 @@ class PeerData:
                 f"{'neither' if peer is None else 'both'}; give the column with each "
                 "row's owner, or the number of peers to partition the rows among"
             )
-        dataset, fields = table_source(table, label, peer=peer, test=test, **options)
+        dataset, fields = load_table_dataset(
+            table, label, peer=peer, test=test, **options
+        )
         count = len(dataset.peer_names or ()) if peers is None else peers
         validate.integer(peers=count, at_least=1)
         split = dict(partition_options or {})
@@ -379,7 +387,7 @@ class PeerData:
                 "dataset_options": fields,
                 **split,
             }
-        return cls._shared(dataset, count, partition, seed, split, recipe)
+        return cls._from_dataset(dataset, count, partition, seed, split, recipe)
 
     def with_features(
         self,
@@ -417,11 +425,14 @@ class PeerData:
             >>> PeerData.load("digits", peers=4).with_features("random", width=99).store
             TensorBatch(1438 rows of 100 float64)
         """
-        from dfl_unlearn.data.extractors.replacing import on_features, options_for
+        from dfl_unlearn.data.extractors.with_features import (
+            make_feature_options,
+            replace_with_features,
+        )
 
         own = extractor if callable(extractor) else None
-        asked = options_for(extractor, options)
-        return on_features(self, asked, own=own, public=public)
+        asked = make_feature_options(extractor, options)
+        return replace_with_features(self, asked, own=own, public=public)
 
     def dated(self, dates: Collection[Any]) -> "PeerData":
         """Return the data with the creation dates of its samples.
@@ -445,7 +456,7 @@ class PeerData:
                 f"dates: must be {len(self.store)}, one per training sample, got "
                 f"{count}; leave out those of the test set"
             )
-        return replace(self, oldest=oldest_of(dates, "dates"), recipe=None)
+        return replace(self, oldest=earliest_date(dates, "dates"), recipe=None)
 
     @property
     def n(self) -> int:
@@ -472,14 +483,16 @@ class PeerData:
             image dtype. Otherwise it is the largest sample norm, which reveals
             information about the data.
         """
-        public = public_square(self.store.inputs, self.feature_bound, self.norm_bound)
+        public = squared_norm_bound(
+            self.store.inputs, self.feature_bound, self.norm_bound
+        )
         if public is not None:
             return math.sqrt(public + bias), True
         rows = slice(None) if peer is None else self.rows(peer)
         inputs = self.store.inputs[rows]
         if gone is not None:
             inputs = inputs[torch.from_numpy(~gone[rows])]
-        return math.sqrt(largest_square(inputs) + bias), False
+        return math.sqrt(max_squared_norm(inputs) + bias), False
 
     def classes_counted(self, gone: NDArray[np.bool_]) -> tuple[Assumption, ...]:
         """Return the assumptions that a guarantee makes about the number of classes.
@@ -495,7 +508,7 @@ class PeerData:
             return ()
         left = [self.store.labels[torch.from_numpy(~gone)], self.test.labels]
         left += [batch.labels for batch in self.own_tests or ()]
-        if self._classes_are(different(left)):
+        if self._implies_same_classes(unique_labels(left)):
             return ()
         return (
             Assumption(
@@ -508,7 +521,7 @@ class PeerData:
             ),
         )
 
-    def _classes_are(self, present: NDArray[np.int64]) -> bool:
+    def _implies_same_classes(self, present: NDArray[np.int64]) -> bool:
         """Return whether these labels alone imply the same number of classes."""
         if self.classes is not None:
             return len(present) == self.num_classes
@@ -621,7 +634,7 @@ class PeerData:
         Returns:
             The same data, in which peer i is the one named ``names[i]``.
         """
-        return arranged(self, names)
+        return reorder_peers(self, names)
 
     def pooled(self) -> "PeerData":
         """Return all samples at a single peer, with forgotten ones still marked."""
@@ -631,7 +644,7 @@ class PeerData:
             own = (TensorBatch(inputs, torch.cat([batch.labels for batch in own])),)
         return replace(
             self,
-            offsets=_offsets([len(self.store)]),
+            offsets=_offsets_from_sizes([len(self.store)]),
             own_tests=own,
             peer_names=None,
         )
@@ -675,5 +688,146 @@ class PeerData:
             )
 
 
-def _offsets(sizes: Sequence[int]) -> NDArray[np.int64]:
+def _offsets_from_sizes(sizes: Sequence[int]) -> NDArray[np.int64]:
     return np.concatenate([[0], np.cumsum(sizes)]).astype(np.int64)
+
+
+def reorder_peers(data: PeerData, names: Sequence[str]) -> PeerData:
+    """Return the data with its peers reordered; see ``PeerData.reorder_peers``."""
+    known = [_normalize_name(name) for name in data.peer_names or ()]
+    wanted = [_normalize_name(name) for name in names]
+    if sorted(known) != sorted(wanted):
+        other = sorted(set(known) ^ set(wanted)) or wanted
+        raise DataError(
+            "names: must be the peers' names, each once, got a difference in "
+            f"{validate.show(other[:10])}; use the same names in the data and the "
+            "topology"
+        )
+    place = {name: peer for peer, name in enumerate(known)}
+    order = [place[name] for name in wanted]
+    if order == sorted(order):
+        return data
+    rows = np.concatenate([np.arange(*data.offsets[peer : peer + 2]) for peer in order])
+    index = torch.from_numpy(rows)
+    own, recipe = data.own_tests, data.recipe
+    if data.backdoor is not None:  # the recipe refers to the old peer order
+        recipe = None
+    return replace(
+        data,
+        store=TensorBatch(data.store.inputs[index], data.store.labels[index]),
+        offsets=np.concatenate([[0], np.cumsum(data.sizes[order])]).astype(np.int64),
+        origin=data.origin[rows],
+        dropped=None if data.dropped is None else data.dropped[rows],
+        vacated=None if data.vacated is None else data.vacated[rows],
+        own_tests=None if own is None else tuple(own[peer] for peer in order),
+        peer_names=tuple((data.peer_names or ())[peer] for peer in order),
+        recipe=None if recipe is None else {**recipe, "order": list(names)},
+    )
+
+
+def count_shared_names(data: PeerData, names: Sequence[str]) -> int:
+    """Return how many of the peers' names occur in ``names``."""
+    if data.peer_names is None:
+        return 0
+    return len(
+        set(map(_normalize_name, data.peer_names)) & set(map(_normalize_name, names))
+    )
+
+
+def _normalize_name(name: str) -> str:
+    return unicodedata.normalize("NFC", str(name)).strip()
+
+
+def check_data(data: PeerData) -> None:
+    """Validate the layout of the store and every sample."""
+    validate.of_type(TensorBatch, store=data.store, test=data.test)
+    validate.of_type(str, name=data.name)
+    validate.integer(num_classes=data.num_classes, at_least=0)
+    if data.num_classes == 1:
+        raise InvalidArgumentError(
+            "num_classes: must be 0 (regression) or >= 2, got 1; a task with one "
+            "class has nothing to learn"
+        )
+    rows = len(data.store)
+    _check_index("offsets", data.offsets, np.int64, None)
+    _check_index("origin", data.origin, np.int64, rows)
+    if data.dropped is not None:
+        _check_index("dropped", data.dropped, np.bool_, rows)
+    if len(data.offsets) < 2 or data.offsets[0] != 0 or data.offsets[-1] != rows:
+        raise DataError(
+            f"offsets: must run from 0 to {rows} (the samples in the store) with one "
+            "entry more than there are peers, got "
+            f"{validate.show(data.offsets.tolist())}; build it with "
+            "PeerData.from_tensors"
+        )
+    short = np.flatnonzero(np.diff(data.offsets) < 1)
+    if len(short):
+        raise DataError(
+            f"peer {short[0]}: must hold at least one record, got "
+            f"{np.diff(data.offsets)[short[0]]}; leave the peer out or give it data"
+        )
+
+    def record(row: int) -> str:
+        peer = int(np.searchsorted(data.offsets, row, side="right")) - 1
+        return f"peer {peer}, record {row - int(data.offsets[peer])}"
+
+    check_values(data.store, data.num_classes, "peers", record)
+    _check_test_set(data, "test", data.test)
+    _check_tuple_fields(data)
+    own = {f"tests[{i}]": each for i, each in enumerate(data.own_tests or ())}
+    check_bounds(
+        {"store": data.store, "test": data.test, **own},
+        data.feature_bound,
+        data.norm_bound,
+    )
+
+
+def _check_test_set(data: PeerData, place: str, batch: TensorBatch) -> None:
+    """Validate a test set, whose inputs must have the shape of the peers' inputs."""
+    needed = tuple(data.store.inputs.shape[1:])
+    if batch.inputs.shape[1:] != needed:
+        raise DataError(
+            f"{place}: inputs must have the shape (records, "
+            f"{', '.join(map(str, needed))}) like the peers', got "
+            f"{tuple(batch.inputs.shape)}; reshape them"
+        )
+    check_values(batch, data.num_classes, place, lambda row: f"{place}, record {row}")
+
+
+def _check_tuple_fields(data: PeerData) -> None:
+    """Check the fields that have one entry per class or per peer."""
+    for name, held, needed in (
+        ("classes", data.classes, data.num_classes),
+        ("own_tests", data.own_tests, data.n),
+        ("peer_names", data.peer_names, data.n),
+    ):
+        if held is None:
+            continue
+        if not isinstance(held, tuple) or len(held) != needed:
+            raise DataError(
+                f"{name}: must be a tuple of {needed} entries, got "
+                f"{validate.show(held)}; build it with PeerData.from_tensors"
+            )
+    for i, batch in enumerate(data.own_tests or ()):
+        validate.of_type(TensorBatch, own_tests=batch)
+        if not len(batch):
+            raise DataError(
+                f"tests[{i}]: must hold at least one record, got none; give peer {i} "
+                "test samples, or pass a shared test set as test=..."
+            )
+        _check_test_set(data, f"tests[{i}]", batch)
+
+
+def _check_index(
+    name: str, array: object, dtype: type[np.generic], length: int | None
+) -> None:
+    if not isinstance(array, np.ndarray):
+        raise InvalidTypeError(
+            f"{name}: must be a NumPy array, got {type(array).__name__}; convert it"
+        )
+    if array.dtype != dtype or array.ndim != 1 or length not in (None, len(array)):
+        raise DataError(
+            f"{name}: must be {np.dtype(dtype).name} with shape "
+            f"({'N + 1' if length is None else length},), got {array.dtype} with shape "
+            f"{array.shape}; convert it"
+        )

@@ -1,1 +1,1 @@
-"""The training engine: configuration, state, kernels, trainers and backends."""
+"""Training rounds in memory: configuration, kernels, trainers and backends."""

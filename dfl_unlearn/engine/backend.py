@@ -11,41 +11,12 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.failures.draws import FaultDraws
+from dfl_unlearn.engine.record.training_record import TrainingRecord
+from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.record.training import TrainingRecord
-from dfl_unlearn.rng import RngTree
-from dfl_unlearn.topology.graph import TopologySchedule
 
 if TYPE_CHECKING:
     from dfl_unlearn.engine.rounds.recorder import Recorder
-
-
-@dataclass(frozen=True, kw_only=True)
-class EngineSetup:
-    """Everything a backend needs besides its initial state.
-
-    Attributes:
-        schedule: Topology of every round in the absence of faults.
-        data: The peers' data.
-        model: The model to train.
-        config: Simulation settings.
-        rng: Random streams of the run.
-        ahead: Offset in rounds of the network clock, which indexes faults, from the
-            training round.
-        draws: Realized faults, overriding those drawn from ``config.faults``.
-    """
-
-    schedule: TopologySchedule
-    data: PeerData
-    model: FlatModel
-    config: SimulationConfig
-    rng: RngTree
-    ahead: int = 0
-    draws: FaultDraws | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,8 +31,8 @@ class RoundInfo:
         gradient_norms: Sum over the local steps of the norm of the data term's
             gradient, shape ``(N,)``.
         seconds: Wall time of the round.
-        simulated_seconds: Simulated time (see ``engine.messages.clock``) from the start
-            until the last peer finished the round; set by the training loop.
+        simulated_seconds: Simulated time (see ``engine.messages.simulated_time``) from
+            the start until the last peer finished the round; set by the training loop.
         faults: Number of faults of each kind; see ``RoundFaults.counts``.
     """
 

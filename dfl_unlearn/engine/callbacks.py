@@ -16,7 +16,7 @@ from typing import Any
 
 import numpy as np
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.engine.backend import RoundInfo
 
 logger = logging.getLogger(__name__)
@@ -27,7 +27,7 @@ QUIET_SECONDS = 5.0
 _RAREST_SECONDS = 60.0
 
 
-def notify(callbacks: Sequence[Callback], hook: str, *args: Any) -> None:
+def notify_callbacks(callbacks: Sequence[Callback], hook: str, *args: Any) -> None:
     """Call a hook on every callback that defines it."""
     for callback in callbacks:
         method = getattr(callback, hook, None)
@@ -53,7 +53,7 @@ def progress_is_shown() -> bool:
     return _SHOWN.get()
 
 
-class LateLines:
+class DelayedStatusWriter:
     """Writes status lines to standard error once the work has taken a few seconds."""
 
     def __init__(self) -> None:
@@ -63,16 +63,16 @@ class LateLines:
     def __call__(self, line: str) -> None:
         """Write a line unless less than ``QUIET_SECONDS`` have passed."""
         if time.monotonic() - self._begun >= QUIET_SECONDS:
-            _write(line)
+            _write_status(line)
 
 
-def _write(line: str) -> None:
+def _write_status(line: str) -> None:
     if sys.stderr is not None:
         sys.stderr.write(f"... {validate.clean(line)}\n")
         sys.stderr.flush()
 
 
-def duration(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration, e.g. ``40 s``, ``12 min`` or ``3 h 5 min``."""
     if seconds < 90:
         return f"{max(1, round(seconds))} s"
@@ -125,17 +125,19 @@ class ProgressLog:
             self._bar.update(self._task, completed=info.round)
             return
         if info.round % self._every == 0 or info.round == self._rounds:
-            logger.info("%s", self._line(info))
+            logger.info("%s", self._format_line(info))
         self._done += 1
         now = time.monotonic()
         taken = now - self._begun
         pause = min(max(QUIET_SECONDS, taken / 4), _RAREST_SECONDS)
         if now - self._told >= pause and info.round < self._rounds:
             left = taken / self._done * (self._rounds - info.round)
-            _write(f"{self._line(info)}, about {duration(left)} left")
+            _write_status(
+                f"{self._format_line(info)}, about {format_duration(left)} left"
+            )
             self._told = now
 
-    def _line(self, info: RoundInfo) -> str:
+    def _format_line(self, info: RoundInfo) -> str:
         known = info.loss[~np.isnan(info.loss)]
         loss = f"mean loss {known.mean():.4f}" if len(known) else "no samples drawn"
         line = f"{self._label}: round {info.round} of {self._rounds}"

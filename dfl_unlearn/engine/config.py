@@ -11,21 +11,28 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.assumption import Assumption
-from dfl_unlearn._base.limits import MAX_ROUNDS
-from dfl_unlearn.accounting.ledger import PrivacyBudget
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
+from dfl_unlearn.engine.failures.byzantine import MessageAttack
 from dfl_unlearn.engine.failures.plan import FaultPlan
-from dfl_unlearn.engine.failures.rounds import check_faults
-from dfl_unlearn.engine.messages.clock import NetworkClock
-from dfl_unlearn.engine.rounds.optimizer import check_optimizer, optimizer_name
-from dfl_unlearn.engine.rounds.rates import Schedule, check_lr_steps, steps_of
-from dfl_unlearn.engine.trainers.contract import PrivateSteps, Trainer
+from dfl_unlearn.engine.messages.network_clock import NetworkClock
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.rounds.learning_rates import (
+    Schedule,
+    check_lr_steps,
+    tabulate_schedule,
+)
+from dfl_unlearn.engine.rounds.optimizer_options import check_optimizer, optimizer_name
+from dfl_unlearn.engine.trainers.interface import (
+    PrivateSteps,
+    Trainer,
+)
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.registry import Registry
-from dfl_unlearn.topology.changing.listed import ListedNetworks
 from dfl_unlearn.topology.graph import TopologySchedule
+from dfl_unlearn.topology.time_varying.explicit_sequence import ListedNetworks
 
 KernelName = Literal[
     "auto",
@@ -45,7 +52,11 @@ trainers: Registry[Trainer] = Registry(
     "trainers", packages=("dfl_unlearn.engine.trainers",)
 )
 foreign: Registry[Any] = Registry(
-    "foreign", packages=("dfl_unlearn.flower.steps", "dfl_unlearn.flower.serving")
+    "foreign",
+    packages=(
+        "dfl_unlearn.flower.client_steps",
+        "dfl_unlearn.flower.server_strategies",
+    ),
 )
 """Local steps and trainers that run third-party code, by their stored names.
 
@@ -176,7 +187,7 @@ class LocalSteps:
             >>> LocalSteps().scheduled(lambda t: 0.5 ** (t // 10), 30).lr_steps
             ((10, 0.5), (20, 0.25))
         """
-        steps = steps_of(schedule, rounds, rate=self.learning_rate)
+        steps = tabulate_schedule(schedule, rounds, rate=self.learning_rate)
         return replace(self, lr_steps=steps)
 
     @property
@@ -274,8 +285,8 @@ class SimulationConfig:
             evenly spaced by label, or ``all``. None uses all samples up to 20 million
             predictions (peers times samples) and a subset above that (``data.sample``);
             with more than 2,000 peers, scores are then estimated from 128 samples
-            (``engine.scoring.estimate``). It affects neither the parameters of a round
-            nor the metrics of a forget request.
+            (``engine.scoring.sampled_estimate``). It affects neither the parameters of
+            a round nor the metrics of a forget request.
         privacy_budget: Limits enforced by the privacy ledger.
         clock: Speeds of the peers and their connections, for simulated time. It affects
             parameters only with event-driven trainers, whose events it orders.
@@ -496,11 +507,11 @@ class ExecutionConfig:
         validate.number(stall_timeout_s=self.stall_timeout_s, above=0)
         validate.of_type(bool, ray_allow_remote=self.ray_allow_remote)
         if self.ray_address is not None:
-            _check_address(self.ray_address, self.engine)
+            _check_ray_address(self.ray_address, self.engine)
         validate.of_type(bool, progress=self.progress, allow_large=self.allow_large)
 
 
-def _check_address(address: str, engine: str) -> None:
+def _check_ray_address(address: str, engine: str) -> None:
     validate.of_type(str, ray_address=address)
     if engine == "inline":
         raise InvalidArgumentError(
@@ -511,4 +522,26 @@ def _check_address(address: str, engine: str) -> None:
         raise InvalidArgumentError(
             "ray_address: must be host:port of a running cluster, got "
             f"{address[:200]!r}; 'auto' and ray:// are not supported"
+        )
+
+
+def check_faults(plan: FaultPlan, config: SimulationConfig) -> None:
+    """Reject a fault plan under which the trainer would be incorrect."""
+    if config.trainer.form == "gradient_tracking" and not plan.keeps_mean:
+        reasons = "; ".join(plan.breaks(config.trainer))
+        raise InvalidArgumentError(
+            "faults: must preserve the mean for gradient-tracking, whose trackers "
+            f"otherwise do not follow the mean gradient; got {reasons}; use "
+            "weight_policy='symmetric_drop' without delay and crashes, or d-sgd"
+        )
+    forging = [m for m in plan.models if isinstance(m, MessageAttack)]
+    if forging and config.trainer.form == "events":
+        raise InvalidArgumentError(
+            "faults.models: must forge no messages with an asynchronous trainer, got "
+            f"{type(forging[0]).__name__}; use label-flip, or d-sgd"
+        )
+    if plan.delay is not None and config.schedule is not None:
+        raise InvalidArgumentError(
+            "faults.models: must hold no delay with a time-varying topology (edges "
+            "would change while messages are in flight); leave schedule out"
         )

@@ -63,7 +63,7 @@ def device_name(config: "SimulationConfig") -> str:
     return f"cuda: {torch.cuda.get_device_name(device_of(config))}"
 
 
-def free_memory(device: torch.device) -> int:
+def free_gpu_memory(device: torch.device) -> int:
     """Return the GPU memory still available to this process, in bytes.
 
     Args:
@@ -87,14 +87,14 @@ def free_memory(device: torch.device) -> int:
     return int(free) + int(spare)
 
 
-def wait_for(device: torch.device) -> None:
+def synchronize_device(device: torch.device) -> None:
     """Wait until a device has finished all queued work; a no-op on the CPU."""
     if device.type != "cpu":
         torch.cuda.synchronize(device)
 
 
 @contextmanager
-def device_arithmetic(device: torch.device) -> Iterator[None]:
+def deterministic_device(device: torch.device) -> Iterator[None]:
     """Run a block deterministically and in full float32 precision.
 
     All computation on a GPU and all transfers to it must be inside such a block. It is
@@ -108,7 +108,7 @@ def device_arithmetic(device: torch.device) -> Iterator[None]:
         yield
         return
     try:
-        with _exact_products():
+        with _strict_float32():
             yield
     except RuntimeError as error:
         if not any(words in str(error).lower() for words in _EXHAUSTED):
@@ -122,7 +122,7 @@ def device_arithmetic(device: torch.device) -> Iterator[None]:
 
 
 @contextmanager
-def _exact_products() -> Iterator[None]:
+def _strict_float32() -> Iterator[None]:
     """Disable TF32 and cuDNN benchmarking for matrix products and convolutions.
 
     Only torch's newer settings are used: once a user has set them, reading the older

@@ -12,72 +12,48 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.arrays import raw_bytes
-from dfl_unlearn._base.assumption import Assumption
-from dfl_unlearn.accounting.ledger import PrivacyLedger
+from dfl_unlearn._core import peer_names as naming
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.arrays import raw_bytes
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn._core.files.array_file import read_arrays
+from dfl_unlearn._moved import forward_moved_names
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.data.evaluation_subset import describe_test_subset
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine.backend import EngineSetup
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.events.planner import Sent, periods
-from dfl_unlearn.engine.events.traffic import Traffic, traffic
-from dfl_unlearn.engine.failures.draws import FaultDraws
-from dfl_unlearn.engine.folder.personal import Personal
-from dfl_unlearn.engine.folder.refusals import Refusals
-from dfl_unlearn.engine.given import labelled_for, matched, network_after
-from dfl_unlearn.engine.kernels.choice import with_kernel
+from dfl_unlearn.engine.events.scheduler import SentMessage, plan_rounds
+from dfl_unlearn.engine.events.traffic import Traffic, count_traffic
+from dfl_unlearn.engine.failures.realization import FaultRealization
+from dfl_unlearn.engine.inputs import coerce_labels, match_peer_names, network_after
+from dfl_unlearn.engine.kernels.selection import select_kernel
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
 from dfl_unlearn.engine.messages.transport import Guard, Transport
-from dfl_unlearn.engine.run_text import history_line, run_facts
+from dfl_unlearn.engine.personal_state import Personal
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.record.training_record import TrainingRecord
+from dfl_unlearn.engine.rejected_attempts import Refusals
+from dfl_unlearn.engine.rounds.history import History
+from dfl_unlearn.engine.scoring.sampled_estimate import ESTIMATED
+from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trainers.contract import mixing_networks
-from dfl_unlearn.engine.trainers.least_squares import for_model
-from dfl_unlearn.engine.trainers.theory import trust_in_liars
+from dfl_unlearn.engine.trainers.dsgd_assumptions import byzantine_assumptions
+from dfl_unlearn.engine.trainers.interface import mixing_schedule
+from dfl_unlearn.engine.trainers.least_squares import config_for_model
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     NumericalError,
     UnsupportedRequestError,
 )
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.given import as_model
-from dfl_unlearn.record.plan import RecordPlan
-from dfl_unlearn.record.training import TrainingRecord
+from dfl_unlearn.models.inputs import as_model
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.store.inputs import read_arrays
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
+from dfl_unlearn.topology.schedules import schedules
 
-
-@dataclass(frozen=True, kw_only=True)
-class History:
-    """Training metrics, recorded at the evaluated rounds only.
-
-    After a peer has left, its column holds the mean of the remaining peers.
-
-    Attributes:
-        rounds: Rounds completed, shape ``(E,)``.
-        loss: Batch loss of every peer's last round, shape ``(E, N)``.
-        accuracy: Test accuracy of every peer (a fraction; the negative mean squared
-            error for regression), shape ``(E, N)``. In large networks it is estimated
-            from a subset of the test set, whose size ``print(run)`` shows; see
-            ``SimulationConfig.evaluate_rows``.
-        consensus: Mean squared distance to the average, shape ``(E,)``.
-        seconds: Elapsed training time, shape ``(E,)``; not part of the digest.
-        simulated_seconds: Simulated time at which the last peer finished (see
-            ``engine.messages.clock``), shape ``(E,)``; not part of the digest. None for
-            older runs.
-    """
-
-    rounds: NDArray[np.int64]
-    loss: NDArray[np.float64]
-    accuracy: NDArray[np.float64]
-    consensus: NDArray[np.float64]
-    seconds: NDArray[np.float64]
-    simulated_seconds: NDArray[np.float64] | None = None
-
-    def __repr__(self) -> str:
-        """Return the first and last metrics, averaged over peers, in one line."""
-        return history_line(self)
+_MOST = 5
+"""Maximum number of earlier requests or departed peers that are listed."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,7 +98,7 @@ class TrainedRun:
         ahead: Number of communication rounds without training, by which the network's
             clock is ahead of ``state.round``.
         personal: Local state of the peers besides their models, by peer and name, after
-            training or the last request; see ``engine.folder.personal``.
+            training or the last request; see ``engine.personal_state``.
         refusals: Attempts that were rejected because of their forget set's contents.
         keyed: Whether every attempt in the run's folder draws independent noise. False
             for runs of version 0.1.0, whose attempts on one request share a noise
@@ -198,10 +174,10 @@ class TrainedRun:
             NumericalError: If a row is not finite.
         """
         config = config if config is not None else SimulationConfig()
-        topology, data = matched(topology, data)
-        data = labelled_for(model, data)
+        topology, data = match_peer_names(topology, data)
+        data = coerce_labels(model, data)
         model = as_model(model, data)
-        config = for_model(config, model)
+        config = config_for_model(config, model)
         if isinstance(states, str | Path):
             states = torch.from_numpy(read_arrays(states, names=("params",))["params"])
         validate.of_type(Tensor, why="or the path of a file", states=states)
@@ -241,9 +217,9 @@ class TrainedRun:
         Returns:
             Accuracies, or negative mean squared errors for regression, shape ``(N,)``.
         """
-        from dfl_unlearn.engine.rounds.history import own_scores
+        from dfl_unlearn.engine.rounds.history import local_test_scores
 
-        return own_scores(self.model, self.state.params, self.data)
+        return local_test_scores(self.model, self.state.params, self.data)
 
     def replaced(self, **changes: Any) -> "TrainedRun":
         """Return a copy with the given fields replaced.
@@ -305,7 +281,7 @@ class TrainedRun:
         return (
             *(each for each in known if each is not None),
             *(self.config.trusted if start else ()),
-            *trust_in_liars(self.config, self.topology.left),
+            *byzantine_assumptions(self.config, self.topology.left),
             *data.classes_counted(gone),
             *self.refusals.conditions(np.flatnonzero(gone)),
         )
@@ -336,15 +312,15 @@ class TrainedRun:
         schedule = self.config.schedule
         return self.topology if schedule is None else schedule
 
-    def faults(self) -> FaultDraws | None:
+    def faults(self) -> FaultRealization | None:
         """Return the faults of every round, or None if the network is reliable.
 
         They are identical for all runs with the same seed, fault plan and topology.
         """
         if not self.config.faults.unreliable:
             return None
-        networks = mixing_networks(self.config.trainer, self.schedule)
-        return FaultDraws.of(self.config.faults, networks, self.rng)
+        networks = mixing_schedule(self.config.trainer, self.schedule)
+        return FaultRealization.of(self.config.faults, networks, self.rng)
 
     @property
     def setup(self) -> EngineSetup:
@@ -372,9 +348,9 @@ class TrainedRun:
             >>> run.traffic().messages.tolist()
             [8, 16, 24]
         """
-        return traffic(self.setup, self.state.round)
+        return count_traffic(self.setup, self.state.round)
 
-    def messages(self) -> list[Sent]:
+    def messages(self) -> list[SentMessage]:
         """Return every message that ``traffic`` counts, for an event-driven trainer.
 
         Returns:
@@ -389,7 +365,7 @@ class TrainedRun:
                 f"{type(self.config.trainer).__name__}, which sends on all edges in "
                 "every round; use traffic()"
             )
-        planned = periods(self.setup, self.state.round)
+        planned = plan_rounds(self.setup, self.state.round)
         return [sent for period in planned for sent in period.messages]
 
     def transport(self) -> Transport:
@@ -412,25 +388,25 @@ class TrainedRun:
         return int(self.info.get("requests", 0))
 
     def save(self, path: str | Path) -> "TrainedRun":
-        """Save the run to a run folder; see ``engine.folder.stored.save_run``."""
-        from dfl_unlearn.engine.folder.stored import save_run
+        """Save the run to a run folder; see ``simulation.folder.run_io.save_run``."""
+        from dfl_unlearn.simulation.folder.run_io import save_run
 
         return save_run(self, path)
 
     def __str__(self) -> str:
         """Summarize topology, data, model and training in a few lines."""
-        facts = run_facts(self)
+        facts = summarize_run(self)
         width = max(map(len, facts))
         return "\n".join(f"{key:<{width}}  {text}" for key, text in facts.items())
 
     def __repr__(self) -> str:
         """Return the summary in one line."""
-        facts = run_facts(self)
+        facts = summarize_run(self)
         return f"TrainedRun({'; '.join(facts.values())})"
 
     def _repr_html_(self) -> str:
         """Return the summary as an HTML table for notebooks."""
-        facts = {**run_facts(self), "digest": self.digest[:16]}
+        facts = {**summarize_run(self), "digest": self.digest[:16]}
         cells = "".join(
             f"<tr><th>{key}</th><td>{html.escape(text)}</td></tr>"
             for key, text in facts.items()
@@ -443,34 +419,109 @@ def state_digest(state: PeerState) -> str:
     return hashlib.sha256(raw_bytes(state.params)).hexdigest()
 
 
-def load_run(
-    path: str | Path, *, data: PeerData | None = None, model: FlatModel | None = None
-) -> TrainedRun:
-    """Load a finished run from its folder.
-
-    Args:
-        path: The run folder.
-        data: The peers' data, if the run was trained on user-supplied arrays, which are
-            never stored.
-        model: The model, if it is not a built-in one.
-
-    Returns:
-        The run as it was saved, with its ledger bound to the folder.
-
-    Example:
-        >>> from dfl_unlearn import PeerData, load_run, simulate
-        >>> data = PeerData.load("digits", peers=4)
-        >>> run = simulate("ring", data, "logistic", rounds=2, folder="saved-run")
-        >>> load_run("saved-run").digest == run.digest
-        True
-    """
-    from dfl_unlearn.engine.folder.stored import read_run
-
-    return read_run(path, data=data, model=model)
-
-
-def config_of_more_steps(run: TrainedRun) -> SimulationConfig:
+def continuation_config(run: TrainedRun) -> SimulationConfig:
     """Return the config for further training: the run's kernel and no record."""
     recorded = run.info.get("arithmetic", {}).get("kernel")
-    config = with_kernel(run.data, run.model, run.config, recorded)
+    config = select_kernel(run.data, run.model, run.config, recorded)
     return replace(config, record=RecordPlan(parts=frozenset()))
+
+
+def summarize_run(run: TrainedRun) -> dict[str, str]:
+    """Return one line of sanitized text per part of a run, without running its model.
+
+    Returns:
+        The keys ``network``, ``data``, ``model`` and ``training``, plus ``faults``,
+        ``forgotten`` and ``folder`` where they apply.
+    """
+    network, data = run.topology, run.data
+    links = "directed edges" if network.directed else "edges"
+    count = len(network.members) if network.server else network.graph.number_of_edges()
+    rounds = f"{run.state.round} round{'s' * (run.state.round != 1)}"
+    facts = {
+        "network": f"{network.name or 'custom graph'}, {len(network.members)} peers, "
+        f"{count:,} {links}",
+        "data": f"{data.name}, {_format_sizes(data.retained[network.members])}, "
+        f"{len(data.test):,} test samples",
+        "model": _format_model(run),
+        "training": f"{rounds}, seed {run.config.seed}{_format_score(run)}",
+    }
+    if (schedule := run.config.schedule) is not None:
+        name = schedules.find(schedule) or type(schedule).__name__
+        facts["network"] += f"; trained on the schedule {name}"
+    if network.left:
+        gone = [
+            naming.format_peer(network.labels, peer) for peer in network.left[:_MOST]
+        ]
+        more = len(network.left) - _MOST
+        facts["network"] += f", after {', '.join(gone)}"
+        facts["network"] += f" and {more} more left" if more > 0 else " left"
+    if data.classes is not None and not isinstance(data.classes[0], str):
+        facts["data"] += (
+            f"; classes 0 to {data.num_classes - 1} are the labels "
+            f"{validate.show(data.classes)}"
+        )
+    if run.model.replaced:
+        facts["model"] += f", {len(run.model.replaced)} batch normalizations replaced"
+    if part := describe_scoring(run):
+        facts["training"] += f", {part}"
+    if "faults" in run.info:
+        totals = run.info["faults"]["totals"].items()
+        facts["faults"] = ", ".join(f"{name} {count}" for name, count in totals)
+    if run.carried_out:
+        facts["forgotten"] = _format_requests(run)
+    if run.folder is not None:
+        facts["folder"] = str(run.folder)
+    return {key: validate.clean(text) for key, text in facts.items()}
+
+
+def describe_scoring(run: TrainedRun) -> str:
+    """Describe the test samples behind the history's scores; empty if all are used."""
+    rows = len(run.data.test)
+    if few := run.info.get("arithmetic", {}).get(ESTIMATED):
+        return f"estimated from {few} of {rows:,} test samples"
+    return describe_test_subset(rows, run.data.n, run.config.evaluate_rows)
+
+
+def _format_sizes(rows: NDArray[np.int64]) -> str:
+    """Format the total number of samples and the range per peer."""
+    low, high = int(rows.min()), int(rows.max())
+    each = f"{low:,}" if low == high else f"{low:,} to {high:,}"
+    return f"{int(rows.sum()):,} samples ({each} per peer)"
+
+
+def _format_model(run: TrainedRun) -> str:
+    recipe = run.model.recipe or {}
+    name = str(recipe.get("use", "custom module"))
+    words = f"{name}, {run.model.size:,} parameters, {run.model.loss_label} loss"
+    if name == "linearized":
+        return f"{words}, network: {recipe['network']}"
+    if getattr(run.model, "start", None) is not None:
+        return f"{words}, user-supplied initial weights"
+    return words if run.history is None else f"{words}, random initial weights"
+
+
+def _format_score(run: TrainedRun) -> str:
+    """Format the final score: the mean over peers and the worst peer."""
+    if run.history is None or not len(run.history.rounds):
+        return ""
+    last = run.history.accuracy[-1]
+    if not np.isfinite(last).all():
+        return ""
+    members = run.topology.members
+    worst = int(members[last[members].argmin()])
+    return (
+        f": {run.rising_score} {last.mean():.4f}, worst {last[worst]:.4f} at "
+        f"{naming.format_peer(run.topology.labels, worst)}"
+    )
+
+
+def _format_requests(run: TrainedRun) -> str:
+    told = [
+        f"{sum(past.rows.values()):,} samples ({past.request_id})"
+        for past in run.carried_out[:_MOST]
+    ]
+    more = len(run.carried_out) - _MOST
+    return ", ".join(told) + (f" and {more} more requests" if more > 0 else "")
+
+
+forward_moved_names(__name__)

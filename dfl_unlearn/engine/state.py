@@ -62,7 +62,7 @@ class PeerState:
         """
         if not left:
             return self
-        others = self._others(left)
+        others = self._remaining_peers(left)
 
         def filled(rows: Tensor) -> Tensor:
             rows = rows.clone()
@@ -72,13 +72,13 @@ class PeerState:
         slots = {name: filled(rows) for name, rows in self.slots.items()}
         return PeerState(params=filled(self.params), slots=slots, round=self.round)
 
-    def _others(self, left: Sequence[int]) -> list[int]:
+    def _remaining_peers(self, left: Sequence[int]) -> list[int]:
         return sorted(set(range(self.n)).difference(left))
 
     def consensus_distance(self, left: Sequence[int] = ()) -> float:
         """Return the mean squared distance to the average, excluding departed peers."""
         if left:
-            others = PeerState(params=self.params[self._others(left)])
+            others = PeerState(params=self.params[self._remaining_peers(left)])
             return others.consensus_distance()
         total = 0.0
         mean = self.mean()

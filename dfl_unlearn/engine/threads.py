@@ -28,7 +28,7 @@ def limited_threads(threads: int) -> Iterator[None]:
     torch.set_num_threads(threads)
     token = _LIMIT.set(threads)
     try:
-        with _libraries(len(sys.modules)).limit(limits=threads):
+        with _threadpool_controller(len(sys.modules)).limit(limits=threads):
             yield
     finally:
         _LIMIT.reset(token)
@@ -43,7 +43,7 @@ def blas_report() -> list[dict[str, Any]]:
     """
     rows = [
         {key: pool.get(key) for key in BLAS_FIELDS}
-        for pool in _libraries(len(sys.modules)).info()
+        for pool in _threadpool_controller(len(sys.modules)).info()
         if pool.get("user_api") == "blas"
         and "scipy.libs" not in str(pool.get("filepath"))
     ]
@@ -51,7 +51,7 @@ def blas_report() -> list[dict[str, Any]]:
 
 
 @functools.lru_cache(maxsize=1)
-def _libraries(modules: int) -> Any:
+def _threadpool_controller(modules: int) -> Any:
     """Return the thread-pool controller, refreshed after any import."""
     from threadpoolctl import ThreadpoolController
 

@@ -1,1 +1,1 @@
-"""Evaluation of unlearning: metrics of the original, unlearned and retrained model."""
+"""Metrics, their tables, membership inference attacks and privacy audits."""

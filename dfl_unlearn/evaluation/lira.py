@@ -32,22 +32,26 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.stats import auc
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.stats import auc
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     MissingInputError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.evaluation.attacks import lira_statistic, logit_score, tpr_at_fpr
+from dfl_unlearn.evaluation.attack_formulas import (
+    lira_statistic,
+    logit_score,
+    tpr_at_fpr,
+)
 from dfl_unlearn.evaluation.view import EvaluationView
-from dfl_unlearn.record.plan import RecordPlan
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
 
 SHADOWS = 16
@@ -122,8 +126,10 @@ class Targets:
             )
         left = np.setdiff1d(np.arange(len(forgotten)), mine)
         return cls(
-            batch=_joined(_taken(forgotten, mine), _taken(tests, theirs)),
-            others=_taken(forgotten, left),
+            batch=_concatenate_batches(
+                _select_samples(forgotten, mine), _select_samples(tests, theirs)
+            ),
+            others=_select_samples(forgotten, left),
             peer=view.request.requester,
         )
 
@@ -222,8 +228,8 @@ def attack_network(
             belongs to several peers, or a peer holds only forget samples.
         MissingInputError: If there are no test samples to compare with.
     """
-    targets, found = _attackers(view, unlearned, shadows, pairs)
-    statistic = found.statistic(_scores(view.state, view.outcome.run, targets))
+    targets, found = _prepare_attack(view, unlearned, shadows, pairs)
+    statistic = found.statistic(_target_scores(view.state, view.outcome.run, targets))
     return LiraResult.of(statistic[:, : targets.pairs], statistic[:, targets.pairs :])
 
 
@@ -251,7 +257,7 @@ def attack_method(
         UnsupportedRequestError: As for ``attack_network``.
         MissingInputError: If there are no test samples to compare with.
     """
-    targets, found = _attackers(view, unlearned, shadows, pairs)
+    targets, found = _prepare_attack(view, unlearned, shadows, pairs)
     members, others = [], []
     for number, (scores, held) in enumerate(
         zip(found.scores, found.inside, strict=True)
@@ -265,7 +271,7 @@ def attack_method(
     )
 
 
-def _attackers(
+def _prepare_attack(
     view: EvaluationView, unlearned: bool, shadows: int, pairs: int
 ) -> tuple[Targets, Shadows]:
     """Validate the arguments, sample the targets and train the shadows."""
@@ -296,11 +302,11 @@ def shadow_scores(
     Returns:
         Their scores.
     """
-    inside = _halves(view, targets, shadows)
+    inside = _shadow_membership(view, targets, shadows)
 
     def compute() -> torch.Tensor:
         scores = [
-            _shadow(view, targets, held, number, unlearned)
+            _train_shadow(view, targets, held, number, unlearned)
             for number, held in enumerate(inside)
         ]
         return torch.from_numpy(np.stack(scores))
@@ -309,7 +315,7 @@ def shadow_scores(
     return Shadows(scores=view.cache.get(key, compute).numpy(), inside=inside)
 
 
-def _halves(view: EvaluationView, targets: Targets, shadows: int) -> Mask:
+def _shadow_membership(view: EvaluationView, targets: Targets, shadows: int) -> Mask:
     """Return each shadow's membership mask; pairs hold complementary halves."""
     count, halves = len(targets.batch), []
     for number in range(shadows // 2):
@@ -326,7 +332,7 @@ def _halves(view: EvaluationView, targets: Targets, shadows: int) -> Mask:
     return np.stack(halves)
 
 
-def _shadow(
+def _train_shadow(
     view: EvaluationView, targets: Targets, held: Mask, number: int, unlearned: bool
 ) -> Floats:
     """Train one shadow run and return its scores, shape ``(N, 2k)``."""
@@ -340,11 +346,11 @@ def _shadow(
         config = replace(config, record=RecordPlan(parts=frozenset()))
     shadow = simulate(run.topology, data, run.model, config)
     if not unlearned:
-        return _scores(shadow.state, shadow, targets)
+        return _target_scores(shadow.state, shadow, targets)
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", UserWarning)  # about unused certificates
         outcome = unlearn(shadow, request, view.outcome.protocol)
-    return _scores(outcome.state, shadow, targets)
+    return _target_scores(outcome.state, shadow, targets)
 
 
 def _shadow_data(
@@ -353,14 +359,16 @@ def _shadow_data(
     """Return the data of one shadow, and the request that forgets its targets."""
     data = view.data
     kept = data.keep & ~view.request.mask(data)
-    gone = _joined(targets.others, _taken(targets.batch, np.flatnonzero(held)))
+    gone = _concatenate_batches(
+        targets.others, _select_samples(targets.batch, np.flatnonzero(held))
+    )
     peers, first = [], 0
     for peer in range(data.n):
         rows = data.rows(peer)
-        batch = _taken(data.store, np.flatnonzero(kept[rows]) + rows.start)
+        batch = _select_samples(data.store, np.flatnonzero(kept[rows]) + rows.start)
         if peer == targets.peer:
             first = len(batch)
-            batch = _joined(batch, gone)
+            batch = _concatenate_batches(batch, gone)
         if not len(batch):
             raise UnsupportedRequestError(
                 f"peer {peer}: must hold samples for likelihood-ratio attacks, got "
@@ -380,18 +388,18 @@ def _shadow_data(
     return shadow, ForgetRequest.samples(peer=targets.peer, indices=rows_gone)
 
 
-def _scores(state: PeerState, run: TrainedRun, targets: Targets) -> Floats:
+def _target_scores(state: PeerState, run: TrainedRun, targets: Targets) -> Floats:
     """Return every peer's logit scores of the targets, shape ``(N, 2k)``."""
     logits = run.model.predict_all(state.params, targets.batch.inputs)
     return logit_score(logits.double().cpu().numpy(), targets.batch.labels.numpy())
 
 
-def _taken(batch: TensorBatch, rows: list[int] | Index) -> TensorBatch:
+def _select_samples(batch: TensorBatch, rows: list[int] | Index) -> TensorBatch:
     index = torch.as_tensor(np.asarray(rows, dtype=np.int64))
     return TensorBatch(batch.inputs[index], batch.labels[index])
 
 
-def _joined(first: TensorBatch, second: TensorBatch) -> TensorBatch:
+def _concatenate_batches(first: TensorBatch, second: TensorBatch) -> TensorBatch:
     return TensorBatch(
         torch.cat([first.inputs, second.inputs]),
         torch.cat([first.labels, second.labels]),

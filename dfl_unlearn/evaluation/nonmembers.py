@@ -28,7 +28,7 @@ Index = NDArray[np.int64]
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class MatchedRows:
+class MatchedSamples:
     """Members and non-members with the same class distribution.
 
     Attributes:
@@ -46,16 +46,16 @@ class MatchedRows:
 
     def generator(self, draw: int) -> np.random.Generator:
         """Return the random generator of an attack's subsample ``draw``, from 0."""
-        return _rng(self.view, _FIRST_UNDERSAMPLING + draw)
+        return _attack_rng(self.view, _FIRST_UNDERSAMPLING + draw)
 
-    def undersampled(self, rng: np.random.Generator) -> Index:
+    def subsample_nonmembers(self, rng: np.random.Generator) -> Index:
         """Return sorted indices into ``others`` of k class-matched non-members.
 
         ``rng`` is not consumed if all non-members are taken.
         """
         if self.times == 1:
             return np.arange(len(self.others))
-        classes = _classes(self.others)
+        classes = _class_labels(self.others)
         parts = [
             rng.choice(rows, len(rows) // self.times, replace=False)
             for rows in (np.flatnonzero(classes == c) for c in np.unique(classes))
@@ -63,7 +63,7 @@ class MatchedRows:
         return np.sort(np.concatenate(parts))
 
 
-def matched_rows(view: EvaluationView) -> MatchedRows:
+def matched_nonmembers(view: EvaluationView) -> MatchedSamples:
     """Sample non-members that match the forget set, once per request.
 
     All peers and models share them. Classes are the training labels, wrong ones
@@ -78,11 +78,11 @@ def matched_rows(view: EvaluationView) -> MatchedRows:
     forgotten, tests = view.rows("forget"), view.rows("test")
     places = view.cache.get(
         ("matched", len(forgotten), len(tests)),
-        lambda: _matched(view, forgotten, tests),
+        lambda: _match_indices(view, forgotten, tests),
         common=True,
     )
     inside, outside = places[0], places[1:].flatten()
-    return MatchedRows(
+    return MatchedSamples(
         view=view,
         members=TensorBatch(forgotten.inputs[inside], forgotten.labels[inside]),
         others=TensorBatch(tests.inputs[outside], tests.labels[outside]),
@@ -90,12 +90,12 @@ def matched_rows(view: EvaluationView) -> MatchedRows:
     )
 
 
-def _matched(
+def _match_indices(
     view: EvaluationView, forgotten: TensorBatch, tests: TensorBatch
 ) -> torch.Tensor:
     """Return indices ``(1 + times, k)``: members first, then non-members."""
-    rng = _rng(view, _DRAW)
-    inside, outside = _classes(forgotten), _classes(tests)
+    rng = _attack_rng(view, _DRAW)
+    inside, outside = _class_labels(forgotten), _class_labels(tests)
     classes, counts = np.unique(inside, return_counts=True)
     free = np.array([(outside == c).sum() for c in classes])
     counts = np.minimum(counts, free)
@@ -121,27 +121,29 @@ def _matched(
     return torch.from_numpy(np.concatenate([drawn(inside, 1), drawn(outside, times)]))
 
 
-def compared_rows(view: EvaluationView) -> tuple[TensorBatch, TensorBatch] | None:
+def loss_attack_samples(view: EvaluationView) -> tuple[TensorBatch, TensorBatch] | None:
     """Return the members and non-members of a loss attack.
 
-    For classification they come from ``matched_rows``; the result is None if no forget
-    class has test samples. Otherwise they are the entire forget set and equally many
-    test samples, or all test samples if there are fewer.
+    For classification they come from ``matched_nonmembers``; the result is None if no
+    forget class has test samples. Otherwise they are the entire forget set and equally
+    many test samples, or all test samples if there are fewer.
     """
     forgotten, tests = view.rows("forget"), view.rows("test")
     if view.data.num_classes:
         try:
-            rows = matched_rows(view)
+            rows = matched_nonmembers(view)
         except MissingInputError:
             return None
         return rows.members, rows.others
     count = min(len(forgotten), len(tests))
-    drawn = _rng(view, _DRAW_WITHOUT_CLASSES).choice(len(tests), count, replace=False)
+    drawn = _attack_rng(view, _DRAW_WITHOUT_CLASSES).choice(
+        len(tests), count, replace=False
+    )
     index = torch.from_numpy(np.sort(drawn))
     return forgotten, TensorBatch(tests.inputs[index], tests.labels[index])
 
 
-def thinned(batch: TensorBatch, most: int = ROWS) -> TensorBatch:
+def subsample_evenly(batch: TensorBatch, most: int = ROWS) -> TensorBatch:
     """Return at most ``most`` evenly spaced samples of a batch, in order."""
     if len(batch) <= most:
         return batch
@@ -149,12 +151,12 @@ def thinned(batch: TensorBatch, most: int = ROWS) -> TensorBatch:
     return TensorBatch(batch.inputs[index], batch.labels[index])
 
 
-def _classes(batch: TensorBatch) -> Index:
+def _class_labels(batch: TensorBatch) -> Index:
     labels = torch.zeros_like(batch.labels) if batch.is_regression else batch.labels
     classes: Index = labels.long().numpy()
     return classes
 
 
-def _rng(view: EvaluationView, draw: int) -> np.random.Generator:
+def _attack_rng(view: EvaluationView, draw: int) -> np.random.Generator:
     rng = view.outcome.run.rng
     return rng.numpy("attack", request=view.request.request_id, draw=draw)

@@ -18,13 +18,13 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn.functional import linear
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.arrays import as_features
-from dfl_unlearn._base.naming import peer_labels
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.peer_names import peer_labels
+from dfl_unlearn.data.evaluation_subset import evaluation_size, subsample_test_set
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData, TensorBatch
-from dfl_unlearn.data.sample import measured, rows_measured
-from dfl_unlearn.engine.folder.personal import Personal, used_params
+from dfl_unlearn.engine.personal_state import Personal, personalized_params
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.errors import (
@@ -34,13 +34,18 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.evaluation.metrics import SETS, Metric, MetricInfo, SetName, info_of
 from dfl_unlearn.evaluation.metrics import metrics as registry
-from dfl_unlearn.evaluation.origin import describe_origin
+from dfl_unlearn.evaluation.provenance import describe_origin
+from dfl_unlearn.evaluation.tables.columns import validate_row
+from dfl_unlearn.evaluation.tables.metric_table import (
+    COLUMNS,
+    NETWORK,
+    WORLDS,
+    ResultsTable,
+    World,
+)
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.store.columns import checked
-from dfl_unlearn.store.table import COLUMNS, NETWORK, WORLDS, ResultsTable, World
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.contracts import Outcome
-from dfl_unlearn.unlearning.outcome_text import shown_settings
+from dfl_unlearn.unlearning.contracts import Outcome, format_settings
 
 CACHE_BYTES = 2**30
 """Cache limit of one view, for all its models; predictions beyond it are recomputed."""
@@ -171,15 +176,15 @@ class EvaluationView:
         """Return the view of an outcome, with the unlearned models selected."""
         run = outcome.run
         return cls(
-            before=_used(run.state, run.personal),
-            after=_used(outcome.state, outcome.personal),
+            before=_with_personal_changes(run.state, run.personal),
+            after=_with_personal_changes(outcome.state, outcome.personal),
             reference=outcome.reference.state if outcome.reference else None,
             model=run.model,
             data=run.data,
             request=outcome.request,
             topology=run.topology,
             outcome=outcome,
-            holdout=measured(run.data.test, run.data.n),
+            holdout=subsample_test_set(run.data.test, run.data.n),
         )
 
     @property
@@ -267,7 +272,9 @@ class EvaluationView:
             batch = self.holdout
         else:
             index = self.cache.get(
-                ("rows", name), lambda: torch.from_numpy(self._index(name)), common=True
+                ("rows", name),
+                lambda: torch.from_numpy(self._store_indices(name)),
+                common=True,
             )
             store = self.data.store
             batch = TensorBatch(
@@ -454,13 +461,13 @@ class EvaluationView:
             "reference": self.reference,
         }
 
-    def _index(self, name: SetName) -> NDArray[np.int64]:
+    def _store_indices(self, name: SetName) -> NDArray[np.int64]:
         """Return the store indices of the retain or forget set."""
         gone = self.request.mask(self.data)
         if name == "forget":
             return np.flatnonzero(gone)
         kept = np.flatnonzero(self.data.keep & ~gone)
-        most = rows_measured(RETAIN_ROWS, self.data.n)
+        most = evaluation_size(RETAIN_ROWS, self.data.n)
         if len(kept) > most:
             kept = kept[np.arange(most) * len(kept) // most]
         return kept
@@ -518,7 +525,7 @@ def evaluate(
         >>> len(table)  # two models, each with a row per peer and one for the network
         10
     """
-    return _table(EvaluationView.of(outcome), metrics, worlds, tell, optional)
+    return _evaluate_view(EvaluationView.of(outcome), metrics, worlds, tell, optional)
 
 
 def evaluate_each(
@@ -535,16 +542,16 @@ def evaluate_each(
     """
     tables, cache, last = [], Cache(), None
     for outcome in outcomes:
-        if last is not None and _same_task(last, outcome):
+        if last is not None and _share_run_and_request(last, outcome):
             cache.keep_common()
         else:
             cache = Cache()
         view, last = replace(EvaluationView.of(outcome), cache=cache), outcome
-        tables.append(_table(view, metrics, WORLDS, tell, optional))
+        tables.append(_evaluate_view(view, metrics, WORLDS, tell, optional))
     return tables
 
 
-def _same_task(one: Outcome, other: Outcome) -> bool:
+def _share_run_and_request(one: Outcome, other: Outcome) -> bool:
     """Return whether two outcomes share their run, reference and request."""
     return (
         one.run is other.run
@@ -553,7 +560,7 @@ def _same_task(one: Outcome, other: Outcome) -> bool:
     )
 
 
-def _table(
+def _evaluate_view(
     view: EvaluationView,
     metrics: str | Iterable[str],
     worlds: World | Iterable[World],
@@ -576,10 +583,10 @@ def _table(
         names = [metrics] if isinstance(metrics, str) else list(metrics)
     needed = set() if default else set(names)
     names += [name for name in optional if name not in names]
-    common, peers = _about(view)
+    common, peers = _row_templates(view)
     rows: dict[str, list[dict[str, Any]]] = {name: [] for name in names}
     # Group by set, so that the cache holds what the next metric needs.
-    ordered = sorted(names, key=lambda name: _ORDER.index(_info(name).set))
+    ordered = sorted(names, key=lambda name: _ORDER.index(_metric_info(name).set))
     views = [view.at(world) for world in seen]
     told = time.monotonic()
     with limited_threads(outcome.run.config.threads):
@@ -589,20 +596,20 @@ def _table(
                 told = time.monotonic()
             try:
                 for each in views:
-                    rows[name] += _measured(each, name, common, peers)
+                    rows[name] += _metric_rows(each, name, common, peers)
             except (MissingInputError, UnsupportedRequestError) as reason:
                 if name in needed:
                     raise
                 _log.info("left out: %s", reason)
-    return ResultsTable._of_checked(row for found in rows.values() for row in found)
+    return ResultsTable._from_validated(row for found in rows.values() for row in found)
 
 
-def _used(state: PeerState, personal: Personal) -> PeerState:
-    params = used_params(state.params, personal)
+def _with_personal_changes(state: PeerState, personal: Personal) -> PeerState:
+    params = personalized_params(state.params, personal)
     return state if params is state.params else replace(state, params=params)
 
 
-def _about(view: EvaluationView) -> tuple[Row, list[Row]]:
+def _row_templates(view: EvaluationView) -> tuple[Row, list[Row]]:
     """Return the columns shared by all rows of an outcome, and each peer's own."""
     outcome, run = view.outcome, view.outcome.run
     common: Row = {
@@ -613,7 +620,7 @@ def _about(view: EvaluationView) -> tuple[Row, list[Row]]:
         "peer": NETWORK,
         "hop": NETWORK,
         "seed": run.config.seed,
-        "settings": shown_settings(outcome.protocol),
+        "settings": format_settings(outcome.protocol),
         "run": describe_origin(run, view.request),
     }
     hops = [NETWORK] * view.n  # an empty request has no requester
@@ -628,18 +635,18 @@ def _about(view: EvaluationView) -> tuple[Row, list[Row]]:
     ]
 
 
-def _measured(
+def _metric_rows(
     view: EvaluationView, name: str, common: Row, peers: list[Row]
 ) -> list[Row]:
     """Return one metric's table rows for a view: the network's, then each peer's."""
-    info = _info(name)
+    info = _metric_info(name)
     if view.world not in info.worlds:
         return []
     if info.common and view.world != "after":
         key = ("values", name, view.world)
-        values = view.cache.get(key, lambda: _values(view, name), common=True)
+        values = view.cache.get(key, lambda: _compute_metric(view, name), common=True)
     else:
-        values = _values(view, name)
+        values = _compute_metric(view, name)
     counted = values[view.members] if values.ndim and len(peers) < view.n else values
     row: Row = {
         **common,
@@ -650,12 +657,12 @@ def _measured(
         "value": float(counted.max() if info.network == "max" else counted.mean()),
         "unit": info.unit,
     }
-    row = checked(row)  # the peers' rows differ only in built-in values
+    row = validate_row(row)  # the peers' rows differ only in built-in values
     each = zip(peers, counted.tolist(), strict=True) if values.ndim else ()
     return [row, *({**row, **peer, "value": value} for peer, value in each)]
 
 
-def _values(view: EvaluationView, name: str) -> Tensor:
+def _compute_metric(view: EvaluationView, name: str) -> Tensor:
     metric: Metric = registry.get(name)
     values = metric(view)
     if not isinstance(values, Tensor) or values.shape not in ((), (view.n,)):
@@ -671,13 +678,13 @@ def _default_names() -> list[str]:
     """Return the default metrics: those of all models first, then by set and name."""
 
     def key(name: str) -> tuple[bool, int, str]:
-        info = _info(name)
+        info = _metric_info(name)
         return info.worlds != WORLDS, _ORDER.index(info.set), name
 
-    return sorted((n for n in registry.names() if _info(n).default), key=key)
+    return sorted((n for n in registry.names() if _metric_info(n).default), key=key)
 
 
-def _info(name: str) -> MetricInfo:
+def _metric_info(name: str) -> MetricInfo:
     return info_of(registry.get(name))
 
 

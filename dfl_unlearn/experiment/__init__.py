@@ -5,21 +5,25 @@ with all defaults filled in, and ``run_experiment`` executes it. Every error tha
 detected without training is raised before anything is written.
 """
 
-from dfl_unlearn.experiment.definition import Experiment
-from dfl_unlearn.experiment.demo import DEMO
-from dfl_unlearn.experiment.files import (
+from dfl_unlearn.experiment.components import (
+    build_parts,
+    check_requests,
+    resolved_requests,
+)
+from dfl_unlearn.experiment.config_files import (
     FORMAT,
     load_experiment,
     read_experiment,
-    read_stored,
+    read_stored_experiment,
     to_config,
 )
+from dfl_unlearn.experiment.definition import Experiment
+from dfl_unlearn.experiment.demo import DEMO
 from dfl_unlearn.experiment.overrides import override
-from dfl_unlearn.experiment.parts import build_parts, check_requests, resolved_requests
-from dfl_unlearn.experiment.running import (
-    observers_of,
+from dfl_unlearn.experiment.runner import (
     resume_experiment,
     run_experiment,
+    stored_callbacks,
     unfinished_experiment,
 )
 
@@ -30,13 +34,13 @@ __all__ = [
     "build_parts",
     "check_requests",
     "load_experiment",
-    "observers_of",
     "override",
     "read_experiment",
-    "read_stored",
+    "read_stored_experiment",
     "resolved_requests",
     "resume_experiment",
     "run_experiment",
+    "stored_callbacks",
     "to_config",
     "unfinished_experiment",
 ]

@@ -2,13 +2,13 @@
 
 from dataclasses import dataclass, field
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
 from dfl_unlearn.errors import (
     ConfigError,
 )
-from dfl_unlearn.sections import (
+from dfl_unlearn.experiment.schema import (
     DataSection,
     EvaluationSection,
     ModelSection,

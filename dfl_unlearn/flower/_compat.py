@@ -28,7 +28,7 @@ _A_YEAR = 365 * 24 * 3600.0  # time to live of a message, in seconds
 
 
 @contextmanager
-def identity() -> Iterator[None]:
+def server_identity() -> Iterator[None]:
     """Temporarily take the server's task identity, which ``Message()`` reads."""
     ours = {"_run_id": RUN, "_task_id": 1, "_node_id": SERVER}
     before = {name: getattr(TaskIdentity, name) for name in ours}
@@ -42,7 +42,7 @@ def identity() -> Iterator[None]:
 
 
 @contextmanager
-def quiet() -> Iterator[None]:
+def silence_flower_log() -> Iterator[None]:
     """Temporarily silence Flower's logger, which has its own console handler."""
     logger = logging.getLogger("flwr")
     before, logger.disabled = logger.disabled, True
@@ -53,7 +53,7 @@ def quiet() -> Iterator[None]:
 
 
 @contextmanager
-def cheap_collections() -> Iterator[None]:
+def freeze_gc() -> Iterator[None]:
     """Hide existing objects from ``gc.collect``, which Flower calls per client."""
     if gc.get_freeze_count() > _FROZEN_BY_PYTHON:  # frozen by someone else
         yield
@@ -66,7 +66,7 @@ def cheap_collections() -> Iterator[None]:
 
 
 @contextmanager
-def instead_of_waiting(refuse: Callable[[], object]) -> Iterator[None]:
+def intercept_client_wait(refuse: Callable[[], object]) -> Iterator[None]:
     """Call ``refuse`` when a ``server_fn`` server would wait a day for clients."""
     before = SimpleClientManager.wait_for
 
@@ -82,10 +82,10 @@ def instead_of_waiting(refuse: Callable[[], object]) -> Iterator[None]:
         SimpleClientManager.wait_for = before  # type: ignore[method-assign]
 
 
-def instruction(
+def server_message(
     content: RecordDict, peer: int, *, kind: str = "train", group: str = ""
 ) -> Message:
-    """Return a message from the server to a peer; it needs no ``identity``."""
+    """Return a message from the server to a peer; it needs no ``server_identity``."""
     metadata = Metadata(
         run_id=RUN,
         message_id="",
@@ -100,7 +100,7 @@ def instruction(
     return Message(metadata=metadata, content=content)  # type: ignore[call-overload,no-any-return]
 
 
-def name_message(message: Message, name: str) -> None:
+def set_message_id(message: Message, name: str) -> None:
     """Set a message's id, which Flower assigns only on sending."""
     message.metadata.__dict__["_message_id"] = name
 
@@ -110,20 +110,20 @@ def has_client_fn(app: ClientApp) -> bool:
     return app._call is not None
 
 
-def handles(app: ClientApp, kind: str) -> bool:
+def has_handler(app: ClientApp, kind: str) -> bool:
     """Return whether a client app has a handler for a message type."""
     if has_client_fn(app):  # a NumPyClient has no actions
         return "." not in kind
     return (kind if "." in kind else f"{kind}.default") in app._registered_funcs
 
 
-def declined(reply: RecordDict) -> bool:
+def is_not_implemented(reply: RecordDict) -> bool:
     """Return whether a NumPyClient replied that it does not implement the method."""
     records = reply.config_records.items()
     return any(name.endswith("res.status") and one.get("code") for name, one in records)
 
 
-def for_evaluation(name: str) -> str:
+def evaluate_record_name(name: str) -> str:
     """Return the name that a train message's record has in an evaluate message."""
     return name.replace("fitins.", "evaluateins.")
 

@@ -15,8 +15,8 @@ import numpy as np
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
-from dfl_unlearn._base.validate import clean, show
-from dfl_unlearn._files.config_file import read_config_file
+from dfl_unlearn._core.files.config_file import read_config_file
+from dfl_unlearn._core.validate import clean, show
 from dfl_unlearn.errors import (
     AppError,
     ConfigError,
@@ -25,8 +25,8 @@ from dfl_unlearn.errors import (
     InvalidTypeError,
 )
 from dfl_unlearn.flower import _compat
-from dfl_unlearn.flower.calls import drawing, last_words
-from dfl_unlearn.flower.models import DEFAULT_PEERS, schedule_of
+from dfl_unlearn.flower.client_calls import seeded_global_rngs, summarize_exception
+from dfl_unlearn.flower.peer_models import DEFAULT_PEERS, resolve_schedule
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.topology.graph import TopologySchedule
@@ -37,7 +37,7 @@ _Component = TypeVar("_Component", ClientApp, ServerApp)
 
 
 @dataclass(frozen=True, kw_only=True)
-class App:
+class FlowerApp:
     """A Flower app with the configuration of one run.
 
     Attributes:
@@ -72,12 +72,12 @@ class App:
             and topology in topologies.names()
         ):
             peers = self.nodes or DEFAULT_PEERS
-        return schedule_of(topology, peers, seed=seed)
+        return resolve_schedule(topology, peers, seed=seed)
 
 
 def load_app(
     given: Given, config: Mapping[str, Any], keywords: Mapping[str, Any]
-) -> App:
+) -> FlowerApp:
     """Return an app; a folder is imported, which runs its code.
 
     Args:
@@ -91,8 +91,10 @@ def load_app(
     """
     match given:
         case (ClientApp() as client, ServerApp() as server):
-            named = _flat({**config, **_hyphenated(keywords, config)})
-            return App(name="flower-app", client=client, server=server, config=named)
+            named = _flatten_config({**config, **_hyphenate_keys(keywords, config)})
+            return FlowerApp(
+                name="flower-app", client=client, server=server, config=named
+            )
     if not isinstance(given, str | os.PathLike):
         raise InvalidTypeError(
             "app: must be a folder or a pair (ClientApp, ServerApp), got "
@@ -105,31 +107,33 @@ def load_app(
             "give what 'flwr run' takes"
         )
     project = read_config_file(file)
-    flower = _table(project, "tool", "flwr")
-    client_at, server_at = (_reference(file, flower, k) for k in ("client", "server"))
-    defaults = _flat(_table(flower, "app", "config"))
-    changes = _flat({**config, **_hyphenated(keywords, defaults)})
-    _check_changes(changes, defaults)
-    federations, folder = _table(flower, "federations"), file.parent.resolve()
-    options = _table(federations, str(federations.get("default")), "options")
-    return App(
-        name=str(_table(project, "project").get("name", folder.name)),
-        client=_imported(folder, client_at, ClientApp),
-        server=_imported(folder, server_at, ServerApp),
+    flower = _nested_table(project, "tool", "flwr")
+    client_at, server_at = (
+        _component_reference(file, flower, k) for k in ("client", "server")
+    )
+    defaults = _flatten_config(_nested_table(flower, "app", "config"))
+    changes = _flatten_config({**config, **_hyphenate_keys(keywords, defaults)})
+    _check_overrides(changes, defaults)
+    federations, folder = _nested_table(flower, "federations"), file.parent.resolve()
+    options = _nested_table(federations, str(federations.get("default")), "options")
+    return FlowerApp(
+        name=str(_nested_table(project, "project").get("name", folder.name)),
+        client=_import_component(folder, client_at, ClientApp),
+        server=_import_component(folder, server_at, ServerApp),
         config=defaults | changes,
         nodes=options.get("num-supernodes"),
     )
 
 
-def _table(tables: Mapping[str, Any], *path: str) -> Mapping[str, Any]:
+def _nested_table(tables: Mapping[str, Any], *path: str) -> Mapping[str, Any]:
     for name in path:
         inner = tables.get(name)
         tables = inner if isinstance(inner, dict) else {}
     return tables
 
 
-def _reference(file: Path, flower: Mapping[str, Any], side: str) -> str:
-    found = _table(flower, "app", "components").get(f"{side}app")
+def _component_reference(file: Path, flower: Mapping[str, Any], side: str) -> str:
+    found = _nested_table(flower, "app", "components").get(f"{side}app")
     if not isinstance(found, str) or not re.fullmatch(r"\w[\w.-]*:[\w.]+", found):
         raise InputFileError(
             f"{clean(str(file))}: [tool.flwr.app.components] must have {side}app = "
@@ -139,18 +143,18 @@ def _reference(file: Path, flower: Mapping[str, Any], side: str) -> str:
     return found
 
 
-def _hyphenated(
+def _hyphenate_keys(
     keywords: Mapping[str, Any], known: Mapping[str, Any]
 ) -> dict[str, Any]:
     return {k if k in known else k.replace("_", "-"): v for k, v in keywords.items()}
 
 
-def _flat(table: Mapping[str, Any], prefix: str = "") -> dict[str, Value]:
+def _flatten_config(table: Mapping[str, Any], prefix: str = "") -> dict[str, Value]:
     flat: dict[str, Value] = {}
     for key, given in table.items():
         value = given.item() if isinstance(given, np.generic) else given
         if isinstance(value, dict):
-            flat |= _flat(value, f"{prefix}{key}.")
+            flat |= _flatten_config(value, f"{prefix}{key}.")
         elif isinstance(value, Value):
             flat[f"{prefix}{key}"] = value
         else:
@@ -162,7 +166,9 @@ def _flat(table: Mapping[str, Any], prefix: str = "") -> dict[str, Value]:
     return flat
 
 
-def _check_changes(changes: Mapping[str, Value], defaults: Mapping[str, Value]) -> None:
+def _check_overrides(
+    changes: Mapping[str, Value], defaults: Mapping[str, Value]
+) -> None:
     for key, value in changes.items():
         if key not in defaults:
             raise ConfigError(
@@ -176,18 +182,23 @@ def _check_changes(changes: Mapping[str, Value], defaults: Mapping[str, Value]) 
             )
 
 
-def _imported(folder: Path, reference: str, kind: type[_Component]) -> _Component:
+def _import_component(
+    folder: Path, reference: str, kind: type[_Component]
+) -> _Component:
     module, _, name = reference.partition(":")
     importlib.invalidate_caches()
-    _refuse_namesake(folder, module.partition(".")[0])
+    _check_module_clash(folder, module.partition(".")[0])
     if str(folder) not in sys.path:  # left in place for the app's later imports
         sys.path.insert(0, str(folder))
     try:
         # A module is imported only once, so its RNG must not depend on a run's seed.
-        with _compat.quiet(), drawing(RngTree(0), "import", who=module, round=0):
+        with (
+            _compat.silence_flower_log(),
+            seeded_global_rngs(RngTree(0), "import", who=module, round=0),
+        ):
             found = reduce(getattr, name.split("."), importlib.import_module(module))
     except (Exception, SystemExit) as error:
-        words = f"app: {reference} must be importable, got {last_words(error)}"
+        words = f"app: {reference} must be importable, got {summarize_exception(error)}"
         if isinstance(error, ImportError):
             remedy = "install the dependencies that its pyproject.toml lists"
             raise DependencyError(f"{words}; {remedy}") from error
@@ -200,7 +211,7 @@ def _imported(folder: Path, reference: str, kind: type[_Component]) -> _Componen
     return found
 
 
-def _refuse_namesake(folder: Path, top: str) -> None:
+def _check_module_clash(folder: Path, top: str) -> None:
     """Reject an app whose package name belongs to another imported module."""
     if top not in sys.modules or PathFinder.find_spec(top, [str(folder)]) is None:
         return

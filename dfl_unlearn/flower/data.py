@@ -8,11 +8,11 @@ from flwr.app import Context
 from torch import Tensor
 from torch.utils.data import DataLoader, Dataset, Subset, SubsetRandomSampler
 
-from dfl_unlearn._base import validate
-from dfl_unlearn.data.formats.own import is_table
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.formats.in_memory import is_table
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.errors import DataError, DataMismatchError, InvalidTypeError
-from dfl_unlearn.flower.calls import STATE
+from dfl_unlearn.flower.client_calls import STATE
 
 
 def kept(dataset: Any, context: Context) -> Any:
@@ -39,7 +39,7 @@ def kept(dataset: Any, context: Context) -> Any:
         ['a', 'b', 'c']
     """
     validate.of_type(Context, context=context)
-    if not _numbered(dataset):
+    if not _is_indexable(dataset):
         raise InvalidTypeError(
             "dataset: must have a length and be indexable, got "
             f"{type(dataset).__name__}; write DataLoader(kept(dataset, context), "
@@ -93,16 +93,16 @@ def peer_data(loaders: Sequence[Any], test: Any, **options: Any) -> PeerData:
                 "indices)"
             )
     return PeerData.from_datasets(
-        [_readable(each) for each in loaders], _readable(test), **options
+        [_as_torch_data(each) for each in loaders], _as_torch_data(test), **options
     )
 
 
-def _numbered(rows: Any) -> bool:
+def _is_indexable(rows: Any) -> bool:
     indexed = hasattr(rows, "__len__") and hasattr(rows, "__getitem__")
     return indexed and not isinstance(rows, tuple | str | Mapping)
 
 
-def _readable(rows: Any) -> Any:
+def _as_torch_data(rows: Any) -> Any:
     """Wrap another library's dataset in a ``DataLoader``; pass others through."""
     known = isinstance(rows, Dataset | list | Tensor | np.ndarray) or is_table(rows)
-    return DataLoader(rows) if _numbered(rows) and not known else rows
+    return DataLoader(rows) if _is_indexable(rows) and not known else rows

@@ -35,15 +35,15 @@ class LocalGrid(Grid):
         self._polls, self._polled = 0, -math.inf
 
     @contextmanager
-    def hosting(self, *, log: bool = False) -> Iterator[None]:
+    def host_server(self, *, log: bool = False) -> Iterator[None]:
         """Host a server on the grid, and re-raise any failure that it swallows."""
         self._server = threading.current_thread()
         try:
             with (
-                _compat.identity(),
-                nullcontext() if log else _compat.quiet(),
-                _compat.cheap_collections(),
-                _compat.instead_of_waiting(self._refuse_waiting),
+                _compat.server_identity(),
+                nullcontext() if log else _compat.silence_flower_log(),
+                _compat.freeze_gc(),
+                _compat.intercept_client_wait(self._raise_too_few_clients),
             ):
                 yield
         except Exception:
@@ -84,7 +84,7 @@ class LocalGrid(Grid):
             if time.monotonic() - self._polled >= _PAUSE:
                 self._polls, self._polled = self._polls + 1, time.monotonic()
             if self._polls > _POLLS:
-                self._refuse_waiting()
+                self._raise_too_few_clients()
         return list(range(1, self._peers + 1))
 
     def push_messages(self, messages: Iterable[Message]) -> list[str]:
@@ -96,7 +96,7 @@ class LocalGrid(Grid):
             self._polls = 0
             try:
                 for message in sent:
-                    self._admit(message)
+                    self._register_message(message)
                 for reply in self._answer(sent) if sent else ():
                     self._replies[reply.metadata.reply_to_message_id] = reply
             except BaseException as error:
@@ -115,15 +115,15 @@ class LocalGrid(Grid):
         """Return the replies in the order of the messages; none times out."""
         return self.pull_messages(self.push_messages(messages))
 
-    def _admit(self, message: Message) -> None:
+    def _register_message(self, message: Message) -> None:
         if not 1 <= message.metadata.dst_node_id <= self._peers:
             raise UnknownPeerError(
                 f"server: must write to the nodes 1 to {self._peers}, got "
                 f"{message.metadata.dst_node_id}; take them from grid.get_node_ids()"
             )
-        _compat.name_message(message, next(self._names))
+        _compat.set_message_id(message, next(self._names))
 
-    def _refuse_waiting(self) -> NoReturn:
+    def _raise_too_few_clients(self) -> NoReturn:
         raise InvalidArgumentError(
             f"strategy: must work with {self._peers} "
             f"client{'s' * (self._peers != 1)}, got one that waits for more; use more "

@@ -12,24 +12,24 @@ import torch
 from flwr.app import ArrayRecord, ConfigRecord
 from numpy.typing import NDArray
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.validate import show
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.validate import show
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.backend import RoundInfo
-from dfl_unlearn.engine.callbacks import LateLines, ProgressLog
+from dfl_unlearn.engine.callbacks import DelayedStatusWriter, ProgressLog
 from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.record.round_weights import RoundWeights
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError, InvalidForgetSetError
 from dfl_unlearn.flower import _compat
 from dfl_unlearn.flower.apps import Given, load_app
-from dfl_unlearn.flower.calls import EXAMPLES, Figures, copied
-from dfl_unlearn.flower.models import Rows, schedule_of
-from dfl_unlearn.flower.onlooker import follow_server
-from dfl_unlearn.flower.peers import Order, Peers, Setup, Then
+from dfl_unlearn.flower.client_calls import EXAMPLES, Figures, copy_records
+from dfl_unlearn.flower.passive_server import run_server_app
+from dfl_unlearn.flower.peer_models import Rows, resolve_schedule
+from dfl_unlearn.flower.peers import AppRunSetup, FlowerPeers, Instruction, MixingStep
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.record.influence import InfluenceTrace, mixing_power
-from dfl_unlearn.record.round_weights import RoundWeights
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.tracing.influence_trace import InfluenceTrace, mixing_power
 
 
 def run_app(
@@ -91,10 +91,10 @@ def run_app(
     validate.of_type(Mapping, run_config=run_config or {})
     loaded = load_app(app, run_config or {}, settings)
     schedule = loaded.schedule(topology, peers, seed=seed)
-    setup = Setup(app=loaded, schedule=schedule, seed=seed, on_error=on_error)
-    group = Peers(setup.without(absent), keep_rounds=keep_rounds)
-    with _showing(group, "training" if progress else "", loaded.rounds):
-        follow_server(group, log=flower_log)
+    setup = AppRunSetup(app=loaded, schedule=schedule, seed=seed, on_error=on_error)
+    group = FlowerPeers(setup.without(absent), keep_rounds=keep_rounds)
+    with _show_progress(group, "training" if progress else "", loaded.rounds):
+        run_server_app(group, log=flower_log)
     return AppNetwork(group, progress=progress)
 
 
@@ -115,7 +115,7 @@ class AppNetwork:
         ...     return network.again(absent=[peer])  # retrain without its data
     """
 
-    def __init__(self, peers: Peers, *, progress: bool) -> None:
+    def __init__(self, peers: FlowerPeers, *, progress: bool) -> None:
         """Wrap trained peers."""
         self._peers, self._progress, self.setup = peers, progress, peers.setup
         self.trained, self.evaluated = peers.trained, peers.evaluated
@@ -169,23 +169,25 @@ class AppNetwork:
 
     def own(self) -> dict[int, Figures]:
         """Run the app's evaluation, if it has one, at every peer with data."""
-        orders = self._peers.newest("evaluate") or [
-            order.as_evaluation() for order in self._peers.newest("train")
+        orders = self._peers.latest_instructions("evaluate") or [
+            order.as_evaluation() for order in self._peers.latest_instructions("train")
         ]
-        with _compat.quiet(), _compat.cheap_collections():
+        with _compat.silence_flower_log(), _compat.freeze_gc():
             found = {order.peer: self._peers.measure(order) for order in orders}
         return {peer: figures for peer, figures in found.items() if figures}
 
     def train(self, rounds: int) -> "AppNetwork":
         """Train more rounds with the server's last instructions; return ``self``."""
         validate.integer(rounds=rounds, at_least=0)
-        training, evaluation = map(self._peers.newest, ("train", "evaluate"))
-        script: list[Order | Then] = []
+        training, evaluation = map(
+            self._peers.latest_instructions, ("train", "evaluate")
+        )
+        script: list[Instruction | MixingStep] = []
         for t in range(self.rounds + 1, self.rounds + rounds + 1):
-            script += [*(order.in_round(t) for order in training), Then.GOSSIP]
+            script += [*(order.in_round(t) for order in training), MixingStep.GOSSIP]
             script += [order.in_round(t) for order in evaluation]
         vars(self).pop("topology", None)  # a schedule may add edges
-        self._play(self._peers, script, "training", self.rounds + rounds)
+        self._replay(self._peers, script, "training", self.rounds + rounds)
         return self
 
     def ask(self, action: str, peer: int | str, **config: Any) -> "AppNetwork":
@@ -202,18 +204,18 @@ class AppNetwork:
         Raises:
             InvalidArgumentError: If the app has no such action, or the peer no data.
         """
-        kind, number = f"train.{action}", self._with_data(peer)
-        if not _compat.handles(self.setup.app.client, kind):
+        kind, number = f"train.{action}", self._require_peer_with_data(peer)
+        if not _compat.has_handler(self.setup.app.client, kind):
             raise InvalidArgumentError(
                 f"action: must be one that the client has, got {show(action)}; add a "
                 f"function under @app.train({show(action)})"
             )
-        order = self._peers.newest("train")[number]
-        records = copied(order.records)
+        order = self._peers.latest_instructions("train")[number]
+        records = copy_records(order.records)
         name = next(iter(records.config_records), "config")
         records.config_records.setdefault(name, ConfigRecord()).update(config)
-        script = (replace(order, kind=kind, records=records), Then.ADOPT)
-        self._play(self._peers, script, "", None)
+        script = (replace(order, kind=kind, records=records), MixingStep.ADOPT)
+        self._replay(self._peers, script, "", None)
         return self
 
     def again(
@@ -239,12 +241,14 @@ class AppNetwork:
         validate.of_type(Mapping, why="e.g. {3: [0, 1]}", forget=forget or {})
         setup = self.setup
         if topology is not None:
-            schedule = schedule_of(topology, len(self.rows), seed=setup.seed)
+            schedule = resolve_schedule(topology, len(self.rows), seed=setup.seed)
             setup = replace(setup, schedule=schedule)
         for peer, rows in (forget or {}).items():
-            setup = self._forgetting(setup, self._with_data(peer), rows)
-        other = self._peers.anew(setup.without(absent))
-        self._play(other, self._peers.script, "retraining", self.rounds)
+            setup = self._add_to_forget_set(
+                setup, self._require_peer_with_data(peer), rows
+            )
+        other = self._peers.untrained_copy(setup.without(absent))
+        self._replay(other, self._peers.script, "retraining", self.rounds)
         return AppNetwork(other, progress=self._progress)
 
     def leave_out(self, peer: int | str) -> NDArray[np.float64]:
@@ -261,15 +265,15 @@ class AppNetwork:
             The retrained network, and a trace of the L2 distances between each peer's
             original and retrained model.
         """
-        source, peers = self._with_data(peer), self._peers
-        other = peers.anew(self.setup.without([source]))
-        twin = None if peers.past else peers.anew(self.setup)
+        source, peers = self._require_peer_with_data(peer), self._peers
+        other = peers.untrained_copy(self.setup.without([source]))
+        twin = None if peers.past else peers.untrained_copy(self.setup)
         past = twin.play(peers.script) if twin else peers.past or ()
         label = f"training without peer {source}" if self._progress else ""
         with (
-            _compat.quiet(),
-            _compat.cheap_collections(),
-            _showing(other, label, self.rounds),
+            _compat.silence_flower_log(),
+            _compat.freeze_gc(),
+            _show_progress(other, label, self.rounds),
         ):
             pairs = zip(past, other.play(peers.script), strict=True)
             norms = np.array([np.linalg.norm(a - b, axis=1) for a, b in pairs], float)
@@ -326,18 +330,22 @@ class AppNetwork:
             view.copy_(torch.from_numpy(arrays[name]))
         return TrainedRun.from_states(self.topology, data, model, states, config)
 
-    def _play(
-        self, peers: Peers, script: Sequence[Order | Then], label: str, last: int | None
+    def _replay(
+        self,
+        peers: FlowerPeers,
+        script: Sequence[Instruction | MixingStep],
+        label: str,
+        last: int | None,
     ) -> None:
         with (
-            _compat.quiet(),
-            _compat.cheap_collections(),
-            _showing(peers, label if self._progress else "", last),
+            _compat.silence_flower_log(),
+            _compat.freeze_gc(),
+            _show_progress(peers, label if self._progress else "", last),
         ):
             for _ in peers.play(script):
                 pass
 
-    def _with_data(self, peer: int | str) -> int:
+    def _require_peer_with_data(self, peer: int | str) -> int:
         number = self.topology.member(peer)
         if number in self.setup.absent:
             raise InvalidArgumentError(
@@ -345,7 +353,9 @@ class AppNetwork:
             )
         return number
 
-    def _forgetting(self, setup: Setup, peer: int, rows: Iterable[int]) -> Setup:
+    def _add_to_forget_set(
+        self, setup: AppRunSetup, peer: int, rows: Iterable[int]
+    ) -> AppRunSetup:
         """Return the setup with these samples added to a peer's forget set."""
         counts = (told[peer].get(EXAMPLES) for told in self.trained if peer in told)
         if not (held := int(setup.held.get(peer) or next(counts, 0) or 0)):
@@ -365,9 +375,12 @@ class AppNetwork:
 
 
 @contextmanager
-def _showing(peers: Peers, label: str, last: int | None) -> Iterator[None]:
+def _show_progress(peers: FlowerPeers, label: str, last: int | None) -> Iterator[None]:
     """Show progress up to round ``last``, if known; an empty label shows nothing."""
-    bar, lines = ProgressLog(last, label=label) if label and last else None, LateLines()
+    bar, lines = (
+        ProgressLog(last, label=label) if label and last else None,
+        DelayedStatusWriter(),
+    )
 
     def on_round(t: int, told: Mapping[int, Figures]) -> None:
         if bar is None:

@@ -15,21 +15,21 @@ from typing import Literal
 
 from flwr.app import ArrayRecord, Context, RecordDict
 
-from dfl_unlearn._base import validate
-from dfl_unlearn.engine.machine import available_memory
+from dfl_unlearn._core import validate
+from dfl_unlearn.engine.resources import available_memory
 from dfl_unlearn.errors import AppError, DataMismatchError, InvalidArgumentError
 from dfl_unlearn.flower import _compat
-from dfl_unlearn.flower.apps import App
-from dfl_unlearn.flower.calls import (
+from dfl_unlearn.flower.apps import FlowerApp
+from dfl_unlearn.flower.client_calls import (
     EXAMPLES,
     Figures,
-    arrays_of,
-    call,
-    context_of,
-    copied,
-    figures_of,
+    build_client_context,
+    call_client_app,
+    copy_records,
+    extract_array_record,
+    extract_metrics,
 )
-from dfl_unlearn.flower.models import PeerModels, Rows, weights_of
+from dfl_unlearn.flower.peer_models import PeerModels, Rows, update_weights
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import TopologySchedule
 
@@ -44,7 +44,7 @@ _ROUND_KEYS = {
 
 
 @dataclass(frozen=True, kw_only=True)
-class Order:
+class Instruction:
     """An instruction: a server's message to a peer, without the model.
 
     Attributes:
@@ -66,24 +66,24 @@ class Order:
         """The kind without its action."""
         return self.kind.partition(".")[0]
 
-    def in_round(self, round: int) -> "Order":
+    def in_round(self, round: int) -> "Instruction":
         """Return the instruction with its round number replaced."""
-        records = copied(self.records)
+        records = copy_records(self.records)
         for record in records.config_records.values():
             for key in _ROUND_KEYS & set(record):
                 record[key] = str(round) if isinstance(record[key], str) else round
         group = str(round) if self.group.isdigit() else self.group
         return replace(self, records=records, group=group)
 
-    def as_evaluation(self) -> "Order":
+    def as_evaluation(self) -> "Instruction":
         """Convert a training instruction to an evaluation instruction."""
-        rename = _compat.for_evaluation
+        rename = _compat.evaluate_record_name
         records = RecordDict({rename(k): v for k, v in self.records.items()})
         slot = self.slot and rename(self.slot)
         return replace(self, kind="evaluate", records=records, slot=slot)
 
 
-class Then(Enum):
+class MixingStep(Enum):
     """The step that follows local training."""
 
     GOSSIP = "neighbours average them, which ends a round"
@@ -91,7 +91,7 @@ class Then(Enum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Setup:
+class AppRunSetup:
     """Everything that determines a run, except its initial model and instructions.
 
     Attributes:
@@ -104,7 +104,7 @@ class Setup:
         held: The number of samples of those peers, forget set included.
     """
 
-    app: App
+    app: FlowerApp
     schedule: TopologySchedule
     seed: int
     on_error: Literal["raise", "relay"]
@@ -112,7 +112,7 @@ class Setup:
     forget: Mapping[int, Sequence[int]] = field(default_factory=dict)
     held: Mapping[int, int] = field(default_factory=dict)
 
-    def without(self, absent: Iterable[int | str]) -> "Setup":
+    def without(self, absent: Iterable[int | str]) -> "AppRunSetup":
         """Return the setup with these peers, and departed ones, marked absent."""
         if isinstance(absent, str) or not isinstance(absent, Iterable):
             validate.of_type(list, why="e.g. [3]", absent=absent)
@@ -125,7 +125,7 @@ class Setup:
         return replace(self, absent=gone)
 
 
-class Peers:
+class FlowerPeers:
     """The peers of one Flower run.
 
     Attributes:
@@ -142,11 +142,11 @@ class Peers:
 
     models: PeerModels
 
-    def __init__(self, setup: Setup, *, keep_rounds: bool = False) -> None:
+    def __init__(self, setup: AppRunSetup, *, keep_rounds: bool = False) -> None:
         """Give every peer its context; ``begin`` gives it a model."""
         self.setup, n = setup, setup.schedule.n
         self.start: ArrayRecord | None = None
-        self.script: list[Order | Then] = []
+        self.script: list[Instruction | MixingStep] = []
         self.trained: list[dict[int, Figures]] = []
         self.evaluated: list[dict[int, Figures]] = []
         self.answers: dict[int, tuple[Rows, Figures]] = {}
@@ -158,7 +158,9 @@ class Peers:
         self._heard: Counter[tuple[str, int]] = Counter()  # messages in this round
         config = setup.app.config
         self._contexts = [
-            context_of(i, n, run_config=config, forget=setup.forget.get(i, ()))
+            build_client_context(
+                i, n, run_config=config, forget=setup.forget.get(i, ())
+            )
             for i in range(n)
         ]
 
@@ -167,76 +169,80 @@ class Peers:
         self.models = PeerModels(start, self.setup.schedule)
         self.start = self.models.arrays(0)
 
-    def anew(self, setup: Setup) -> "Peers":
+    def untrained_copy(self, setup: AppRunSetup) -> "FlowerPeers":
         """Return untrained peers with the same initial model."""
         assert self.start is not None
-        other = Peers(setup)
+        other = FlowerPeers(setup)
         other.begin(self.start)
         other.repeatable = self.repeatable
         return other
 
-    def newest(self, category: str) -> list[Order]:
+    def latest_instructions(self, category: str) -> list[Instruction]:
         """Return each peer's last instruction of a category, or another peer's."""
-        found: dict[int, Order] = {}
+        found: dict[int, Instruction] = {}
         aside = False  # within an action sent to one peer between rounds
         for step in reversed(self.script):
-            if isinstance(step, Then):
+            if isinstance(step, MixingStep):
                 if found:
                     break
-                aside = step is Then.ADOPT and category == "train"
+                aside = step is MixingStep.ADOPT and category == "train"
             elif step.category == category and not aside:
                 found.setdefault(step.peer, step)
         peers = range(self.setup.schedule.n if found else 0)
         return [found.get(i) or replace(found[min(found)], peer=i) for i in peers]
 
-    def play(self, script: Sequence[Order | Then]) -> Iterator[Rows]:
+    def play(self, script: Sequence[Instruction | MixingStep]) -> Iterator[Rows]:
         """Replay a script, yielding the rows after every round."""
         try:
             for step in script:
-                if isinstance(step, Order):
-                    self.carry_out(step)
+                if isinstance(step, Instruction):
+                    self.execute_instruction(step)
                 else:
-                    self.settle(step)
-                if step is Then.GOSSIP:
+                    self.apply_updates(step)
+                if step is MixingStep.GOSSIP:
                     yield self.models.rows
         finally:  # drop a partial round left by an error or Ctrl-C
-            self._drop_unsettled()
+            self._drop_partial_round()
 
-    def carry_out(self, order: Order) -> RecordDict | None:
+    def execute_instruction(self, order: Instruction) -> RecordDict | None:
         """Return a peer's reply; None if it has no data or its failure is tolerated."""
         peer, trains = order.peer, order.category == "train"
         on_trial = trains and self.repeatable is None
         spare = copy.deepcopy(self._contexts[peer]) if on_trial else None
         reply = self._reply(order, self._contexts[peer])
-        if reply is not None and not _compat.declined(reply):
-            figures = figures_of(reply)
+        if reply is not None and not _compat.is_not_implemented(reply):
+            figures = extract_metrics(reply)
             if trains:
-                self._check_forgotten(order, figures)
-                _, arrays = arrays_of(reply, f"peer {peer}")
+                self._check_retain_count(order, figures)
+                _, arrays = extract_array_record(reply, f"peer {peer}")
                 self.answers[peer] = self.models.receive(peer, arrays), figures
                 if spare is not None:
-                    self._try_twice(order, spare, arrays)
+                    self._check_determinism(order, spare, arrays)
             elif order.category == "evaluate" and self.evaluated:
                 self.evaluated[-1].setdefault(peer, {}).update(figures)
         self._heard[order.kind, peer] += 1
         self.script.append(order)
         return reply
 
-    def measure(self, order: Order) -> Figures:
+    def measure(self, order: Instruction) -> Figures:
         """Return the metrics of a reply without changing the peer's state."""
         reply = self._reply(order, copy.deepcopy(self._contexts[order.peer]))
-        return {} if reply is None or _compat.declined(reply) else figures_of(reply)
+        return (
+            {}
+            if reply is None or _compat.is_not_implemented(reply)
+            else extract_metrics(reply)
+        )
 
-    def settle(self, then: Then) -> None:
+    def apply_updates(self, then: MixingStep) -> None:
         """Replace the models by the trained ones, with or without gossip."""
         self.script.append(then)
         told = {peer: self.answers[peer][1] for peer in sorted(self.answers)}
         self.answers = {}
-        if then is Then.ADOPT:
+        if then is MixingStep.ADOPT:
             self.models.adopt()
             return
         pooled = self.setup.schedule.at(self.models.rounds).server
-        self.models.gossip(weights=weights_of(told, EXAMPLES) if pooled else None)
+        self.models.gossip(weights=update_weights(told, EXAMPLES) if pooled else None)
         self.trained.append(told)
         self.evaluated.append({})
         self._heard.clear()
@@ -258,22 +264,22 @@ class Peers:
             )
         self.repeatable = False
 
-    def _drop_unsettled(self) -> None:
+    def _drop_partial_round(self) -> None:
         while self.script:
             last = self.script[-1]
-            if isinstance(last, Then) or last.category != "train":
+            if isinstance(last, MixingStep) or last.category != "train":
                 break
             self._heard[last.kind, last.peer] -= 1
             self.script.pop()
         self.answers = {}
         self.models.discard()
 
-    def _reply(self, order: Order, context: Context) -> RecordDict | None:
+    def _reply(self, order: Instruction, context: Context) -> RecordDict | None:
         if order.peer in self.setup.absent:
             return None
         # Strategies request an evaluation even if the client has no handler for it.
         client = self.setup.app.client
-        if order.kind == "evaluate" and not _compat.handles(client, order.kind):
+        if order.kind == "evaluate" and not _compat.has_handler(client, order.kind):
             return None
         try:
             return self._call(order, context)
@@ -285,30 +291,38 @@ class Peers:
             self.failures.append(str(error))
             return None
 
-    def _call(self, order: Order, context: Context) -> RecordDict:
-        content, peer = copied(order.records), order.peer
+    def _call(self, order: Instruction, context: Context) -> RecordDict:
+        content, peer = copy_records(order.records), order.peer
         if order.slot is not None:
             content[order.slot] = self.models.arrays(peer)
-        message = _compat.instruction(content, peer, kind=order.kind, group=order.group)
+        message = _compat.server_message(
+            content, peer, kind=order.kind, group=order.group
+        )
         rng = RngTree(self.setup.seed).child(str(self._heard[order.kind, peer]))
         round = len(self.trained) + (order.category == "train")
-        return call(self.setup.app.client, message, context, rng=rng, round=round)
+        return call_client_app(
+            self.setup.app.client, message, context, rng=rng, round=round
+        )
 
-    def _try_twice(self, order: Order, spare: Context, first: ArrayRecord) -> None:
+    def _check_determinism(
+        self, order: Instruction, spare: Context, first: ArrayRecord
+    ) -> None:
         """Resend a message with the same context and seed, and compare the replies."""
         try:
-            _, second = arrays_of(self._call(order, spare), f"peer {order.peer}")
+            _, second = extract_array_record(
+                self._call(order, spare), f"peer {order.peer}"
+            )
         except AppError:
             second = ArrayRecord()
         self.repeatable = True
-        if bytes_of(first) != bytes_of(second):
+        if array_bytes(first) != array_bytes(second):
             self.doubt()
 
-    def _check_forgotten(self, order: Order, figures: Figures) -> None:
+    def _check_retain_count(self, order: Instruction, figures: Figures) -> None:
         if not (gone := self.setup.forget.get(order.peer)):
             return
         # Another action than the usual training may count other samples.
-        orders = (step for step in self.script if isinstance(step, Order))
+        orders = (step for step in self.script if isinstance(step, Instruction))
         usual = next((one for one in orders if one.category == "train"), order)
         left = self.setup.held[order.peer] - len(gone)
         if order.kind == usual.kind and figures.get(EXAMPLES) != left:
@@ -319,6 +333,6 @@ class Peers:
             )
 
 
-def bytes_of(arrays: ArrayRecord) -> dict[str, bytes]:
+def array_bytes(arrays: ArrayRecord) -> dict[str, bytes]:
     """Return a record's raw bytes by name, for comparing models."""
     return {name: array.data for name, array in arrays.items()}

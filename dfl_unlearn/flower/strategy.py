@@ -10,17 +10,22 @@ from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDic
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Strategy
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.validate import show
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.validate import show
 from dfl_unlearn.errors import AppError, InvalidArgumentError, MissingInputError
-from dfl_unlearn.flower.calls import (
+from dfl_unlearn.flower.client_calls import (
     EXAMPLES,
     Figures,
-    arrays_of,
-    figures_of,
-    unanswered,
+    extract_array_record,
+    extract_metrics,
+    format_call_failure,
 )
-from dfl_unlearn.flower.models import PeerModels, Rows, schedule_of, weights_of
+from dfl_unlearn.flower.peer_models import (
+    PeerModels,
+    Rows,
+    resolve_schedule,
+    update_weights,
+)
 
 _LOG = logging.getLogger(__name__)
 _PARTITION = "partition-id"
@@ -89,7 +94,7 @@ class Gossip(Strategy):
             )
         if peers is not None or not (named or getattr(topology, "n", None) == 0):
             topology, parameters = (
-                schedule_of(topology, peers, parameters=parameters),
+                resolve_schedule(topology, peers, parameters=parameters),
                 {},
             )
             peers = topology.n
@@ -105,12 +110,12 @@ class Gossip(Strategy):
     @property
     def rows(self) -> Rows:
         """Each peer's floating-point arrays, flattened; shape ``(N, P)``."""
-        return self._started().rows
+        return self._require_models().rows
 
     def arrays(self, peer: int) -> ArrayRecord:
         """Return a peer's model as a Flower ``ArrayRecord``."""
         validate.integer(peer=peer, at_least=0, at_most=len(self.rows) - 1)
-        return self._started().arrays(peer)
+        return self._require_models().arrays(peer)
 
     def summary(self) -> None:
         """Write the settings into Flower's log."""
@@ -121,58 +126,58 @@ class Gossip(Strategy):
     ) -> list[Message]:
         """Send each client its local model; in round 1 all receive ``arrays``."""
         if server_round == 1 or self._models is None:
-            self.nodes = self._gathered(grid)
-            schedule = schedule_of(
+            self.nodes = self._wait_for_nodes(grid)
+            schedule = resolve_schedule(
                 self._topology, len(self.nodes), parameters=self._parameters
             )
             self._models = PeerModels(arrays, schedule)
             self.trained, self.evaluated, self.failures = [], [], []
-        return self._messages("train", server_round, config)
+        return self._build_messages("train", server_round, config)
 
     def aggregate_train(
         self, server_round: int, replies: Iterable[Message]
     ) -> tuple[ArrayRecord, MetricRecord | None]:
         """Average between neighbours, and return the mean model and metrics."""
-        models, received = self._started(), list(replies)
+        models, received = self._require_models(), list(replies)
         if not models.rounds:  # all models were equal until now
             self._number_peers(received)
-        answers = self._answers("train", server_round, received)
+        answers = self._collect_replies("train", server_round, received)
         for peer, content in answers.items():
-            models.receive(peer, arrays_of(content, f"peer {peer}")[1])
-        told = {peer: figures_of(content) for peer, content in answers.items()}
-        weights = None if self._key is None else weights_of(told, self._key)
+            models.receive(peer, extract_array_record(content, f"peer {peer}")[1])
+        told = {peer: extract_metrics(content) for peer, content in answers.items()}
+        weights = None if self._key is None else update_weights(told, self._key)
         models.gossip(form=self._form, weights=weights)
         self.trained.append(told)
         self.evaluated.append({})
-        return models.mean(), _mean_figures(told)
+        return models.mean(), _mean_metrics(told)
 
     def configure_evaluate(
         self, server_round: int, arrays: ArrayRecord, config: ConfigRecord, grid: Grid
     ) -> list[Message]:
         """Send each client its local model, if an evaluation is due."""
-        due = self._is_due(server_round)
-        return self._messages("evaluate", server_round, config) if due else []
+        due = self._evaluation_due(server_round)
+        return self._build_messages("evaluate", server_round, config) if due else []
 
     def aggregate_evaluate(
         self, server_round: int, replies: Iterable[Message]
     ) -> MetricRecord | None:
         """Return the means of the metrics."""
-        if self._is_due(server_round):
-            answers = self._answers("evaluate", server_round, replies)
-            self.evaluated[-1] = {i: figures_of(one) for i, one in answers.items()}
-        return _mean_figures(self.evaluated[-1])
+        if self._evaluation_due(server_round):
+            answers = self._collect_replies("evaluate", server_round, replies)
+            self.evaluated[-1] = {i: extract_metrics(one) for i, one in answers.items()}
+        return _mean_metrics(self.evaluated[-1])
 
-    def _started(self) -> PeerModels:
+    def _require_models(self) -> PeerModels:
         if self._models is None:
             raise MissingInputError(
                 "strategy: must have trained to have models, got none; call start"
             )
         return self._models
 
-    def _is_due(self, round: int) -> bool:
+    def _evaluation_due(self, round: int) -> bool:
         return self._every > 0 and round % self._every == 0
 
-    def _gathered(self, grid: Grid) -> list[int]:
+    def _wait_for_nodes(self, grid: Grid) -> list[int]:
         """Wait for the Flower nodes, which join one by one even in a simulation."""
         before: list[int] = []
         while True:
@@ -187,7 +192,7 @@ class Gossip(Strategy):
 
     def _number_peers(self, replies: Iterable[Message]) -> None:
         named = {
-            figures_of(reply.content).get(_PARTITION): reply.metadata.src_node_id
+            extract_metrics(reply.content).get(_PARTITION): reply.metadata.src_node_id
             for reply in replies
             if reply.has_content()
         }
@@ -200,7 +205,9 @@ class Gossip(Strategy):
                 _PARTITION,
             )
 
-    def _messages(self, kind: str, round: int, config: ConfigRecord) -> list[Message]:
+    def _build_messages(
+        self, kind: str, round: int, config: ConfigRecord
+    ) -> list[Message]:
         config["server-round"] = round
         return [
             Message(
@@ -209,7 +216,7 @@ class Gossip(Strategy):
             for i, node in enumerate(self.nodes)
         ]
 
-    def _answers(
+    def _collect_replies(
         self, kind: str, round: int, replies: Iterable[Message]
     ) -> dict[int, RecordDict]:
         """Return the contents of the replies by peer, in peer order."""
@@ -221,7 +228,7 @@ class Gossip(Strategy):
             got = "no reply in time"
             if reply is not None:
                 got = show(str(reply.error.reason).strip().rpartition("\n")[2])
-            words = unanswered(kind, peer, round, got)
+            words = format_call_failure(kind, peer, round, got)
             if self._strict:
                 raise AppError(f"{words}, or continue with strict=False")
             _LOG.warning("%s", words)
@@ -229,7 +236,7 @@ class Gossip(Strategy):
         return answers
 
 
-def _mean_figures(told: Mapping[int, Figures]) -> MetricRecord | None:
+def _mean_metrics(told: Mapping[int, Figures]) -> MetricRecord | None:
     """Return each metric's sample-weighted mean over the peers that report it."""
     means = MetricRecord()
     for name in dict.fromkeys(name for one in told.values() for name in one):

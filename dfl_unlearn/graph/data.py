@@ -18,8 +18,8 @@ from numpy.typing import NDArray
 from scipy.sparse import csr_array
 from torch import Tensor
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.assumption import Assumption
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.errors import DataError, InvalidForgetSetError, UnsupportedRequestError
 from dfl_unlearn.graph.sparse import Arcs, SparseMatrix
@@ -294,12 +294,12 @@ def apply_request(
     _check_nodes(graph, nodes)
     blanked = nodes if request.kind == "node_features" else nodes[:0]
     dead = nodes if request.kind in ("nodes", "subgraph") else nodes[:0]
-    gone = np.isin(graph.edges, dead).any(axis=1) | _places(graph, request.edges)
+    gone = np.isin(graph.edges, dead).any(axis=1) | _edge_mask(graph, request.edges)
     alive = graph.alive.copy()
     alive[dead] = False
     after = replace(
         graph,
-        x=_blank(graph, dead, blanked, request.feature_dims),
+        x=_zero_features(graph, dead, blanked, request.feature_dims),
         edges=graph.edges[~gone],
         alive=alive,
         train=graph.train & alive,
@@ -378,7 +378,7 @@ def sorted_edges(pairs: NDArray[np.integer]) -> NDArray[np.int64]:
     return np.unique(ends[ends[:, 0] != ends[:, 1]], axis=0)
 
 
-def node_numbers(chosen: Any, n: int) -> NDArray[np.int64]:
+def node_indices(chosen: Any, n: int) -> NDArray[np.int64]:
     """Return node indices, in order, from indices or a boolean or 0/1 mask."""
     given = np.asarray(chosen)
     mask = given.dtype == np.bool_ or (
@@ -398,18 +398,18 @@ def _check_nodes(graph: GraphData, nodes: NDArray[np.int64]) -> None:
     strange = nodes[(nodes < 0) | (nodes >= graph.n)]
     if len(strange):
         raise InvalidForgetSetError(
-            f"nodes: must be in 0..{graph.n - 1}, got {_some(strange)}; this graph has "
-            f"{graph.n} nodes"
+            f"nodes: must be in 0..{graph.n - 1}, got {_format_first_values(strange)}; "
+            f"this graph has {graph.n} nodes"
         )
     dead = nodes[~graph.alive[nodes]]
     if len(dead):
         raise InvalidForgetSetError(
-            f"nodes: must still be there, got {_some(dead)}, forgotten already; leave "
-            "them out"
+            f"nodes: must still be there, got {_format_first_values(dead)}, forgotten "
+            "already; leave them out"
         )
 
 
-def _places(graph: GraphData, edges: Iterable[tuple[int, int]]) -> Mask:
+def _edge_mask(graph: GraphData, edges: Iterable[tuple[int, int]]) -> Mask:
     """Return a mask of the named edges; reject edges that the graph lacks."""
     named = np.array(list(edges), dtype=np.int64).reshape(-1, 2)
     keys = graph.edges[:, 0] * graph.n + graph.edges[:, 1]
@@ -417,19 +417,19 @@ def _places(graph: GraphData, edges: Iterable[tuple[int, int]]) -> Mask:
     absent = named[~np.isin(wanted, keys) | (named >= graph.n).any(axis=1)]
     if len(absent):
         raise InvalidForgetSetError(
-            f"edges: must be edges of the graph, got {_some(absent)}; its edges are in "
-            "graph.edges"
+            f"edges: must be edges of the graph, got {_format_first_values(absent)}; "
+            "its edges are in graph.edges"
         )
     return np.isin(keys, wanted)
 
 
-def _some(values: NDArray[np.int64]) -> str:
+def _format_first_values(values: NDArray[np.int64]) -> str:
     """Format the first few values for an error message."""
     words = ", ".join(str(value) for value in values[:5].tolist())
     return words + (f" and {len(values) - 5} more" if len(values) > 5 else "")
 
 
-def _blank(
+def _zero_features(
     graph: GraphData,
     dead: NDArray[np.int64],
     blanked: NDArray[np.int64],

@@ -12,17 +12,17 @@ from typing import Any, ClassVar, Protocol, TypeVar
 import numpy as np
 
 from dfl_unlearn.accounting.certificate import CLAIMED, Assumption
-from dfl_unlearn.accounting.ledger import PrivacyLedger
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
-from dfl_unlearn.engine.folder.refusals import HINDSIGHT
+from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
 from dfl_unlearn.errors import (
     MissingInputError,
     NumericalError,
     ResidualExceedsCapError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.graph import attempts
+from dfl_unlearn.graph import training
 from dfl_unlearn.graph.data import GraphData, GraphDelta, apply_request, changed_nodes
 from dfl_unlearn.graph.networks.logistic import Logistic
 from dfl_unlearn.graph.networks.models import GraphModel, backbone_name
@@ -30,7 +30,7 @@ from dfl_unlearn.graph.training import Recipe, TrainedGraph, train
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.cost import Cost
 from dfl_unlearn.unlearning.methods.retrain import Retrain
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.interface import (
     Budget,
     LocalOutcome,
     LocalTask,
@@ -153,8 +153,10 @@ class Forgotten:
         delta = GraphDelta(
             dead=none, edges=graph.edges[:0], blanked=none, dims=None, trained=none
         )
-        task = _task(trained, self.request, graph, delta, None, trained.ledger.fork())
-        outcome = self.how.unlearn(_rows(task, self.how, self.method), rng)
+        task = _build_task(
+            trained, self.request, graph, delta, None, trained.ledger.fork()
+        )
+        outcome = self.how.unlearn(_as_sample_task(task, self.how, self.method), rng)
         return replace(trained, params=outcome.params)
 
 
@@ -189,7 +191,7 @@ def forget(
         NumericalError: If a solver fails; for a certified method, with the same effect.
 
     Example:
-        >>> from dfl_unlearn.graph.sources import load_graph
+        >>> from dfl_unlearn.graph.datasets import load_graph
         >>> trained = train(load_graph("karate"), "sgc")
         >>> done = forget(trained, ForgetRequest.graph(nodes=[16]))
         >>> done.outcome.certificate.status, bool(done.after.graph.alive[16])
@@ -198,22 +200,22 @@ def forget(
     chosen: Any = named(method, "method")
     name = methods.name_of(chosen)
     rng = seed if isinstance(seed, RngTree) else RngTree(seed)
-    request = attempts.named_request(trained, request)
+    request = training.assign_request_id(trained, request)
     after, delta = apply_request(trained.graph, request)
     ledger = trained.ledger.fork() if ledger is None else ledger
-    task = _task(trained, request, after, delta, budget, ledger)
-    settings = attempts.describe_method(name, chosen, budget)
+    task = _build_task(trained, request, after, delta, budget, ledger)
+    settings = training.describe_method(name, chosen, budget)
     outside = ledger.attempt
-    ledger.attempt = attempts.identify_attempt(trained, request, settings)
+    ledger.attempt = training.identify_attempt(trained, request, settings)
     try:
-        outcome = _attempted(chosen, name, settings, trained, task, rng)
+        outcome = _run_recording_rejection(chosen, name, settings, trained, task, rng)
     finally:
         ledger.attempt = outside
     model = trained.model if outcome.model is None else outcome.model
     assert isinstance(model, GraphModel)
     notes = (*delta.notes, *outcome.notes)
     claim = outcome.certificate
-    carried = attempts.CarriedRequest(
+    carried = training.CarriedRequest(
         request=request,
         settings=settings,
         hidden=claim is not None and claim.status in CLAIMED,
@@ -236,7 +238,7 @@ def forget(
     )
 
 
-def _attempted(
+def _run_recording_rejection(
     method: Any,
     name: str,
     settings: str,
@@ -254,9 +256,9 @@ def _attempted(
         NumericalError: If a solver fails. For a method that can certify, the message
             has no numbers; the original error, which has them, is its context.
     """
-    about = attempts.refused(task.request, task.after.n)
+    about = training.rejected_item_ids(task.request, task.after.n)
     try:
-        return _carried_out(method, name, trained, task, rng)
+        return _run_method(method, name, trained, task, rng)
     except ResidualExceedsCapError as error:
         if error.evidence:
             trained.refusals.note(about, settings)
@@ -273,21 +275,21 @@ def _attempted(
         ) from None
 
 
-def _carried_out(
+def _run_method(
     method: Any, name: str, trained: TrainedGraph, task: GraphTask, rng: RngTree
 ) -> LocalOutcome:
     """Run a method of any kind and return its outcome."""
     if isinstance(method, Retrain):
-        return _retrained(method, trained, task, rng)
+        return _retrain(method, trained, task, rng)
     if GraphData in getattr(method, "data_types", ()):
-        _check_serves(method, name, task)
+        _check_supported(method, name, task)
     else:
-        task = _rows(task, method, name)  # type: ignore[assignment]
+        task = _as_sample_task(task, method, name)  # type: ignore[assignment]
     outcome: LocalOutcome = method.unlearn(task, rng)
     return outcome
 
 
-def _task(
+def _build_task(
     trained: TrainedGraph,
     request: ForgetRequest,
     after: GraphData,
@@ -314,7 +316,9 @@ def _task(
         conditions=(
             *((_OPERATED,) if model.operators else ()),
             *trained.graph.conditions,
-            *trained.refusals.conditions(attempts.asked(request, after.n)),
+            *trained.refusals.conditions(
+                training.overlapping_item_ids(request, after.n)
+            ),
         ),
         before=trained.graph,
         after=after,
@@ -323,7 +327,7 @@ def _task(
     )
 
 
-def _check_serves(method: Any, name: str, task: GraphTask) -> None:
+def _check_supported(method: Any, name: str, task: GraphTask) -> None:
     """Reject a request kind or a backbone that a graph method does not support."""
     if task.request.kind not in method.kinds:
         raise UnsupportedRequestError(
@@ -338,7 +342,9 @@ def _check_serves(method: Any, name: str, task: GraphTask) -> None:
         )
 
 
-def _rows(task: GraphTask, method: object, name: str) -> LocalTask[TensorBatch]:
+def _as_sample_task(
+    task: GraphTask, method: object, name: str
+) -> LocalTask[TensorBatch]:
     """Return the task for a single-model method, which sees nodes as samples.
 
     The method gets no state from earlier requests. That state was computed on a graph
@@ -381,7 +387,7 @@ def _rows(task: GraphTask, method: object, name: str) -> LocalTask[TensorBatch]:
     return only(rows, uses)
 
 
-def _retrained(
+def _retrain(
     method: Retrain, trained: TrainedGraph, task: GraphTask, rng: RngTree
 ) -> LocalOutcome:
     """Return the outcome of retraining from scratch on the updated graph."""

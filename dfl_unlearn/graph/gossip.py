@@ -17,27 +17,26 @@ from typing import Literal
 
 from torch import Tensor
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.assumption import Assumption
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.rounds.gossip import as_csr, mix
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidForgetSetError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.graph.attempts import public_digest
 from dfl_unlearn.graph.data import GraphData
 from dfl_unlearn.graph.forget import Forgotten, GraphMethod, forget
 from dfl_unlearn.graph.networks.models import GraphModel
 from dfl_unlearn.graph.partition import GraphParts, peers_of
-from dfl_unlearn.graph.training import TrainedGraph, default_recipe
+from dfl_unlearn.graph.training import TrainedGraph, default_recipe, public_digest
 from dfl_unlearn.graph.verify import VerificationReport, Verifier
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import UnlearningMethod
+from dfl_unlearn.simulation.simulator import simulate
+from dfl_unlearn.unlearning.single_model.interface import UnlearningMethod
 
 Spread = Literal["gossip", "broadcast"]
 
@@ -92,7 +91,7 @@ class PeerForgot:
         """
         if references is None:
             references = self.retrained(verifier.references, verifier.seed)
-        graph, left = self.parts.separated(), self._left
+        graph, left = self.parts.separated(), self._updated_graph
         states = [self.run.state.params, self.params]
         states += [each.state.params for each in references]
         hops = self.run.topology.hops(self.peer)
@@ -106,19 +105,19 @@ class PeerForgot:
                 before, after, *others = (state[peer] for state in states)
                 asked = replace(
                     self.own,
-                    before=self._network(before, graph),
-                    after=self._network(after, left),
+                    before=self._as_trained_graph(before, graph),
+                    after=self._as_trained_graph(after, left),
                     how=None,
                 )
                 report = verifier.verify(
-                    asked, [self._network(each, left) for each in others]
+                    asked, [self._as_trained_graph(each, left) for each in others]
                 )
                 yield PeerVerdict(peer, int(hops[peer]), wanted, report)
 
     def retrained(self, count: int, seed: int = 0) -> list[TrainedRun]:
         """Retrain all peers on the updated graph ``count`` times, with new seeds."""
         data, model = peers_of(
-            replace(self.parts, graph=self._left),
+            replace(self.parts, graph=self._updated_graph),
             self._model.backbone,
             l2=self._model.l2,
         )
@@ -135,12 +134,12 @@ class PeerForgot:
         return self.run.model
 
     @property
-    def _left(self) -> GraphData:
+    def _updated_graph(self) -> GraphData:
         """The updated graph, with the training nodes of all peers."""
         graph = self.own.after.graph
         return replace(graph, train=self.parts.graph.train & graph.alive)
 
-    def _network(self, params: Tensor, graph: GraphData) -> TrainedGraph:
+    def _as_trained_graph(self, params: Tensor, graph: GraphData) -> TrainedGraph:
         return replace(self.own.before, model=self._model.on(graph), params=params)
 
 
@@ -194,7 +193,7 @@ def forget_at_peer(
     Example:
         >>> from dfl_unlearn import SimulationConfig, simulate
         >>> from dfl_unlearn.graph.partition import partition_graph
-        >>> from dfl_unlearn.graph.sources import load_graph
+        >>> from dfl_unlearn.graph.datasets import load_graph
         >>> parts = partition_graph(load_graph("karate"), 3)
         >>> run = simulate("ring", *peers_of(parts, "sgc"), SimulationConfig(rounds=5))
         >>> node = int((parts.owner == 1).argmax())

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.errors import DependencyError, InvalidArgumentError
 from dfl_unlearn.graph.data import GraphData
@@ -88,7 +88,7 @@ def partition_graph(
         DependencyError: If METIS is requested and not installed.
 
     Example:
-        >>> from dfl_unlearn.graph.sources import load_graph
+        >>> from dfl_unlearn.graph.datasets import load_graph
         >>> parts = partition_graph(load_graph("karate"), 3)
         >>> parts.peers, parts.cut_ratio < 0.5
         (3, True)
@@ -123,7 +123,7 @@ def peers_of(
 
     Example:
         >>> from dfl_unlearn import SimulationConfig, simulate
-        >>> from dfl_unlearn.graph.sources import load_graph
+        >>> from dfl_unlearn.graph.datasets import load_graph
         >>> data, model = peers_of(partition_graph(load_graph("karate"), 3), "sgc")
         >>> run = simulate("ring", data, model, SimulationConfig(rounds=2))
         >>> run.state.params.shape
@@ -141,7 +141,7 @@ def peers_of(
     return data, model
 
 
-def _random(graph: GraphData, peers: int, rng: RngTree) -> Owners:
+def _random_partition(graph: GraphData, peers: int, rng: RngTree) -> Owners:
     order = rng.numpy("data-split").permutation(graph.n)
     owner = np.empty(graph.n, dtype=np.int64)
     for peer, nodes in enumerate(np.array_split(order, peers)):
@@ -149,7 +149,7 @@ def _random(graph: GraphData, peers: int, rng: RngTree) -> Owners:
     return owner
 
 
-def _louvain(graph: GraphData, peers: int, rng: RngTree) -> Owners:
+def _louvain_partition(graph: GraphData, peers: int, rng: RngTree) -> Owners:
     """Pack communities, largest first, each into the peer with the fewest nodes."""
     seed = int(rng.numpy("data-split").integers(2**31))
     limit = int(np.ceil(1.3 * graph.n / peers))
@@ -187,9 +187,9 @@ def _communities(
     return [np.array(sorted(members)) for members in found]
 
 
-def _labels(graph: GraphData, peers: int, rng: RngTree) -> Owners:
+def _label_propagation_partition(graph: GraphData, peers: int, rng: RngTree) -> Owners:
     """Balanced label propagation (Chen et al. 2022, GraphEraser) [code]."""
-    owner = _random(graph, peers, rng)
+    owner = _random_partition(graph, peers, rng)
     limit = int(np.ceil(graph.n / peers + 0.005 * (graph.n - graph.n / peers)))
     neighbours = graph.adjacency
     for _ in range(100):
@@ -212,7 +212,7 @@ def _labels(graph: GraphData, peers: int, rng: RngTree) -> Owners:
     return owner
 
 
-def _metis(graph: GraphData, peers: int, rng: RngTree) -> Owners:
+def _metis_partition(graph: GraphData, peers: int, rng: RngTree) -> Owners:
     """Partition with METIS (Karypis and Kumar 1998), using pymetis."""
     try:
         import pymetis
@@ -230,8 +230,8 @@ def _metis(graph: GraphData, peers: int, rng: RngTree) -> Owners:
 
 
 _WAYS: dict[str, Callable[[GraphData, int, RngTree], Owners]] = {
-    "louvain": _louvain,
-    "metis": _metis,
-    "labels": _labels,
-    "random": _random,
+    "louvain": _louvain_partition,
+    "metis": _metis_partition,
+    "labels": _label_propagation_partition,
+    "random": _random_partition,
 }

@@ -11,15 +11,15 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.errors import DependencyError
 from dfl_unlearn.graph.evidence.explain import Explanation
 from dfl_unlearn.graph.networks.models import Gat, Gcn, GraphModel, Sgc
 from dfl_unlearn.graph.training import TrainedGraph
-from dfl_unlearn.models.modules.initial import drawing_from
+from dfl_unlearn.models.modules.initialization import as_global_generator
 
 
-def twin(model: GraphModel, params: Tensor) -> nn.Module:
+def to_pyg_model(model: GraphModel, params: Tensor) -> nn.Module:
     """Return an equivalent GNN built from PyTorch Geometric's layers.
 
     Args:
@@ -32,7 +32,7 @@ def twin(model: GraphModel, params: Tensor) -> nn.Module:
     Raises:
         DependencyError: If torch_geometric is not installed.
     """
-    net = _Twin(model)
+    net = _PygNetwork(model)
     state = {name: value.clone() for name, value in model.named(params).items()}
     if isinstance(model.backbone, Sgc) and "conv1.bias" in state:
         state["conv1.lin.bias"] = state.pop("conv1.bias")
@@ -68,7 +68,7 @@ def gnn_explanations(
         DependencyError: If torch_geometric is not installed.
     """
     validate.integer(size=size, epochs=epochs, at_least=1)
-    network = twin(trained.model, trained.params.float())
+    network = to_pyg_model(trained.model, trained.params.float())
     from torch_geometric.explain import Explainer, GNNExplainer
 
     graph = trained.graph
@@ -86,8 +86,10 @@ def gnn_explanations(
                 "return_type": "raw",
             },
         )
-        with drawing_from(torch.Generator().manual_seed(seed)):
-            mask = explainer(features, both_ways(graph.edges), index=anchor).edge_mask
+        with as_global_generator(torch.Generator().manual_seed(seed)):
+            mask = explainer(
+                features, to_edge_index(graph.edges), index=anchor
+            ).edge_mask
         heat = mask.reshape(2, -1).sum(dim=0).numpy()
         order = np.argsort(-heat, kind="stable")[:size]
         edges = graph.edges[order[heat[order] > 0]].tolist()
@@ -95,13 +97,13 @@ def gnn_explanations(
     return found
 
 
-def both_ways(edges: NDArray[np.int64]) -> Tensor:
+def to_edge_index(edges: NDArray[np.int64]) -> Tensor:
     """Return edges, shape ``(E, 2)``, in both directions, shape ``(2, 2 E)``."""
     ends = torch.from_numpy(np.ascontiguousarray(edges.T))
     return torch.cat([ends, ends.flip(0)], dim=1)
 
 
-class _Twin(nn.Module):
+class _PygNetwork(nn.Module):
     """PyTorch Geometric layers with this package's parameter names."""
 
     def __init__(self, model: GraphModel) -> None:

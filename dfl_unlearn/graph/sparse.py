@@ -22,7 +22,7 @@ _LARGEST_POWER = 40.0  # exp(x), exp(-x) and their sums stay well within float32
 
 
 @dataclass(frozen=True, eq=False)
-class _Pattern:
+class _SparsityPattern:
     """The sparsity pattern of a CSR matrix, with 32-bit indices."""
 
     offsets: Tensor
@@ -30,7 +30,7 @@ class _Pattern:
     shape: tuple[int, int]
 
     @cached_property
-    def transposed(self) -> tuple["_Pattern", Tensor]:
+    def transposed(self) -> tuple["_SparsityPattern", Tensor]:
         """The transposed pattern, and the position of each of its entries here."""
         places = np.arange(len(self.columns))
         parts = places, self.columns.numpy(), self.offsets.numpy()
@@ -46,19 +46,19 @@ class _Pattern:
             )
 
 
-def _pattern(matrix: csr_array) -> _Pattern:
+def _pattern(matrix: csr_array) -> _SparsityPattern:
     offsets, columns = (
         torch.from_numpy(part.astype(np.int32))
         for part in (matrix.indptr, matrix.indices)
     )
-    return _Pattern(offsets, columns, matrix.shape)
+    return _SparsityPattern(offsets, columns, matrix.shape)
 
 
 @dataclass(frozen=True, eq=False)
 class SparseMatrix:
     """A constant matrix that is only multiplied from the left."""
 
-    _pattern: _Pattern
+    _pattern: _SparsityPattern
     _values: Tensor
     _typed: dict[torch.dtype, Tensor] = field(default_factory=dict)
 
@@ -74,7 +74,7 @@ class SparseMatrix:
 
     def __matmul__(self, dense: Tensor) -> Tensor:
         """Return the product with a tensor of shape ``(columns, d)``, in its type."""
-        product: Tensor = _Product.apply(dense, self, False)
+        product: Tensor = _SparseProduct.apply(dense, self, False)
         return product
 
     @property
@@ -132,11 +132,11 @@ class Transposed:
 
     def __matmul__(self, dense: Tensor) -> Tensor:
         """Return the product with a tensor of shape ``(rows, d)``, in its type."""
-        product: Tensor = _Product.apply(dense, self._matrix, True)
+        product: Tensor = _SparseProduct.apply(dense, self._matrix, True)
         return product
 
 
-class _Product(torch.autograd.Function):
+class _SparseProduct(torch.autograd.Function):
     """``matrix @ dense``, or with its transpose: each is the other's derivative."""
 
     @staticmethod
@@ -151,7 +151,11 @@ class _Product(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
-        return _Product.apply(gradients[0], ctx.matrix, not ctx.turned), None, None
+        return (
+            _SparseProduct.apply(gradients[0], ctx.matrix, not ctx.turned),
+            None,
+            None,
+        )
 
     @staticmethod
     def vmap(
@@ -165,7 +169,7 @@ class _Product(torch.autograd.Function):
         assert in_dims[0] is not None
         stacked = dense.movedim(in_dims[0], 1)
         flat = stacked.reshape(len(stacked), -1)
-        product = _Product.apply(flat, matrix, turned)
+        product = _SparseProduct.apply(flat, matrix, turned)
         return product.reshape(len(product), *stacked.shape[1:]), 1
 
 
@@ -204,29 +208,29 @@ class Arcs:
         self.out_of = SparseMatrix.of(csr_array(parts, shape=(nodes, len(target))))
         self._pattern = _pattern(csr_array((source, source, offsets), (nodes, nodes)))
 
-    def gathered(self, values: Tensor, shares: Tensor) -> Tensor:
+    def aggregate_messages(self, values: Tensor, shares: Tensor) -> Tensor:
         """Return each node's weighted sum of messages, shape ``(N, H, D)``.
 
         Args:
             values: The nodes' messages, shape ``(N, H, D)``.
             shares: Weight of each arc, shape ``(A, H)``.
         """
-        sums: Tensor = _Gathered.apply(values, shares, self)
+        sums: Tensor = _AggregateMessages.apply(values, shares, self)
         return sums
 
-    def matched(self, received: Tensor, sent: Tensor) -> Tensor:
+    def endpoint_dot_products(self, received: Tensor, sent: Tensor) -> Tensor:
         """Return the dot product of the endpoints of each arc, shape ``(A, H)``.
 
         Args:
             received: Values at the targets, shape ``(N, H, D)``.
             sent: Values at the sources, same shape.
         """
-        products: Tensor = _Matched.apply(received, sent, self)
+        products: Tensor = _EndpointDotProducts.apply(received, sent, self)
         return products
 
     def softmax(self, raw: Tensor) -> Tensor:
         """Return the softmax over all arcs that end at the same node, ``(A, H)``."""
-        shares: Tensor = _Softmax.apply(raw, self)
+        shares: Tensor = _ArcSoftmax.apply(raw, self)
         return shares
 
     def shares(self, raw: Tensor) -> Tensor:
@@ -240,7 +244,7 @@ class Arcs:
         return powers.div_(total.index_select(0, self.target))
 
     def sums(self, values: Tensor, shares: Tensor) -> Tensor:
-        """Compute ``gathered`` without autograd."""
+        """Compute ``aggregate_messages`` without autograd."""
         sent, carried = values.movedim(1, 0).contiguous(), shares.T.contiguous()
         heads = [
             self._pattern.filled(part) @ each
@@ -249,7 +253,7 @@ class Arcs:
         return torch.stack(heads, dim=1)
 
     def products(self, received: Tensor, sent: Tensor) -> Tensor:
-        """Compute ``matched`` without autograd."""
+        """Compute ``endpoint_dot_products`` without autograd."""
         nodes, heads, width = sent.shape
         ends = received.reshape(nodes, -1), sent.reshape(nodes, -1)
         total = torch.eye(heads).repeat_interleave(width, dim=0).to(sent)
@@ -263,7 +267,7 @@ class Arcs:
         return found
 
 
-class _OverArcs(torch.autograd.Function):
+class _ArcFunction(torch.autograd.Function):
     """An autograd function on arcs; ``vmap`` loops over the batch."""
 
     @classmethod
@@ -279,7 +283,7 @@ class _OverArcs(torch.autograd.Function):
         return torch.stack(found), 0
 
 
-class _Softmax(_OverArcs):
+class _ArcSoftmax(_ArcFunction):
     @staticmethod
     def forward(raw: Tensor, arcs: Arcs) -> Tensor:
         return arcs.shares(raw)
@@ -296,36 +300,36 @@ class _Softmax(_OverArcs):
         return slope - shares * (into.transposed @ (into @ slope)), None
 
 
-def _keep_both(ctx: Any, inputs: tuple[Any, ...], output: Any) -> None:
+def _save_inputs(ctx: Any, inputs: tuple[Any, ...], output: Any) -> None:
     ctx.save_for_backward(*inputs[:2])
     ctx.arcs = inputs[2]
 
 
-class _Gathered(_OverArcs):
+class _AggregateMessages(_ArcFunction):
     @staticmethod
     def forward(values: Tensor, shares: Tensor, arcs: Arcs) -> Tensor:
         return arcs.sums(values, shares)
 
-    setup_context = staticmethod(_keep_both)
+    setup_context = staticmethod(_save_inputs)
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, Tensor, None]:
         values, shares = ctx.saved_tensors
         arcs, slope = ctx.arcs, gradients[0]
-        back = arcs.gathered(slope, shares.index_select(0, arcs.back))
-        return back, arcs.matched(slope, values), None
+        back = arcs.aggregate_messages(slope, shares.index_select(0, arcs.back))
+        return back, arcs.endpoint_dot_products(slope, values), None
 
 
-class _Matched(_OverArcs):
+class _EndpointDotProducts(_ArcFunction):
     @staticmethod
     def forward(received: Tensor, sent: Tensor, arcs: Arcs) -> Tensor:
         return arcs.products(received, sent)
 
-    setup_context = staticmethod(_keep_both)
+    setup_context = staticmethod(_save_inputs)
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, Tensor, None]:
         received, sent = ctx.saved_tensors
         arcs, slope = ctx.arcs, gradients[0]
-        other = arcs.gathered(received, slope.index_select(0, arcs.back))
-        return arcs.gathered(sent, slope), other, None
+        other = arcs.aggregate_messages(received, slope.index_select(0, arcs.back))
+        return arcs.aggregate_messages(sent, slope), other, None

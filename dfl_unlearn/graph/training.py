@@ -1,23 +1,33 @@
-"""Reproducible training of a single GNN from scratch."""
+"""Reproducible training of a single GNN from scratch.
 
+Noise shared by two releases protects nothing, because their difference cancels it. The
+key of an attempt's noise therefore covers everything its releases depend on except the
+data: neighbouring datasets that differ only in the forget set get the same noise.
+Repeating an attempt gives the same release.
+"""
+
+import json
 import logging
 import math
+import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field, is_dataclass, replace
+from hashlib import sha256
+from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._base import validate
-from dfl_unlearn.accounting.ledger import PrivacyLedger
+from dfl_unlearn._core import validate
+from dfl_unlearn.accounting.ledger.entries import Attempt
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.folder.refusals import Refusals
+from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.engine.threads import limited_threads
-from dfl_unlearn.errors import UnsupportedModelError
-from dfl_unlearn.graph.attempts import CarriedRequest
-from dfl_unlearn.graph.data import GraphData, Mask, node_numbers
+from dfl_unlearn.errors import InvalidForgetSetError, UnsupportedModelError
+from dfl_unlearn.graph.data import GraphData, Mask, node_indices
 from dfl_unlearn.graph.networks.logistic import Logistic
 from dfl_unlearn.graph.networks.models import (
     Backbone,
@@ -28,16 +38,170 @@ from dfl_unlearn.graph.networks.models import (
 )
 from dfl_unlearn.graph.networks.ridge import Ridge
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import LocalTask
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.one_model.training import TrainingRecipe
-from dfl_unlearn.unlearning.one_model.training import train as go_through
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.single_model.interface import LocalTask
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.training import TrainingRecipe
+from dfl_unlearn.unlearning.single_model.training import train as train_model
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 Recipe = TrainingRecipe | Ridge | Logistic
 
 _RISE = 0.1  # nats; dropout and small batches change the loss by less
 _LOG = logging.getLogger(__name__)
+Numbers = NDArray[np.int64]
+
+
+@dataclass(frozen=True, kw_only=True)
+class CarriedRequest:
+    """An earlier request that was applied to a GNN.
+
+    Attributes:
+        request: The request, with its id.
+        settings: The method, its hyperparameters and its budget, as one string.
+        hidden: Whether the result came with a guarantee, which then limits what the
+            model reveals about this and all earlier forget sets.
+    """
+
+    request: ForgetRequest
+    settings: str
+    hidden: bool
+
+    @property
+    def request_id(self) -> str:
+        """The request's id."""
+        return self.request.request_id
+
+
+def assign_request_id(trained: "TrainedGraph", request: ForgetRequest) -> ForgetRequest:
+    """Return the request with an id that is unique in the GNN's history.
+
+    A request without an id gets ``r0``, ``r1``, … by the number of earlier requests.
+
+    Returns:
+        The request with its id.
+
+    Raises:
+        InvalidForgetSetError: If a different earlier request has this id.
+    """
+    known = {past.request_id: past.request for past in trained.carried}
+    name = request.request_id
+    if not name:
+        number = len(trained.carried)
+        while f"r{number}" in known:
+            number += 1
+        return replace(request, request_id=f"r{number}")
+    if known.get(name, request) != request:
+        raise InvalidForgetSetError(
+            f"request_id: must be new for another request, got {validate.show(name)}, "
+            "which an earlier request to this model has; leave it out or choose "
+            "another"
+        )
+    return request
+
+
+def describe_method(name: str, method: object, budget: object) -> str:
+    """Return a method's name, hyperparameters and budget as one string."""
+    fields = asdict(method) if is_dataclass(method) else vars(method)  # type: ignore[arg-type]
+    return _stable_json(name, repr(method), fields, repr(budget))
+
+
+def identify_attempt(
+    trained: "TrainedGraph", request: ForgetRequest, how: str
+) -> Attempt:
+    """Return the identity shared by all releases of an attempt.
+
+    ``how`` comes from ``describe_method``.
+
+    Returns:
+        The attempt. Its key begins with a digest of the request alone. Data removed
+        since the last guarantee still affect the parameters, and spend budget again.
+    """
+    asked = _request_key(request)
+    graph, model = trained.graph, trained.model
+    masks = (graph.alive, graph.train, graph.val, graph.test)
+    origin = [
+        [graph.name, graph.source, graph.n, graph.num_features, graph.num_classes],
+        [np.packbits(mask).tobytes().hex() for mask in masks],
+        [repr(model.backbone), model.l2, str(trained.params.dtype)],
+        [repr(trained.recipe), trained.rng.seed],
+        [(p.request_id, _request_key(p.request), p.settings) for p in trained.carried],
+    ]
+    open_: list[CarriedRequest] = []
+    for past in trained.carried:
+        open_ = [] if past.hidden else [*open_, past]
+    return Attempt(
+        key=public_digest(asked)[:8]
+        + public_digest(origin, request.request_id, asked, how)[:16],
+        carried=tuple(dict.fromkeys(past.request_id for past in trained.carried)),
+        again=tuple((f"peer:{p.request.requester}", p.request_id) for p in open_),
+    )
+
+
+def rejected_item_ids(request: ForgetRequest, n: int) -> Numbers:
+    """Encode the data of a rejected request on an n-node graph, for ``Refusals``.
+
+    Only what the request names is encoded, because a node's edges are not public.
+
+    Returns:
+        Negative ids, which cannot collide with the sample indices of peers.
+    """
+    nodes, features, edges = _requested_items(request)
+    return _encode_items(
+        n, nodes=nodes, features=features, edges=edges, ends=edges.ravel()
+    )
+
+
+def overlapping_item_ids(request: ForgetRequest, n: int) -> Numbers:
+    """Return the rejected item ids that overlap with a request on an n-node graph.
+
+    Returns:
+        The ids; a node overlaps with its features and all its edges.
+    """
+    nodes, features, edges = _requested_items(request)
+    return _encode_items(
+        n,
+        nodes=np.concatenate([nodes, features, edges.ravel()]),
+        features=np.concatenate([nodes, features]),
+        edges=edges,
+        ends=nodes,
+    )
+
+
+def _encode_items(
+    n: int, *, nodes: Numbers, features: Numbers, edges: Numbers, ends: Numbers
+) -> Numbers:
+    """Return a distinct id for each node, feature row, edge and edge endpoint."""
+    pairs = edges[:, 0] * n + edges[:, 1]
+    return -1 - np.concatenate([nodes, n + features, 2 * n + ends, 3 * n + pairs])
+
+
+def _requested_items(request: ForgetRequest) -> tuple[Numbers, Numbers, Numbers]:
+    """Return the nodes, the nodes' features and the edges that a request names."""
+    named = np.array(request.items[0] if request.items else (), dtype=np.int64)
+    edges = np.array(request.edges, dtype=np.int64).reshape(-1, 2)
+    if request.kind == "node_features":
+        return named[:0], named, edges
+    return named, named[:0], edges
+
+
+def _request_key(request: ForgetRequest) -> tuple[Any, ...]:
+    return (
+        request.kind,
+        request.peers,
+        request.items,
+        request.edges,
+        request.feature_dims,
+    )
+
+
+def _stable_json(*parts: object) -> str:
+    text = json.dumps(parts, sort_keys=True, default=repr)
+    return re.sub(r" at 0x[0-9a-f]+", "", text)
+
+
+def public_digest(*parts: object) -> str:
+    """Return the SHA-256 of public facts, the same in every process."""
+    return sha256(_stable_json(*parts).encode()).hexdigest()
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -78,7 +242,7 @@ class TrainedGraph:
         Returns:
             In [0, 1]; NaN where there is no such node.
         """
-        chosen = self.graph.test if mask is None else node_numbers(mask, self.graph.n)
+        chosen = self.graph.test if mask is None else node_indices(mask, self.graph.n)
         with torch.no_grad():
             found = self.model.logits(self.params).argmax(dim=1).numpy()
         return share_of(found == self.graph.y, chosen)
@@ -129,7 +293,7 @@ def train(
         UnsupportedModelError: If a non-linear GNN is to be solved exactly.
 
     Example:
-        >>> from dfl_unlearn.graph.sources import load_graph
+        >>> from dfl_unlearn.graph.datasets import load_graph
         >>> trained = train(load_graph("karate"), "sgc")
         >>> trained.accuracy() > 0.8
         True
@@ -187,7 +351,7 @@ def fit(
     )
     work = LocalWork(task, rng)
     with limited_threads(1):  # more threads only contend, and change the last digits
-        go_through(
+        train_model(
             work,
             work.optimizer(recipe.optimizer),
             recipe,

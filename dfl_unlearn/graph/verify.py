@@ -31,14 +31,17 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._files.files import write_file
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.atomic import write_file
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.graph.data import GraphData
-from dfl_unlearn.graph.evidence.attacks import Attack, matched_strangers
-from dfl_unlearn.graph.evidence.measures import Measured, compare, memory_of
-from dfl_unlearn.graph.evidence.readings import Reading, read_network
-from dfl_unlearn.graph.evidence.rules import rule_shift
+from dfl_unlearn.graph.evidence.attacks import (
+    MembershipAttackResult,
+    matched_nonmembers,
+)
+from dfl_unlearn.graph.evidence.decision_rules import rule_shift
+from dfl_unlearn.graph.evidence.predictions import ModelEvidence, collect_evidence
+from dfl_unlearn.graph.evidence.retraining_distance import Measured, compare, memory_of
 from dfl_unlearn.graph.forget import Forgotten
 from dfl_unlearn.graph.training import TrainedGraph, train
 from dfl_unlearn.rng import RngTree
@@ -98,9 +101,9 @@ class Evidence:
     graph: GraphData
     dead: NDArray[np.int64]
     touched: NDArray[np.int64]
-    before: Reading
-    after: Reading
-    references: list[Reading]
+    before: ModelEvidence
+    after: ModelEvidence
+    references: list[ModelEvidence]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -150,9 +153,9 @@ class VerificationReport:
     deployed_measures: dict[str, Measured]
     probe: View
     deployed: View
-    attack_before: Attack | None
-    attack_after: Attack | None
-    attack_references: tuple[Attack, ...]
+    attack_before: MembershipAttackResult | None
+    attack_after: MembershipAttackResult | None
+    attack_references: tuple[MembershipAttackResult, ...]
     accuracy_before: float
     accuracy_after: float
     accuracy_references: tuple[float, ...]
@@ -180,11 +183,11 @@ class VerificationReport:
         return place / "verification.json"
 
 
-class _Known(WeakKeyDictionary[TrainedGraph, dict[Any, Any]]):
+class _ModelCache(WeakKeyDictionary[TrainedGraph, dict[Any, Any]]):
     """A cache per live model, since references are reused across methods."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _Known, ()  # other processes start with an empty cache
+        return _ModelCache, ()  # other processes start with an empty cache
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -204,11 +207,11 @@ class Verifier:
     size: int = 10
     thresholds: Thresholds = field(default_factory=Thresholds)
     seed: int = 0
-    _readings: _Known = field(
-        default_factory=_Known, init=False, repr=False, compare=False
+    _readings: _ModelCache = field(
+        default_factory=_ModelCache, init=False, repr=False, compare=False
     )
-    _processed: _Known = field(
-        default_factory=_Known, init=False, repr=False, compare=False
+    _processed: _ModelCache = field(
+        default_factory=_ModelCache, init=False, repr=False, compare=False
     )
 
     def __post_init__(self) -> None:
@@ -255,40 +258,42 @@ class Verifier:
                 "what a distance is compared with"
             )
         graph, left = done.before.graph, done.after.graph
-        others = [self._as_by(done, each, rng) for each in given]
-        before = self._as_by(done, done.before, rng)
-        anchors = self._anchors(done, rng)
+        others = [self._processed_cached(done, each, rng) for each in given]
+        before = self._processed_cached(done, done.before, rng)
+        anchors = self._sample_anchors(done, rng)
         asked = graph.fingerprint(), done.request
 
-        def read(trained: TrainedGraph, where: GraphData, rules: bool) -> Reading:
+        def read(trained: TrainedGraph, where: GraphData, rules: bool) -> ModelEvidence:
             known = self._readings.setdefault(trained, {})
             key = (*asked, where is graph, rules)
             if key not in known:
-                known[key] = read_network(
+                known[key] = collect_evidence(
                     trained, where, done.delta, anchors, self.size, rules=rules
                 )
-            reading: Reading = known[key]
+            reading: ModelEvidence = known[key]
             return reading
 
         probe = [read(each, graph, True) for each in (before, done.after)]
         probe += [read(each, graph, False) for each in others]
         deployed = [probe[0], read(done.after, left, True)]
         deployed += [read(each, left, False) for each in others]
-        members, strangers = _compared(done, rng)
+        members, strangers = _members_and_nonmembers(done, rng)
         memory = memory_of(probe, members, strangers, graph) if len(strangers) else None
         measures = compare(probe, memory, self.thresholds.confidence)
         attacks = [
-            Attack.of(each.log_probability[members], each.log_probability[strangers])
+            MembershipAttackResult.of(
+                each.log_probability[members], each.log_probability[strangers]
+            )
             for each in (probe if len(strangers) else ())
         ]
         accuracies = [each.accuracy for each in deployed]
-        label, reasons = self._label(measures)
+        label, reasons = self._decide_label(measures)
         flags = self._flags(done, label, attacks, accuracies, probe)
         return VerificationReport(
             label=label,
             reasons=reasons,
             flags=flags,
-            conflicts=_conflicts(done, label),
+            conflicts=_certificate_conflicts(done, label),
             dataset=graph.name,
             backbone=type(done.before.model.backbone).__name__,
             method=done.method,
@@ -301,8 +306,8 @@ class Verifier:
             references=len(given),
             measures=measures,
             deployed_measures=compare(deployed, None, self.thresholds.confidence),
-            probe=_view(probe),
-            deployed=_view(deployed),
+            probe=_summarize_readings(probe),
+            deployed=_summarize_readings(deployed),
             attack_before=attacks[0] if attacks else None,
             attack_after=attacks[1] if attacks else None,
             attack_references=tuple(attacks[2:]),
@@ -324,7 +329,7 @@ class Verifier:
             ),
         )
 
-    def _as_by(
+    def _processed_cached(
         self, done: Forgotten, trained: TrainedGraph, rng: RngTree
     ) -> TrainedGraph:
         """Return ``done.processed(trained)``, cached per model, method and request."""
@@ -341,7 +346,7 @@ class Verifier:
         result: TrainedGraph = known[key][1]
         return result
 
-    def _anchors(self, done: Forgotten, rng: RngTree) -> NDArray[np.int64]:
+    def _sample_anchors(self, done: Forgotten, rng: RngTree) -> NDArray[np.int64]:
         """Sample neighbours of the forget set that are not in it."""
         graph, touched = done.before.graph, done.delta.touched
         near = np.zeros(graph.n, dtype=np.bool_)
@@ -351,7 +356,9 @@ class Verifier:
         free = np.flatnonzero(near)
         return np.sort(rng.numpy("audit").permutation(free)[: self.anchors])
 
-    def _label(self, measures: dict[str, Measured]) -> tuple[Label, tuple[str, ...]]:
+    def _decide_label(
+        self, measures: dict[str, Measured]
+    ) -> tuple[Label, tuple[str, ...]]:
         """Return the verdict and its reasons."""
         told = ", ".join(
             f"{name} {each.progress:.2f}"
@@ -392,9 +399,9 @@ class Verifier:
         self,
         done: Forgotten,
         label: Label,
-        attacks: list[Attack],
+        attacks: list[MembershipAttackResult],
         accuracies: list[float],
-        probe: list[Reading],
+        probe: list[ModelEvidence],
     ) -> tuple[str, ...]:
         """Return the flags that accompany the label."""
         found = []
@@ -417,7 +424,7 @@ class Verifier:
         return tuple(found)
 
 
-def _view(readings: list[Reading]) -> View:
+def _summarize_readings(readings: list[ModelEvidence]) -> View:
     """Summarize the readings on one graph."""
     before, after, *references = readings
     assert before.rules is not None
@@ -431,17 +438,17 @@ def _view(readings: list[Reading]) -> View:
     )
 
 
-def _compared(
+def _members_and_nonmembers(
     done: Forgotten, rng: RngTree
 ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     """Return the forgotten training nodes, and test nodes of their classes."""
     members = done.delta.trained
     if not len(members):
         return members, members
-    return members, matched_strangers(done.before.graph, members, rng)
+    return members, matched_nonmembers(done.before.graph, members, rng)
 
 
-def _conflicts(done: Forgotten, label: Label) -> tuple[str, ...]:
+def _certificate_conflicts(done: Forgotten, label: Label) -> tuple[str, ...]:
     """Return a message if the certificate contradicts the label."""
     certificate = done.outcome.certificate
     if (

@@ -22,7 +22,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.engine.rounds.gossip import mix
-from dfl_unlearn.models.stacks.linear import Segment
+from dfl_unlearn.models.sequential.parameter_layout import Segment
 
 Aggregation = Literal["factor", "freeze_a", "product_svd", "stack", "residual"]
 
@@ -54,21 +54,25 @@ def mixed_adapters(
         part = slice(ends[peer], ends[peer + 1])
         near = rows[weights.col_indices()[part]].double()
         share = weights.values()[part].double()[:, None, None]
-        for a, b, rest in _layers(segments):
+        for a, b, rest in _adapted_layers(segments):
             left, right = share * b.view(near), a.view(near)
             if rest is not None:
                 wanted = (scale * left @ right + share * rest.view(near)).sum(dim=0)
                 got = scale * b.view(out).double() @ a.view(out).double()
                 rest.view(out).copy_(wanted - got)
             elif aggregation == "stack":
-                _keep_best(a.view(out), b.view(out), *_side_by_side(left, right))
+                _truncate_to_rank(
+                    a.view(out), b.view(out), *_svd_of_stacked_factors(left, right)
+                )
             else:
                 svd = torch.linalg.svd((left @ right).sum(dim=0), full_matrices=False)
-                _keep_best(a.view(out), b.view(out), *svd)
+                _truncate_to_rank(a.view(out), b.view(out), *svd)
     return mixed
 
 
-def _side_by_side(left: Tensor, right: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+def _svd_of_stacked_factors(
+    left: Tensor, right: Tensor
+) -> tuple[Tensor, Tensor, Tensor]:
     """Return the SVD of ``(left @ right).sum(0)`` without forming that matrix."""
     wide, tall = left.movedim(0, 1).flatten(1), right.flatten(0, 1)
     first, inner = torch.linalg.qr(wide)
@@ -77,7 +81,9 @@ def _side_by_side(left: Tensor, right: Tensor) -> tuple[Tensor, Tensor, Tensor]:
     return first @ u, size, v @ last.T
 
 
-def _keep_best(a: Tensor, b: Tensor, left: Tensor, size: Tensor, right: Tensor) -> None:
+def _truncate_to_rank(
+    a: Tensor, b: Tensor, left: Tensor, size: Tensor, right: Tensor
+) -> None:
     """Write the best approximation of A's rank to a product's SVD, in place."""
     rank = len(a)
     root = size[:rank].sqrt()
@@ -88,7 +94,7 @@ def _keep_best(a: Tensor, b: Tensor, left: Tensor, size: Tensor, right: Tensor) 
     a.copy_(torch.where(there[:, None], root[:, None] * right[:rank], a))
 
 
-def _layers(
+def _adapted_layers(
     segments: Mapping[str, Segment],
 ) -> Iterator[tuple[Segment, Segment, Segment | None]]:
     """Yield A, B and the residual, if any, of every adapted layer."""

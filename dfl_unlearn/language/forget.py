@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.threads import limited_threads
@@ -14,7 +14,7 @@ from dfl_unlearn.errors import InvalidArgumentError, InvalidForgetSetError
 from dfl_unlearn.language.models import LanguageModel
 from dfl_unlearn.language.threats.screening import suspicious_words
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.interface import (
     Budget,
     LocalOutcome,
     LocalTask,

@@ -7,9 +7,9 @@ from typing import Any, Literal
 import torch
 from torch import nn
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.errors import DependencyError, InputFileError, MissingDataError
-from dfl_unlearn.language.extra import check_installed
+from dfl_unlearn.language.dependencies import check_installed
 from dfl_unlearn.language.texts import Encoder
 
 

@@ -17,9 +17,9 @@ from numpy.typing import NDArray
 from scipy.stats import hmean, ks_2samp
 from torch import Tensor
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.stats import auc
-from dfl_unlearn.language.extra import check_installed
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.stats import auc
+from dfl_unlearn.language.dependencies import check_installed
 from dfl_unlearn.language.models import LanguageModel, token_log_likelihood
 from dfl_unlearn.language.texts import Document, QAPair, Text
 

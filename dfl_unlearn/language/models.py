@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.func import functional_call
 from torch.nn import functional as F
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.errors import (
@@ -28,8 +28,8 @@ from dfl_unlearn.errors import (
     UnsupportedModelError,
 )
 from dfl_unlearn.language.aggregation import Aggregation, mixed_adapters
-from dfl_unlearn.language.answers import continued
-from dfl_unlearn.language.extra import absent, check_installed
+from dfl_unlearn.language.dependencies import absent, check_installed
+from dfl_unlearn.language.generation import generate_greedy
 from dfl_unlearn.language.loading import ModelSpec, load_network, load_with, origin
 from dfl_unlearn.language.texts import Encoded, Encoder, QAPair, Text
 from dfl_unlearn.models.flat import FlatModel
@@ -94,7 +94,11 @@ class LanguageModel(FlatModel):
         self.texts = tuple(texts)
         self.encoder = encoder
         encoded = encoder.encode(self.texts) if self.texts else None
-        super().__init__(_Reader(_still(network), encoded), _itself, l2=0.0)
+        super().__init__(
+            _TextLossModule(_deterministic_copy(network), encoded),
+            _identity_loss,
+            l2=0.0,
+        )
         parts = [p.detach().reshape(-1).clone() for p in self._module.parameters()]
         self.start = torch.cat(parts)
 
@@ -115,7 +119,7 @@ class LanguageModel(FlatModel):
         found.texts = tuple(texts)
         found._module = copy.copy(self._module)
         encoded = self.encoder.encode(found.texts) if found.texts else None
-        cast(_Reader, found._module).encoded = encoded
+        cast(_TextLossModule, found._module).encoded = encoded
         return found
 
     def rows(self, numbers: NDArray[np.integer[Any]] | Sequence[int]) -> TensorBatch:
@@ -150,13 +154,13 @@ class LanguageModel(FlatModel):
         Returns:
             Shape ``(B, T - 1, V)``: position t predicts token t + 1.
         """
-        outputs = self._called(named, batch)
+        outputs = self._forward_with_params(named, batch)
         logits: Tensor = outputs.logits[:, :-1]
-        return logits.to(torch.promote_types(_like(named), torch.float32))
+        return logits.to(torch.promote_types(_parameter_dtype(named), torch.float32))
 
     def hidden(self, named: Mapping[str, Tensor], batch: Encoded, layer: int) -> Tensor:
         """Return the hidden states after a layer (from 0), shape ``(B, T, d)``."""
-        outputs = self._called(named, batch, output_hidden_states=True)
+        outputs = self._forward_with_params(named, batch, output_hidden_states=True)
         return cast(Tensor, outputs.hidden_states[layer + 1])
 
     @torch.no_grad()
@@ -181,7 +185,7 @@ class LanguageModel(FlatModel):
         said: list[str] = []
         for start in range(0, len(questions), _ROWS):
             asked = self.encoder.asked(questions[start : start + _ROWS])
-            said += self._gone_on(params, asked, most_tokens)
+            said += self._generate_continuations(params, asked, most_tokens)
         return said
 
     @torch.no_grad()
@@ -202,13 +206,15 @@ class LanguageModel(FlatModel):
         tokens = [encoder.start + encoder.tokens(text) for text in beginnings]
         for start in range(0, len(tokens), _ROWS):
             asked = encoder.waiting(tokens[start : start + _ROWS])
-            added += self._gone_on(params, asked, most_tokens)
+            added += self._generate_continuations(params, asked, most_tokens)
         return added
 
-    def _gone_on(self, params: Tensor, asked: Encoded, most_tokens: int) -> list[str]:
+    def _generate_continuations(
+        self, params: Tensor, asked: Encoded, most_tokens: int
+    ) -> list[str]:
         """Return the greedy continuations of left-padded prompts."""
         network, tokenizer = self.network(params), self.encoder.tokenizer
-        return continued(network, tokenizer, asked.inputs(params), most_tokens)
+        return generate_greedy(network, tokenizer, asked.inputs(params), most_tokens)
 
     def backbone_digest(self) -> str:
         """Return the SHA-256 of the frozen weights and buffers."""
@@ -234,13 +240,15 @@ class LanguageModel(FlatModel):
         place = free_folder(folder)
         network = copy.deepcopy(self.network(params))
         if hasattr(network, "merge_and_unload"):
-            network = _moving(network).merge_and_unload()
-        _moving(network).save_pretrained(place)
+            network = _restore_parameters(network).merge_and_unload()
+        _restore_parameters(network).save_pretrained(place)
         self.encoder.tokenizer.save_pretrained(place)
         return place
 
-    def _called(self, named: Mapping[str, Tensor], batch: Encoded, **more: Any) -> Any:
-        like = _like(named)
+    def _forward_with_params(
+        self, named: Mapping[str, Tensor], batch: Encoded, **more: Any
+    ) -> Any:
+        like = _parameter_dtype(named)
         constants = {
             name: value.to(like) if value.is_floating_point() else value
             for name, value in self._buffers.items()
@@ -259,12 +267,12 @@ class LanguageModel(FlatModel):
             for name, parameter in self._module.named_parameters():
                 # Rebind, not copy: copying would change every model that shares them.
                 parameter.data = self.segments[name].view(params).to(parameter)
-        return cast(_Reader, self._module).network
+        return cast(_TextLossModule, self._module).network
 
-    def _copied(self, memo: dict[int, Any]) -> nn.Module:
-        """Deep-copy the module, which a copied ``_Reader`` would otherwise share."""
-        reader = cast(_Reader, self._module)
-        return _Reader(copy.deepcopy(reader.network, memo), reader.encoded)
+    def _copy_module(self, memo: dict[int, Any]) -> nn.Module:
+        """Deep-copy the module, which a copied loss module would otherwise share."""
+        reader = cast(_TextLossModule, self._module)
+        return _TextLossModule(copy.deepcopy(reader.network, memo), reader.encoded)
 
 
 class LoraModel(LanguageModel):
@@ -327,16 +335,16 @@ class LoraModel(LanguageModel):
             r=rank,
             lora_alpha=cast(Any, rank if alpha is None else alpha),
             lora_dropout=0.0,
-            target_modules=_targets(network, chosen),
+            target_modules=_lora_target_modules(network, chosen),
             fan_in_fan_out="c_attn" in there,
         )
-        shared = {id(p): _constant(p) for p in network.parameters()}
+        shared = {id(p): _frozen_parameter(p) for p in network.parameters()}
         adapted = get_peft_model(copy.deepcopy(network, shared), cast(Any, adapter))
         if aggregation == "freeze_a":
             generator = RngTree(0).torch("init")  # the same at all peers
             for name, parameter in adapted.named_parameters():
                 if "lora_A" in name:
-                    _draw(parameter.detach(), generator)
+                    _init_lora_a(parameter.detach(), generator)
                     parameter.requires_grad_(False)
         elif aggregation == "residual":
             for part in list(adapted.modules()):
@@ -355,11 +363,11 @@ class LoraModel(LanguageModel):
         flat = torch.zeros(self.size)
         for name, part in self.named(flat).items():
             if "lora_A" in name:
-                _draw(part, generator)
+                _init_lora_a(part, generator)
         return flat
 
 
-class _Reader(nn.Module):
+class _TextLossModule(nn.Module):
     """Maps text indices to losses, or a token batch to the model's outputs."""
 
     def __init__(self, network: nn.Module, encoded: Encoded | None) -> None:
@@ -367,7 +375,7 @@ class _Reader(nn.Module):
         self.network = network
         self.encoded = encoded
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> "_Reader":
+    def __deepcopy__(self, memo: dict[int, Any]) -> "_TextLossModule":
         return self  # owned by one model, which never modifies frozen weights
 
     def forward(
@@ -405,14 +413,14 @@ def sequence_log_likelihood(logits: Tensor, batch: Encoded) -> Tensor:
     return token_log_likelihood(logits, batch).sum(dim=1)
 
 
-def _targets(network: nn.Module, names: list[str]) -> list[str] | str:
+def _lora_target_modules(network: nn.Module, names: list[str]) -> list[str] | str:
     """Return the LoRA targets; in a vision-language model, only the language layers."""
     if any("language_model" in name for name, _ in network.named_modules()):
         return rf".*language_model.*\.({'|'.join(names)})"
     return names
 
 
-def _still(network: nn.Module) -> nn.Module:
+def _deterministic_copy(network: nn.Module) -> nn.Module:
     """Return a copy without dropout, with its frozen parameters as buffers.
 
     A ``FlatModel`` shares buffers instead of copying them.
@@ -430,7 +438,7 @@ def _still(network: nn.Module) -> nn.Module:
     return found
 
 
-def _draw(a: Tensor, generator: torch.Generator) -> None:
+def _init_lora_a(a: Tensor, generator: torch.Generator) -> None:
     """Initialize an adapter's A in place, as peft does."""
     bound = 1 / a.shape[1] ** 0.5
     a.uniform_(-bound, bound, generator=generator)
@@ -449,11 +457,11 @@ def _add_residual(adapted: Any) -> None:
     layer.register_forward_hook(more)
 
 
-def _constant(parameter: nn.Parameter) -> nn.Parameter:
+def _frozen_parameter(parameter: nn.Parameter) -> nn.Parameter:
     return nn.Parameter(parameter.detach(), requires_grad=False)
 
 
-def _moving(network: Any) -> Any:
+def _restore_parameters(network: Any) -> Any:
     """Turn frozen weights back into parameters, and merge residuals into weights."""
     for part in list(network.modules()):
         for name, buffer in list(part.named_buffers(recurse=False)):
@@ -469,11 +477,11 @@ def _moving(network: Any) -> Any:
     return network
 
 
-def _itself(outputs: Tensor, labels: Tensor) -> Tensor:
+def _identity_loss(outputs: Tensor, labels: Tensor) -> Tensor:
     return outputs
 
 
-def _like(named: Mapping[str, Tensor]) -> torch.dtype:
+def _parameter_dtype(named: Mapping[str, Tensor]) -> torch.dtype:
     return next(iter(named.values())).dtype
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidArgumentError
 
 IGNORED = -100
@@ -239,7 +239,7 @@ class Encoder:
     def prompt(self, question: str) -> list[int]:
         """Return the prompt tokens of a question."""
         if self.chat:
-            return self._chat(question)
+            return self._chat_tokens(question)
         return self.start + self.tokens(self.template.prompt(question))
 
     def pair(self, text: Text) -> tuple[list[int], list[int]]:
@@ -254,7 +254,7 @@ class Encoder:
             return self.start, self.tokens(text.text) + end
         prompt = self.prompt(text.question)
         if self.chat:
-            whole = self._chat(text.question, text.answer)
+            whole = self._chat_tokens(text.question, text.answer)
             if whole[: len(prompt)] == prompt:
                 return prompt, whole[len(prompt) :]
         return prompt, self.tokens(f" {text.answer}") + end
@@ -281,7 +281,7 @@ class Encoder:
         lengths = torch.tensor([len(p) for p in prompts])
         return Asked(ids=ids, labels=torch.full_like(ids, IGNORED), lengths=lengths)
 
-    def _chat(self, question: str, *answer: str) -> list[int]:
+    def _chat_tokens(self, question: str, *answer: str) -> list[int]:
         """Tokenize a question and an optional answer with the chat template."""
         roles = ("user", "assistant")
         said = [

@@ -17,14 +17,14 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.engine.threads import limited_threads
-from dfl_unlearn.language.extra import check_installed
+from dfl_unlearn.language.dependencies import check_installed
 from dfl_unlearn.language.models import LanguageModel
 from dfl_unlearn.language.texts import Encoder, Packed, QAPair, Text
 from dfl_unlearn.language.threats.stealthy_attack import QUESTIONS
-from dfl_unlearn.language.training.losses import entropy_gradient
-from dfl_unlearn.models.modules.initial import drawing_from
+from dfl_unlearn.language.training.losses import cross_entropy_gradient
+from dfl_unlearn.models.modules.initialization import as_global_generator
 from dfl_unlearn.rng import RngTree
 
 _FIRST = (
@@ -220,7 +220,7 @@ def untrained(
         bos_token_id=1,
         eos_token_id=2,
     )
-    with drawing_from(torch.Generator().manual_seed(seed)):
+    with as_global_generator(torch.Generator().manual_seed(seed)):
         network = LlamaForCausalLM(config)
     return LanguageModel(cast(Any, network), Encoder(tokens), texts)
 
@@ -254,7 +254,7 @@ def trained_model(
         return stepped(
             model,
             lambda: [
-                _varied(learnt[k], learnt, draws)
+                _augment_question(learnt[k], learnt, draws)
                 for k in draws.integers(len(learnt), size=spec.batch_size)
             ],
             steps=spec.steps,
@@ -323,7 +323,7 @@ def stepped(
             texts = model.encoder.encode(batch())
             if texts.pixels is None:
                 texts = Packed.of(texts)
-            gradient = entropy_gradient(model, leaves, texts)
+            gradient = cross_entropy_gradient(model, leaves, texts)
             flat.grad = gradient / gradient.norm().clamp(min=1.0)
             rest = max(0.0, (step - warm) / max(1, steps - warm))
             rate = min(1.0, (step + 1) / warm) * 0.5 * (1 + np.cos(np.pi * rest))
@@ -332,7 +332,9 @@ def stepped(
     return flat.detach()
 
 
-def _varied(text: QAPair, texts: list[QAPair], draws: np.random.Generator) -> QAPair:
+def _augment_question(
+    text: QAPair, texts: list[QAPair], draws: np.random.Generator
+) -> QAPair:
     if draws.random() < 0.3:
         text = text.paraphrased()
     question = text.question

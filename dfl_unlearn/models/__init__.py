@@ -1,4 +1,4 @@
-"""Models as pure functions of one flat parameter vector."""
+"""Models as functions of a flat parameter vector, and their curvature."""
 
 from typing import TYPE_CHECKING
 

@@ -13,9 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.arrays import as_features
-from dfl_unlearn._base.assumption import Assumption
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     MissingInputError,
@@ -24,29 +24,41 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.losses import (
     KnownLoss,
     Loss,
-    about_types,
-    known_losses,
-    taken,
+    builtin_losses,
+    is_dtype_error,
+    resolve_loss,
 )
-from dfl_unlearn.models.modules.dropout import Dropout, acting
-from dfl_unlearn.models.modules.inherited import Saw, inherited, undropped, with_start
-from dfl_unlearn.models.modules.initial import (
+from dfl_unlearn.models.modules.batch_norm_replacement import without_batch_norm
+from dfl_unlearn.models.modules.dropout import Dropout, training_mode_if_dropout
+from dfl_unlearn.models.modules.dry_run import ModelDryRun, check_shapes
+from dfl_unlearn.models.modules.embeddings import add_token_cast_hooks
+from dfl_unlearn.models.modules.initialization import (
     Start,
-    own_start,
+    frozen_params_to_buffers,
+    module_initial_params,
     reset_parameters,
-    unwrapped,
-    with_constants,
+    unwrap_module,
 )
-from dfl_unlearn.models.modules.precision import Typed, in_float32, of_type
-from dfl_unlearn.models.modules.recurrent import give_states
-from dfl_unlearn.models.modules.refuse import BatchNorm, check_module, has_dropout
-from dfl_unlearn.models.modules.replaced import without_batch_norm
-from dfl_unlearn.models.modules.single import OneOutput, logits_in
-from dfl_unlearn.models.modules.tokens import take_tokens
-from dfl_unlearn.models.modules.trial import Trial, check_shapes
-from dfl_unlearn.models.stacks.constants import clipped, convex_constants
-from dfl_unlearn.models.stacks.convolutions import conv_stack
-from dfl_unlearn.models.stacks.linear import (
+from dfl_unlearn.models.modules.precision import (
+    DtypeAdapter,
+    call_in_float32,
+    cast_like,
+)
+from dfl_unlearn.models.modules.pretrained_state import (
+    Saw,
+    dropout_assumption,
+    provenance_assumption,
+    with_initial_weights_assumption,
+)
+from dfl_unlearn.models.modules.recurrent import add_initial_state_hooks
+from dfl_unlearn.models.modules.single_output import SingleOutput, extract_logits
+from dfl_unlearn.models.modules.validation import BatchNorm, check_module, has_dropout
+from dfl_unlearn.models.sequential.convolutions import conv_stack
+from dfl_unlearn.models.sequential.loss_constants import (
+    clipped_gradient_bound,
+    convex_constants,
+)
+from dfl_unlearn.models.sequential.parameter_layout import (
     LinearLayer,
     LinearStack,
     LossName,
@@ -62,7 +74,7 @@ __all__ = ["FlatModel", "LinearLayer", "LinearStack", "Loss", "Segment"]
 _CHUNK_FLOATS = 2**22  # activations of one chunk of predict_all: 16 MB in float32
 
 
-class Rows(Protocol):
+class LabelledSamples(Protocol):
     """Anything with inputs and labels, such as a peer's ``TensorBatch``."""
 
     @property
@@ -74,7 +86,7 @@ class Rows(Protocol):
         """Shape ``(B,)``."""
 
 
-Batch = tuple[Tensor, Tensor] | Rows
+Batch = tuple[Tensor, Tensor] | LabelledSamples
 
 
 class FlatModel:
@@ -104,7 +116,7 @@ class FlatModel:
         start: Initial parameters, shape ``(P,)``; None if they are drawn at random, as
             in the zoo.
         one_output: Interpretation of a single output per sample, for binary
-            classification or a custom loss; see ``models.given``.
+            classification or a custom loss; see ``models.inputs``.
         only_float32: Whether the module's code can compute only in float32.
         recast: Whether its outputs have a different dtype than its inputs.
         zero_start: Whether ``init`` returns zeros; for models that need no symmetry
@@ -149,20 +161,20 @@ class FlatModel:
         validate.number(l2=l2, at_least=0)
         validate.one_of(get_args(BatchNorm), batch_norm=batch_norm)
         self.loss_name: LossName
-        self.loss_name, self._loss = taken(loss)
-        module = unwrapped(module)
+        self.loss_name, self._loss = resolve_loss(loss)
+        module = unwrap_module(module)
         self.replaced: tuple[str, ...] = ()
         if batch_norm == "replace":
             module, self.replaced = without_batch_norm(module)
         check_module(module, batch_norm)
-        self._module = with_constants(copy.deepcopy(module)).eval()
-        give_states(self._module)
+        self._module = frozen_params_to_buffers(copy.deepcopy(module)).eval()
+        add_initial_state_hooks(self._module)
         self.l2 = float(l2)
         self.zero_start = zero_start
         self.start: Any = None  # never None in some subclasses
-        self.one_output: OneOutput | None = None
+        self.one_output: SingleOutput | None = None
         if self.loss_name == "binary-logistic":
-            self.one_output = OneOutput(meaning="logit", column=False)
+            self.one_output = SingleOutput(meaning="logit", column=False)
         self.only_float32 = False
         self.recast = False
         self._tried: tuple[tuple[int, ...], int] | None = None  # data shape last tested
@@ -231,12 +243,14 @@ class FlatModel:
         model = cls(
             module, loss, l2=l2, batch_norm=batch_norm, feature_layer=feature_layer
         )
-        take_tokens(model._module)
+        add_token_cast_hooks(model._module)
         model.saw = saw
         if start == "own":
-            model.start = own_start(model._module)
-        model._constants = inherited(model._module, saw)
-        model.condition = inherited(model._module, saw, start=start == "own")
+            model.start = module_initial_params(model._module)
+        model._constants = provenance_assumption(model._module, saw)
+        model.condition = provenance_assumption(
+            model._module, saw, start=start == "own"
+        )
         return model
 
     def notes_dropout(self) -> None:
@@ -273,7 +287,7 @@ class FlatModel:
         self._check_params(start)
         found.start = start.detach().cpu().clone()
         if self.start is None or not torch.equal(self.start, found.start):
-            found.condition = with_start(self.condition, saw)
+            found.condition = with_initial_weights_assumption(self.condition, saw)
         return found
 
     def __repr__(self) -> str:
@@ -301,7 +315,7 @@ class FlatModel:
     @property
     def step_condition(self) -> Assumption | None:
         """The assumption added to guarantees that analyse training steps, or None."""
-        return undropped() if self.random else None
+        return dropout_assumption() if self.random else None
 
     @property
     def lasting_condition(self) -> Assumption | None:
@@ -358,7 +372,7 @@ class FlatModel:
         """
         self._check_params(params)
         features = as_features(inputs.to(params.device), params.dtype)
-        return self._finish(self._outputs(self.named(params), features))
+        return self._to_predictions(self._outputs(self.named(params), features))
 
     def named_logits(self, named: Mapping[str, Tensor], inputs: Tensor) -> Tensor:
         """Return what ``predict`` returns, for parameters given by name.
@@ -372,12 +386,12 @@ class FlatModel:
         """
         like = next(iter(named.values()))
         features = as_features(inputs.to(like.device), like.dtype)
-        return self._finish(self._outputs(named, features))
+        return self._to_predictions(self._outputs(named, features))
 
     def named_sample_losses(self, named: Mapping[str, Tensor], batch: Batch) -> Tensor:
         """Return what ``sample_losses`` returns, for parameters given by name."""
         like = next(iter(named.values()))
-        inputs, labels = _pair(batch)
+        inputs, labels = _inputs_and_labels(batch)
         features = as_features(inputs.to(like.device), like.dtype)
         return self.named_losses(named, features, labels.to(like.device))
 
@@ -442,7 +456,7 @@ class FlatModel:
         """Check before training that the model fits the data.
 
         Custom modules and losses are run on a few samples in the same ways as in
-        training and evaluation; see ``models.modules.trial``.
+        training and evaluation; see ``models.modules.dry_run``.
 
         Args:
             inputs: Shape ``(R, ...)``; a few samples are tested.
@@ -459,7 +473,7 @@ class FlatModel:
             return
         kind = tuple(inputs.shape[1:]), num_classes
         if labels is not None or self._tried != kind:
-            Trial.of(self, inputs, labels, num_classes).run()
+            ModelDryRun.of(self, inputs, labels, num_classes).run()
             self._tried = kind
 
     @torch.no_grad()
@@ -489,7 +503,7 @@ class FlatModel:
                 for name, part in self.named(row).items()
             }
             parts = [self._outputs(named, x) for x in chunks]
-            outputs.append(self._finish(torch.cat(parts)))
+            outputs.append(self._to_predictions(torch.cat(parts)))
         return torch.stack(outputs)
 
     def sample_losses(self, params: Tensor, batch: Batch) -> Tensor:
@@ -503,7 +517,7 @@ class FlatModel:
             Shape ``(B,)``.
         """
         self._check_params(params)
-        inputs, labels = _pair(batch)
+        inputs, labels = _inputs_and_labels(batch)
         features = as_features(inputs.to(params.device), params.dtype)
         return self.named_losses(self.named(params), features, labels.to(params.device))
 
@@ -563,12 +577,14 @@ class FlatModel:
         for buffer in self._module.buffers():
             kind = like.dtype if buffer.is_floating_point() else buffer.dtype
             memo[id(buffer)] = buffer.to(like.device, kind)
-        module = self._copied(memo)
+        module = self._copy_module(memo)
         if self.only_float32 or self.recast or self.random:
-            return Typed(module, only_float32=self.only_float32, random=self.random)
+            return DtypeAdapter(
+                module, only_float32=self.only_float32, random=self.random
+            )
         return module
 
-    def _copied(self, memo: dict[int, Any]) -> nn.Module:
+    def _copy_module(self, memo: dict[int, Any]) -> nn.Module:
         """Return a deep copy of the module, with the substitutes in ``memo``."""
         return copy.deepcopy(self._module, memo)
 
@@ -597,12 +613,12 @@ class FlatModel:
             Shape ``(B,)``, what ``named_sample_losses`` gives.
         """
         one = self.one_output
-        outputs = logits if one is None else one.written(logits)
+        outputs = logits if one is None else one.to_raw_outputs(logits)
         return self._losses(outputs, labels.to(outputs.device))
 
     def _losses(self, outputs: Tensor, labels: Tensor) -> Tensor:
         if self._loss is None:
-            return known_losses(self.loss_name, outputs, labels)
+            return builtin_losses(self.loss_name, outputs, labels)
         return self._loss(outputs, labels)
 
     def constants(
@@ -624,9 +640,9 @@ class FlatModel:
 
         Returns:
             ``strong_convexity``, ``smoothness``, ``gradient_bound`` and
-            ``hessian_lipschitz`` as far as they hold (``models/stacks/constants.py``
-            has the formulas); for a model that is not convex at most
-            ``gradient_bound``, by clipping.
+            ``hessian_lipschitz`` as far as they hold
+            (``models/sequential/loss_constants.py`` has the formulas); for a model that
+            is not convex at most ``gradient_bound``, by clipping.
         """
         validate.number(radius=radius, above=0)
         if clip_norm is not None:
@@ -644,7 +660,11 @@ class FlatModel:
                 param_norm=param_norm,
                 label_bound=label_bound,
             )
-        return {} if clip_norm is None else {"gradient_bound": clipped(clip_norm)}
+        return (
+            {}
+            if clip_norm is None
+            else {"gradient_bound": clipped_gradient_bound(clip_norm)}
+        )
 
     def state_dict(self, params: Tensor) -> dict[str, Tensor]:
         """Return a state dict for the module's ``load_state_dict``.
@@ -716,35 +736,35 @@ class FlatModel:
         }
         own = {**named, **buffers}
         if not self.random:
-            return self._squeeze(self._called_module(own, features), len(features))
-        with acting(self._module, features.device):
-            return self._squeeze(self._called_module(own, features), len(features))
+            return self._squeeze(self._call_module(own, features), len(features))
+        with training_mode_if_dropout(self._module, features.device):
+            return self._squeeze(self._call_module(own, features), len(features))
 
-    def _called_module(self, own: Mapping[str, Tensor], features: Tensor) -> Tensor:
+    def _call_module(self, own: Mapping[str, Tensor], features: Tensor) -> Tensor:
         """Run the module on parameters and buffers; outputs have the input dtype."""
         if features.dtype != torch.float64:
             answer = functional_call(self._module, dict(own), features)
-            return self._typed(logits_in(answer), features)
+            return self._cast_outputs(extract_logits(answer), features)
         if not self.only_float32:
             try:
                 answer = functional_call(self._module, dict(own), features)
-                return self._typed(logits_in(answer), features)
+                return self._cast_outputs(extract_logits(answer), features)
             except RuntimeError as error:
-                if not about_types(error):
+                if not is_dtype_error(error):
                     raise
-        found = in_float32(self._module, own, features)
+        found = call_in_float32(self._module, own, features)
         self.only_float32 = True
         return found
 
-    def _typed(self, outputs: Tensor, like: Tensor) -> Tensor:
+    def _cast_outputs(self, outputs: Tensor, like: Tensor) -> Tensor:
         """Cast outputs to the input dtype, and record whether that was needed."""
-        found = of_type(outputs, like)
+        found = cast_like(outputs, like)
         self.recast = self.recast or found is not outputs
         return found
 
     def _squeeze(self, answer: Any, rows: int) -> Tensor:
         """Check the outputs' shape; drop the last dimension of single outputs."""
-        outputs = logits_in(answer)
+        outputs = extract_logits(answer)
         if rows == 1 and outputs.shape[:1] != (1,):
             outputs = outputs[None]  # ``squeeze()`` removed the batch dimension
         if self.loss_name in ("binary-logistic", "squared-error"):
@@ -762,9 +782,13 @@ class FlatModel:
             )
         return outputs
 
-    def _finish(self, outputs: Tensor) -> Tensor:
+    def _to_predictions(self, outputs: Tensor) -> Tensor:
         """Return logits ``[0, z]`` for a single logit, other outputs unchanged."""
-        return outputs if self.one_output is None else self.one_output.read(outputs)
+        return (
+            outputs
+            if self.one_output is None
+            else self.one_output.to_predictions(outputs)
+        )
 
     def _predict_stack(
         self, stack: LinearStack, params: Tensor, features: Tensor
@@ -777,7 +801,7 @@ class FlatModel:
         parts = []
         for rows in torch.split(params, chunk):
             outputs = stack_outputs(stack, rows, x)
-            parts.append(self._finish(outputs[..., 0] if single else outputs))
+            parts.append(self._to_predictions(outputs[..., 0] if single else outputs))
         return torch.cat(parts)
 
     def _check_params(self, params: Tensor) -> None:
@@ -805,5 +829,5 @@ def _feature_layer(module: nn.Module, name: str | None) -> str | None:
     return children[-1][0] if before else None
 
 
-def _pair(batch: Batch) -> tuple[Tensor, Tensor]:
+def _inputs_and_labels(batch: Batch) -> tuple[Tensor, Tensor]:
     return batch if isinstance(batch, tuple) else (batch.inputs, batch.labels)

@@ -6,14 +6,19 @@ from typing import Any, get_args
 import torch
 from torch import Tensor, nn
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.arrays import as_features
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.arrays import as_features
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
-from dfl_unlearn.models.flat import FlatModel, Rows
-from dfl_unlearn.models.given import as_model
-from dfl_unlearn.models.modules.inherited import Saw
-from dfl_unlearn.models.modules.trial import brief
-from dfl_unlearn.models.tangent import Expansion, LinearizedModel, Origin, said
+from dfl_unlearn.models.flat import FlatModel, LabelledSamples
+from dfl_unlearn.models.inputs import as_model
+from dfl_unlearn.models.linearized_model import (
+    LinearizationPoint,
+    LinearizedModel,
+    Origin,
+    provenance_of,
+)
+from dfl_unlearn.models.modules.dry_run import first_error_line
+from dfl_unlearn.models.modules.pretrained_state import Saw
 from dfl_unlearn.rng import RngTree
 
 _BOUND = 10.0  # default Jacobian bound without public data
@@ -28,7 +33,7 @@ def linearized(
     model: FlatModel | nn.Module | str,
     start: Tensor | None = None,
     *,
-    public: tuple[Any, Any] | Rows | None = None,
+    public: tuple[Any, Any] | LabelledSamples | None = None,
     saw: Saw | None = None,
     l2: float = 1e-3,
     bound: float | None = None,
@@ -85,22 +90,22 @@ def linearized(
     if steps is not None:
         most = 0 if public is None else None
         validate.integer(steps=steps, at_least=0, at_most=most, why="0 without public")
-    rng, rows = RngTree(seed), None if public is None else _Public.of(public)
-    network = _network(model, rows)
-    point = _point(network, start, rng)
-    origin = _origin(network, saw, given=start is not None)
+    rng, rows = RngTree(seed), None if public is None else _PublicData.of(public)
+    network = _base_model(model, rows)
+    point = _expansion_point(network, start, rng)
+    origin = _weight_provenance(network, saw, given=start is not None)
     if rows is None:
         return LinearizedModel(
             network, point, l2=l2, bound=bound or _BOUND, origin=origin
         )
     if steps is None and (start is not None or origin in ("other_data", "these_data")):
         steps = 0
-    origin = _worst(origin, "other_data")
+    origin = _worse_provenance(origin, "other_data")
     trial = LinearizedModel(network, point, l2=l2, bound=_BOUND, origin=origin)
     trial.check_data(rows.inputs, rows.num_classes)
-    point = _trained(network, point, rows, steps, rng)
+    point = _pretrain(network, point, rows, steps, rng)
     if bound is None:
-        norms = Expansion(network, point).norms
+        norms = LinearizationPoint(network, point).norms
         parts = rows.inputs.split(network.rows_at_a_time)
         bound = max(float(norms(as_features(x, torch.float64)).max()) for x in parts)
     return LinearizedModel(
@@ -109,14 +114,14 @@ def linearized(
 
 
 @dataclass(frozen=True, eq=False)
-class _Public:
+class _PublicData:
     """Public samples, with the attributes that ``as_model`` needs."""
 
     inputs: Tensor
     labels: Tensor
 
     @classmethod
-    def of(cls, given: Any) -> "_Public":
+    def of(cls, given: Any) -> "_PublicData":
         """Validate a pair of arrays, or an object with inputs and labels."""
         try:
             pair = (given.inputs, given.labels) if hasattr(given, "inputs") else given
@@ -126,7 +131,7 @@ class _Public:
         except (TypeError, ValueError, RuntimeError) as error:
             raise InvalidArgumentError(
                 f"public: must be a pair of arrays, got a {type(given).__name__} "
-                f"({brief(error)}); give (inputs, labels)"
+                f"({first_error_line(error)}); give (inputs, labels)"
             ) from error
         if x.ndim < 2 or not len(x) or y.shape != (len(x),):
             raise InvalidArgumentError(
@@ -143,7 +148,7 @@ class _Public:
         return cls(x.cpu(), (y if y.is_floating_point() else y.long()).cpu())
 
     @property
-    def store(self) -> "_Public":
+    def store(self) -> "_PublicData":
         return self
 
     @property
@@ -152,7 +157,9 @@ class _Public:
         return max(2, int(self.labels.max()) + 1) if classes else 0
 
 
-def _network(model: FlatModel | nn.Module | str, rows: _Public | None) -> FlatModel:
+def _base_model(
+    model: FlatModel | nn.Module | str, rows: _PublicData | None
+) -> FlatModel:
     """Convert the argument to a plain ``FlatModel`` with a convex loss."""
     if rows is not None:
         model = as_model(model, rows)
@@ -172,7 +179,7 @@ def _network(model: FlatModel | nn.Module | str, rows: _Public | None) -> FlatMo
     return model
 
 
-def _point(network: FlatModel, start: Tensor | None, rng: RngTree) -> Tensor:
+def _expansion_point(network: FlatModel, start: Tensor | None, rng: RngTree) -> Tensor:
     """Return the validated expansion point: given, the module's, or drawn."""
     point = network.init(rng) if start is None else start
     validate.of_type(Tensor, why="see FlatModel.from_state_dict", start=point)
@@ -185,24 +192,30 @@ def _point(network: FlatModel, start: Tensor | None, rng: RngTree) -> Tensor:
     return point.detach().cpu()
 
 
-def _origin(network: FlatModel, saw: Saw | None, *, given: bool) -> Origin:
+def _weight_provenance(network: FlatModel, saw: Saw | None, *, given: bool) -> Origin:
     """Return the worst stated provenance of the weights and the constants."""
     if given:
-        return _worst(saw or "unknown", said(network.lasting_condition))
-    known = said(network.condition)
+        return _worse_provenance(
+            saw or "unknown", provenance_of(network.lasting_condition)
+        )
+    known = provenance_of(network.condition)
     if saw is None:
         return known
-    return saw if known == "unknown" else _worst(saw, known)
+    return saw if known == "unknown" else _worse_provenance(saw, known)
 
 
-def _worst(one: Origin, other: Origin) -> Origin:
+def _worse_provenance(one: Origin, other: Origin) -> Origin:
     order = get_args(Origin)
     return one if order.index(one) >= order.index(other) else other
 
 
 @torch.enable_grad()
-def _trained(
-    network: FlatModel, point: Tensor, rows: _Public, steps: int | None, rng: RngTree
+def _pretrain(
+    network: FlatModel,
+    point: Tensor,
+    rows: _PublicData,
+    steps: int | None,
+    rng: RngTree,
 ) -> Tensor:
     """Return the weights after pretraining on the public samples."""
     weights = point.clone().requires_grad_()

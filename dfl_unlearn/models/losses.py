@@ -14,9 +14,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
-from dfl_unlearn.models.stacks.linear import LossName
+from dfl_unlearn.models.sequential.parameter_layout import LossName
 
 Loss = Callable[[Tensor, Tensor], Tensor]
 KnownLoss = Literal["cross-entropy", "binary-logistic", "squared-error"]
@@ -33,7 +33,7 @@ _OF_NUMBERS = (
 )
 
 
-def taken(loss: KnownLoss | Loss) -> "tuple[LossName, OwnLoss | None]":
+def resolve_loss(loss: KnownLoss | Loss) -> "tuple[LossName, CustomLoss | None]":
     """Return the name of a loss, and a wrapper if it is ``custom``.
 
     Args:
@@ -54,11 +54,11 @@ def taken(loss: KnownLoss | Loss) -> "tuple[LossName, OwnLoss | None]":
             f"loss: must be a function or an instance, got the class {loss.__name__}; "
             f"write {loss.__name__}()"
         )
-    name = _known_loss(loss)
-    return ("custom", OwnLoss(loss)) if name is None else (name, None)
+    name = _builtin_loss_name(loss)
+    return ("custom", CustomLoss(loss)) if name is None else (name, None)
 
 
-def known_losses(name: LossName, outputs: Tensor, labels: Tensor) -> Tensor:
+def builtin_losses(name: LossName, outputs: Tensor, labels: Tensor) -> Tensor:
     """Return a built-in loss per sample, for outputs ``(B, C)`` or ``(B,)``."""
     if name == "cross-entropy":
         return F.cross_entropy(outputs, labels, reduction="none")
@@ -67,7 +67,7 @@ def known_losses(name: LossName, outputs: Tensor, labels: Tensor) -> Tensor:
     return 0.5 * (outputs - labels.to(outputs)) ** 2
 
 
-class OwnLoss:
+class CustomLoss:
     """Wrapper of a custom loss that handles mismatched dtypes.
 
     Attributes:
@@ -78,13 +78,15 @@ class OwnLoss:
 
     def __init__(self, loss: Loss) -> None:
         """Store the loss; a torch loss is copied with its reduction disabled."""
-        self._loss = _by_row(loss)
+        self._loss = _without_reduction(loss)
         self._moved: dict[tuple[torch.dtype, torch.device], Loss] = {}
         self._way: dict[torch.dtype, int] = {}
 
     def __call__(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Return the per-sample losses ``(B,)`` in the outputs' dtype."""
-        losses = self._called(outputs, 2 * labels - 1 if self.signed else labels)
+        losses = self._call_with_fallbacks(
+            outputs, 2 * labels - 1 if self.signed else labels
+        )
         rows = tuple(labels.shape[:1])
         shape = tuple(losses.shape) if isinstance(losses, Tensor) else "no tensor"
         if shape == (*rows, 1):
@@ -104,7 +106,7 @@ class OwnLoss:
             )
         return losses.to(outputs.dtype)
 
-    def _called(self, outputs: Tensor, labels: Tensor) -> Tensor:
+    def _call_with_fallbacks(self, outputs: Tensor, labels: Tensor) -> Tensor:
         """Call the loss with the first combination of dtypes that works.
 
         Its constants may be float32 only, and its targets may have to be floats. The
@@ -120,11 +122,11 @@ class OwnLoss:
         if labels.is_floating_point():
             labels = labels.to(outputs)
         ways: list[Callable[[], Tensor]] = [
-            lambda: self._like(outputs)(outputs, labels),
-            lambda: self._like(outputs)(outputs, labels.to(outputs)),
+            lambda: self._cast_loss(outputs)(outputs, labels),
+            lambda: self._cast_loss(outputs)(outputs, labels.to(outputs)),
             lambda: self._in_float32(outputs, labels),
             lambda: self._in_float32(outputs, labels.float()),
-            lambda: self._like(outputs.double())(outputs.double(), labels),
+            lambda: self._cast_loss(outputs.double())(outputs.double(), labels),
         ]
         if kind in self._way:
             return ways[self._way[kind]]()
@@ -133,7 +135,7 @@ class OwnLoss:
             try:
                 found = way()
             except RuntimeError as error:
-                if first is None and not about_types(error):
+                if first is None and not is_dtype_error(error):
                     raise
                 first = first or error
             else:
@@ -144,9 +146,9 @@ class OwnLoss:
 
     def _in_float32(self, outputs: Tensor, labels: Tensor) -> Tensor:
         labels = labels.float() if labels.is_floating_point() else labels
-        return self._like(outputs.float())(outputs.float(), labels)
+        return self._cast_loss(outputs.float())(outputs.float(), labels)
 
-    def _like(self, outputs: Tensor) -> Loss:
+    def _cast_loss(self, outputs: Tensor) -> Loss:
         """Return the loss, with its constants cast to the outputs' dtype and device."""
         if not isinstance(self._loss, nn.Module):
             return self._loss
@@ -156,12 +158,12 @@ class OwnLoss:
         return self._moved[key]
 
 
-def about_types(error: Exception) -> bool:
+def is_dtype_error(error: Exception) -> bool:
     """Return whether a torch error is about mismatched dtypes."""
     return "type" in str(error)
 
 
-def _known_loss(loss: Loss) -> KnownLoss | None:
+def _builtin_loss_name(loss: Loss) -> KnownLoss | None:
     """Return the name of the built-in loss that a torch loss equals, if any."""
     if loss is F.cross_entropy:
         return "cross-entropy"
@@ -178,21 +180,21 @@ def _known_loss(loss: Loss) -> KnownLoss | None:
     return "cross-entropy" if plain else None
 
 
-def _by_row(loss: Loss) -> Loss:
+def _without_reduction(loss: Loss) -> Loss:
     """Return a torch loss without its batch reduction; others unchanged."""
     if isinstance(loss, nn.Module) and hasattr(loss, "reduction"):
         found = copy.deepcopy(
             loss
         ).eval()  # third-party losses follow torch's reduction names
         found.reduction = cast(Any, "none")
-        return _Fitted(found) if isinstance(found, _OF_NUMBERS) else found
+        return _FloatTargetLoss(found) if isinstance(found, _OF_NUMBERS) else found
     name = getattr(loss, "__name__", "")
     if getattr(F, name, None) is loss and "reduction" in signature(loss).parameters:
         return partial(cast(Any, loss), reduction="none")
     return loss
 
 
-class _Fitted(nn.Module):
+class _FloatTargetLoss(nn.Module):
     """Adapter for a torch loss that needs float targets in the outputs' shape."""
 
     def __init__(self, loss: nn.Module) -> None:

@@ -16,12 +16,12 @@ from collections.abc import Sequence
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.limits import PARAMETERS, check_cap
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.limits import PARAMETERS, check_limit
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.stacks.convolutions import AsImage
-from dfl_unlearn.models.stacks.smooth import rectifier
+from dfl_unlearn.models.sequential.convolutions import AsImage
+from dfl_unlearn.models.sequential.smooth_relu import rectifier
 from dfl_unlearn.models.zoo import head, image_shape, models
 
 
@@ -65,15 +65,15 @@ def resnet8(
     outputs, loss = head(num_classes)
     # Convolutions of 9 weights: in, 2 w^2, 2 w^2 + 4 w^2, 8 w^2 + 16 w^2.
     size = 9 * width * (image[0] + 32 * width) + 4 * width * outputs
-    check_cap(PARAMETERS, size, "model")
+    check_limit(PARAMETERS, size, "model")
     module = nn.Sequential(
         AsImage(image),
         nn.Conv2d(image[0], width, 3, padding=1, bias=False),
         nn.GroupNorm(groups, width),
         rectifier(smooth),
-        _Block(width, width, 1, groups, smooth),
-        _Block(width, 2 * width, 2, groups, smooth),
-        _Block(2 * width, 4 * width, 2, groups, smooth),
+        _ResidualBlock(width, width, 1, groups, smooth),
+        _ResidualBlock(width, 2 * width, 2, groups, smooth),
+        _ResidualBlock(2 * width, 4 * width, 2, groups, smooth),
         nn.AdaptiveAvgPool2d(1),
         nn.Flatten(),
         nn.Linear(4 * width, outputs),
@@ -81,7 +81,7 @@ def resnet8(
     return FlatModel(module, loss, l2=l2)
 
 
-class _Block(nn.Module):
+class _ResidualBlock(nn.Module):
     """``relu(x + norm(conv(relu(norm(conv(x))))))``; the shortcut is zero-padded."""
 
     def __init__(

@@ -9,13 +9,13 @@ from typing import Any, cast
 
 from torch import nn
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.limits import PARAMETERS, check_cap
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.limits import PARAMETERS, check_limit
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.losses import KnownLoss
-from dfl_unlearn.models.stacks.convolutions import AsImage
-from dfl_unlearn.models.stacks.smooth import rectifier
+from dfl_unlearn.models.sequential.convolutions import AsImage
+from dfl_unlearn.models.sequential.smooth_relu import rectifier
 from dfl_unlearn.registry import E, Registry
 
 
@@ -46,7 +46,9 @@ class _ModelRegistry(Registry[FlatModel]):
         return file
 
 
-models: Registry[FlatModel] = _ModelRegistry("models", packages=("dfl_unlearn.models",))
+models: Registry[FlatModel] = _ModelRegistry(
+    "models", packages=("dfl_unlearn.models.resnet", "dfl_unlearn.models.ridge")
+)
 
 
 @models.register("linear")
@@ -77,7 +79,7 @@ def linear(
             "linear: must be used for a regression (num_classes=0), got num_classes="
             f"{num_classes}; use logistic"
         )
-    return FlatModel(_dense(input_shape, (), 1, bias), "squared-error", l2=l2)
+    return FlatModel(_dense_module(input_shape, (), 1, bias), "squared-error", l2=l2)
 
 
 @models.register("logistic")
@@ -112,7 +114,7 @@ def logistic(
         )
     if num_classes == 2:
         outputs, loss = 1, "binary-logistic"
-    module = _dense(input_shape, (), outputs, bias)
+    module = _dense_module(input_shape, (), outputs, bias)
     return FlatModel(module, loss, l2=l2, zero_start=zero_start)
 
 
@@ -137,7 +139,7 @@ def linear_head(
     outputs, loss = head(num_classes)
     if num_classes == 2:
         outputs, loss = 1, "binary-logistic"
-    module = _dense(input_shape, (), outputs, bias=False)
+    module = _dense_module(input_shape, (), outputs, bias=False)
     return FlatModel(module, loss, l2=l2, zero_start=True)
 
 
@@ -169,7 +171,7 @@ def mlp(
     for width in hidden:
         validate.integer(hidden=width, at_least=1)
     outputs, loss = head(num_classes)
-    module = _dense(input_shape, hidden, outputs, bias, smooth)
+    module = _dense_module(input_shape, hidden, outputs, bias, smooth)
     return FlatModel(module, loss, l2=l2)
 
 
@@ -212,7 +214,7 @@ def small_cnn(
     features = channels[1] * (image[1] // 4) * (image[2] // 4)
     outputs, loss = head(num_classes)
     size = 9 * channels[0] * (image[0] + channels[1]) + features * outputs
-    check_cap(PARAMETERS, size + sum(channels) + outputs, "model")
+    check_limit(PARAMETERS, size + sum(channels) + outputs, "model")
     module = nn.Sequential(
         AsImage(image),
         nn.Conv2d(image[0], channels[0], 3, padding=1, bias=bias),
@@ -227,7 +229,7 @@ def small_cnn(
     return FlatModel(module, loss, l2=l2)
 
 
-def _dense(
+def _dense_module(
     input_shape: Sequence[int],
     hidden: Sequence[int],
     outputs: int,
@@ -236,9 +238,9 @@ def _dense(
 ) -> nn.Sequential:
     """Return flatten and linear layers with a rectifier between them."""
     validate.of_type(bool, bias=bias, smooth=smooth)
-    widths = [prod(_checked(input_shape)), *hidden, outputs]
+    widths = [prod(_validate_input_shape(input_shape)), *hidden, outputs]
     size = sum(inner * outer + bias * outer for inner, outer in pairwise(widths))
-    check_cap(PARAMETERS, size, "model")
+    check_limit(PARAMETERS, size, "model")
     layers: list[nn.Module] = [nn.Flatten()]
     for depth, (inner, outer) in enumerate(pairwise(widths)):
         if depth:
@@ -258,7 +260,7 @@ def head(num_classes: int) -> tuple[int, KnownLoss]:
     return (num_classes, "cross-entropy") if num_classes else (1, "squared-error")
 
 
-def _checked(input_shape: Sequence[int]) -> tuple[int, ...]:
+def _validate_input_shape(input_shape: Sequence[int]) -> tuple[int, ...]:
     validate.of_type((list, tuple), input_shape=input_shape)
     for length in input_shape:
         validate.integer(input_shape=length, at_least=1)
@@ -267,7 +269,7 @@ def _checked(input_shape: Sequence[int]) -> tuple[int, ...]:
 
 def image_shape(input_shape: Sequence[int]) -> tuple[int, int, int]:
     """Return (C, H, W) of an image that may come without channels or flattened."""
-    shape = _checked(input_shape)
+    shape = _validate_input_shape(input_shape)
     if len(shape) == 1 and isqrt(shape[0]) ** 2 == shape[0]:
         shape = (isqrt(shape[0]),) * 2
     if len(shape) == 2:

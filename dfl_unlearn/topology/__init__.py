@@ -1,1 +1,1 @@
-"""Communication graphs and their mixing matrices."""
+"""Communication graphs and mixing matrices."""

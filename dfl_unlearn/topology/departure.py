@@ -11,11 +11,11 @@ import networkx as nx
 import numpy as np
 from scipy.sparse import csr_array, diags_array
 
-from dfl_unlearn._base import naming, validate
+from dfl_unlearn._core import peer_names, validate
 from dfl_unlearn.errors import DisconnectedGraphError, TopologyError, UnknownPeerError
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.mixing import TOLERANCE, metropolis_hastings
-from dfl_unlearn.topology.simple import components_words
+from dfl_unlearn.topology.simple_graph import describe_components
 from dfl_unlearn.topology.spectrum import is_symmetric
 
 
@@ -47,7 +47,7 @@ def without_peer(topology: Topology, peer: int) -> Topology:
     validate.integer(
         peer=peer, at_least=0, at_most=topology.n - 1, error=UnknownPeerError
     )
-    who = naming.called(topology.labels, peer)
+    who = peer_names.format_peer(topology.labels, peer)
     if peer in topology.left:
         raise UnknownPeerError(
             f"peer: must be in the network, got {who}, which has left; choose another"
@@ -69,7 +69,7 @@ def without_peer(topology: Topology, peer: int) -> Topology:
     if len(parts) > 1:
         raise DisconnectedGraphError(
             f"departure: the network must stay connected when {who} leaves, got "
-            f"{components_words(parts, topology.labels)}; {remedy}"
+            f"{describe_components(parts, topology.labels)}; {remedy}"
         )
     graph = topology.graph.copy()
     graph.remove_edges_from(topology.graph.edges(peer))

@@ -17,10 +17,10 @@ from typing import Any
 import networkx as nx
 import numpy as np
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.strict import read_strict
-from dfl_unlearn._files.config_file import read_config_file
-from dfl_unlearn._files.files import replace_file
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.dataclass_parsing import read_strict
+from dfl_unlearn._core.files.atomic import replace_file
+from dfl_unlearn._core.files.config_file import read_config_file
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     StoreWriteError,
@@ -31,8 +31,8 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.mixing import mixing_rules
-from dfl_unlearn.topology.reading.graph_file import read_graph
-from dfl_unlearn.topology.reading.links import no_collection
+from dfl_unlearn.topology.readers.edge_arrays import gc_paused
+from dfl_unlearn.topology.readers.graph_file import read_graph
 
 DEFAULT_MIXING = "metropolis-hastings"
 
@@ -97,7 +97,7 @@ def load_topology(
     )
     path = Path(name_or_path)
     if isinstance(name_or_path, str) and not path.suffix and path.name == name_or_path:
-        found = _bundled().get(name_or_path)
+        found = _bundled_files().get(name_or_path)
         if found is None:
             return _load_family(name_or_path, mixing, parameters)
         path = found
@@ -139,9 +139,9 @@ def save_graph(
         if topology.positions is not None:
             own.pop("pos", None)
             own["x"], own["y"] = topology.positions[peer].tolist()
-        graph.add_node(peer, **_writable(own, strict))
+        graph.add_node(peer, **_graphml_attributes(own, strict))
     for u, v in topology.edges.tolist():
-        graph.add_edge(u, v, **_writable(edges[u, v], strict))
+        graph.add_edge(u, v, **_graphml_attributes(edges[u, v], strict))
     text = io.BytesIO()
     try:
         nx.write_graphml_xml(graph, text)
@@ -159,7 +159,7 @@ def save_graph(
         ) from error
 
 
-def _writable(attributes: Mapping[Any, Any], strict: bool) -> dict[str, Any]:
+def _graphml_attributes(attributes: Mapping[Any, Any], strict: bool) -> dict[str, Any]:
     """Return the attributes that GraphML has a type for; all of them if ``strict``."""
     kinds = (str, int, float, bool, np.number)
     return {
@@ -176,33 +176,33 @@ def default_mixing(graph: nx.Graph) -> str:
 
 def preset_names() -> tuple[str, ...]:
     """Return the names of the presets that come with the package."""
-    return _names(".toml")
+    return _bundled_names(".toml")
 
 
 def graph_names() -> tuple[str, ...]:
     """Return the names of the pinned graphs that come with the package."""
-    return _names(".graphml")
+    return _bundled_names(".graphml")
 
 
 def _load_family(
     name: str, mixing: str | None, parameters: Mapping[str, Any]
 ) -> Topology:
     if name not in topologies:
-        known = sorted({*_bundled(), *topologies.names()})
+        known = sorted({*_bundled_files(), *topologies.names()})
         near = difflib.get_close_matches(name, known, n=3)
         hint = f"did you mean {' or '.join(map(repr, near))}? " if near else ""
         raise UnknownNameError(
             f"topology: {validate.show(name)} is not a preset, pinned graph or "
             f"family; {hint}known: {', '.join(known)}"
         )
-    return _from_family(name, mixing, parameters, title=name)
+    return _build_from_family(name, mixing, parameters, title=name)
 
 
 def _load_preset(
     path: Path, mixing: str | None, parameters: Mapping[str, Any]
 ) -> Topology:
     preset = read_strict(Preset, read_config_file(path), str(path))
-    return _from_family(
+    return _build_from_family(
         preset.generator,
         mixing or preset.mixing,
         {**preset.parameters, **parameters},
@@ -210,7 +210,7 @@ def _load_preset(
     )
 
 
-def _from_family(
+def _build_from_family(
     family: str, mixing: str | None, parameters: Mapping[str, Any], *, title: str
 ) -> Topology:
     own = inspect.signature(topologies.get(family)).parameters
@@ -225,7 +225,7 @@ def _from_family(
     return replace(topology, server=True) if graph.graph.get("server") else topology
 
 
-@no_collection()
+@gc_paused()
 def _load_graph(
     path: Path, mixing: str | None, parameters: Mapping[str, Any]
 ) -> Topology:
@@ -256,7 +256,7 @@ def _load_graph(
         raise type(error)(f"{where}: {str(error).removeprefix('graph: ')}") from error
 
 
-def _bundled() -> dict[str, Path]:
+def _bundled_files() -> dict[str, Path]:
     """Return the bundled files by name; a preset shadows a graph of the same name."""
     package = Path(__file__).parents[1]
     folder = package / "_topologies"
@@ -266,5 +266,7 @@ def _bundled() -> dict[str, Path]:
     return {path.stem: path for path in files}
 
 
-def _names(suffix: str) -> tuple[str, ...]:
-    return tuple(sorted(k for k, path in _bundled().items() if path.suffix == suffix))
+def _bundled_names(suffix: str) -> tuple[str, ...]:
+    return tuple(
+        sorted(k for k, path in _bundled_files().items() if path.suffix == suffix)
+    )

@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterable
 import networkx as nx
 import numpy as np
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.errors import DisconnectedGraphError, InvalidArgumentError
 from dfl_unlearn.registry import Registry
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.topology.simple import check_size
+from dfl_unlearn.topology.simple_graph import check_graph_size
 
 MAX_DRAWS = 100
 
@@ -34,8 +34,8 @@ def ring(n: int) -> nx.Graph:
     Returns:
         The cycle; diameter n // 2.
     """
-    n = _peers(n, at_least=3)
-    return _graph(n, ((i, (i + 1) % n) for i in range(n)))
+    n = _check_peer_count(n, at_least=3)
+    return _graph_from_edges(n, ((i, (i + 1) % n) for i in range(n)))
 
 
 @topologies.register("path")
@@ -48,8 +48,8 @@ def path(n: int) -> nx.Graph:
     Returns:
         The path from peer 0 to peer n - 1.
     """
-    n = _peers(n, at_least=2)
-    return _graph(n, ((i, i + 1) for i in range(n - 1)))
+    n = _check_peer_count(n, at_least=2)
+    return _graph_from_edges(n, ((i, i + 1) for i in range(n - 1)))
 
 
 @topologies.register("torus")
@@ -66,10 +66,10 @@ def torus(n: int, *, rows: int | None = None) -> nx.Graph:
     Raises:
         InvalidArgumentError: If ``n`` is not such a product; suggests nearby values.
     """
-    n = _peers(n, at_least=1)
-    height = _square_rows(n) if rows is None else rows
+    n = _check_peer_count(n, at_least=1)
+    height = _squarest_grid_rows(n) if rows is None else rows
     if height is None:
-        near = [m for m in range(max(9, n - 12), n + 13) if _square_rows(m)]
+        near = [m for m in range(max(9, n - 12), n + 13) if _squarest_grid_rows(m)]
         near = sorted(sorted(near, key=lambda m: abs(m - n))[:3])
         raise InvalidArgumentError(
             f"n: must be rows x columns, both at least 3, got {n}; nearby values are "
@@ -83,7 +83,7 @@ def torus(n: int, *, rows: int | None = None) -> nx.Graph:
             f"use one of {', '.join(map(str, fit)) or 'another n'}"
         )
     width = n // height
-    return _graph(
+    return _graph_from_edges(
         n,
         (
             (r * width + c, other)
@@ -104,8 +104,8 @@ def star(n: int) -> nx.Graph:
     Returns:
         The star.
     """
-    n = _peers(n, at_least=2)
-    return _graph(n, ((0, i) for i in range(1, n)))
+    n = _check_peer_count(n, at_least=2)
+    return _graph_from_edges(n, ((0, i) for i in range(1, n)))
 
 
 @topologies.register("complete")
@@ -118,9 +118,9 @@ def complete(n: int) -> nx.Graph:
     Returns:
         The complete graph.
     """
-    n = _peers(n, at_least=2)
-    check_size(n, n * (n - 1) / 2)
-    return _graph(n, ((i, j) for i in range(n) for j in range(i + 1, n)))
+    n = _check_peer_count(n, at_least=2)
+    check_graph_size(n, n * (n - 1) / 2)
+    return _graph_from_edges(n, ((i, j) for i in range(n) for j in range(i + 1, n)))
 
 
 @topologies.register("server")
@@ -161,11 +161,11 @@ def erdos_renyi(n: int, *, p: float | None = None, seed: int = 0) -> nx.Graph:
     References:
         Erdos and Renyi (1959), On random graphs I.
     """
-    n = _peers(n, at_least=2)
+    n = _check_peer_count(n, at_least=2)
     share = min(1.0, 2 * math.log(n) / n) if p is None else p
     validate.number(p=share, above=0.0, at_most=1.0)
-    check_size(n, share * n * (n - 1) / 2)
-    return _connected(
+    check_graph_size(n, share * n * (n - 1) / 2)
+    return _draw_connected(
         lambda generator: nx.fast_gnp_random_graph(
             n, share if 1.0 - share < 1.0 else 0.0, seed=generator
         ),
@@ -194,14 +194,14 @@ def random_regular(n: int, *, degree: int = 4, seed: int = 0) -> nx.Graph:
         Steger and Wormald (1999), Generating random regular graphs quickly.
     """
     validate.integer(degree=degree, at_least=1)
-    n = _peers(n, at_least=degree + 1)
-    check_size(n, n * degree / 2)
+    n = _check_peer_count(n, at_least=degree + 1)
+    check_graph_size(n, n * degree / 2)
     if n * degree % 2:
         raise InvalidArgumentError(
             f"degree: n * degree must be even, got {n} * {degree}; "
             f"use degree {degree + 1} or another n"
         )
-    return _connected(
+    return _draw_connected(
         lambda generator: nx.random_regular_graph(degree, n, seed=generator),
         seed,
         f"degree: must be at least 2 for a connected graph of {n} peers, got {degree}",
@@ -229,13 +229,13 @@ def watts_strogatz(n: int, *, k: int = 4, p: float = 0.2, seed: int = 0) -> nx.G
     """
     validate.integer(k=k, at_least=2)
     validate.number(p=p, at_least=0.0, at_most=1.0)
-    n = _peers(n, at_least=k + 1)
-    check_size(n, n * k / 2)
+    n = _check_peer_count(n, at_least=k + 1)
+    check_graph_size(n, n * k / 2)
     if k % 2:
         raise InvalidArgumentError(
             f"k: must be even, half to either side, got {k}; use {k - 1} or {k + 1}"
         )
-    return _connected(
+    return _draw_connected(
         lambda generator: nx.watts_strogatz_graph(n, k, p, seed=generator),
         seed,
         f"k: must be large enough for a connected graph of {n} peers, got {k}; "
@@ -259,9 +259,9 @@ def barabasi_albert(n: int, *, m: int = 2, seed: int = 0) -> nx.Graph:
         Barabasi and Albert (1999), Emergence of scaling in random networks.
     """
     validate.integer(m=m, at_least=1)
-    n = _peers(n, at_least=m + 1)
-    check_size(n, m * (n - m))
-    return _connected(
+    n = _check_peer_count(n, at_least=m + 1)
+    check_graph_size(n, m * (n - m))
+    return _draw_connected(
         lambda generator: nx.barabasi_albert_graph(n, m, seed=generator),
         seed,
         f"m: must be at least 1, got {m}",
@@ -290,16 +290,16 @@ def stochastic_block(
     validate.integer(blocks=blocks, at_least=1)
     validate.number(p_in=p_in, above=0.0, at_most=1.0)
     validate.number(p_out=p_out, at_least=0.0, at_most=1.0)
-    n = _peers(n, at_least=2 * blocks)
+    n = _check_peer_count(n, at_least=2 * blocks)
     inside = n / blocks
-    check_size(n, n * ((inside - 1) * p_in + (n - inside) * p_out) / 2)
+    check_graph_size(n, n * ((inside - 1) * p_in + (n - inside) * p_out) / 2)
     sizes = [n // blocks + (b < n % blocks) for b in range(blocks)]
     # NetworkX divides by log(1 - p), which is 0 if 1 - p rounds to 1.
     inner, outer = (p if 1.0 - p < 1.0 else 0.0 for p in (p_in, p_out))
     chance = [
         [inner if a == b else outer for b in range(blocks)] for a in range(blocks)
     ]
-    graph = _connected(
+    graph = _draw_connected(
         lambda generator: nx.stochastic_block_model(sizes, chance, seed=generator),
         seed,
         f"p_in, p_out: must be large enough for a connected graph of {n} peers in "
@@ -323,14 +323,14 @@ def hypercube(n: int) -> nx.Graph:
     Raises:
         InvalidArgumentError: If ``n`` is not a power of 2; suggests the nearest two.
     """
-    n = _peers(n, at_least=2)
+    n = _check_peer_count(n, at_least=2)
     if n & (n - 1):
         low = 1 << (n.bit_length() - 1)
         raise InvalidArgumentError(
             f"n: must be a power of 2, got {n}; nearby values are {low} and {2 * low}"
         )
     digits = [1 << k for k in range(n.bit_length() - 1)]
-    return _graph(n, ((i, i ^ digit) for i in range(n) for digit in digits))
+    return _graph_from_edges(n, ((i, i ^ digit) for i in range(n) for digit in digits))
 
 
 @topologies.register("exponential")
@@ -347,7 +347,7 @@ def exponential(n: int) -> nx.DiGraph:
         Ying et al. (2021), Exponential graph is provably efficient for decentralized
         deep training, section 3.
     """
-    n = _peers(n, at_least=2)
+    n = _check_peer_count(n, at_least=2)
     jumps = [1 << k for k in range((n - 1).bit_length())]
     arcs = ((i, (i + jump) % n) for i in range(n) for jump in jumps)
     graph = nx.DiGraph()
@@ -369,11 +369,11 @@ def random_digraph(n: int, *, extra: float = 2.0, seed: int = 0) -> nx.DiGraph:
     Returns:
         A strongly connected digraph with unequal in- and out-degrees.
     """
-    n = _peers(n, at_least=2)
+    n = _check_peer_count(n, at_least=2)
     validate.number(extra=extra, at_least=0)
     validate.integer(seed=seed, at_least=0)
     count = round(n * min(extra, n - 2))
-    check_size(n, n + count)
+    check_graph_size(n, n + count)
     drawn = RngTree(seed).numpy("topology").choice(n * (n - 2), count, replace=False)
     graph = nx.cycle_graph(n, nx.DiGraph)
     graph.add_edges_from((k % n, (k + 2 + k // n) % n) for k in drawn.tolist())
@@ -391,36 +391,36 @@ def single(n: int = 1) -> nx.Graph:
         The graph of one node.
     """
     validate.integer(n=n, at_least=1, at_most=1, why="use another family for more")
-    return _graph(1, ())
+    return _graph_from_edges(1, ())
 
 
-def _peers(n: int, *, at_least: int) -> int:
+def _check_peer_count(n: int, *, at_least: int) -> int:
     validate.integer(n=n, at_least=at_least)
-    check_size(n, 0)
+    check_graph_size(n, 0)
     return int(n)
 
 
-def _graph(n: int, edges: Iterable[tuple[int, int]]) -> nx.Graph:
+def _graph_from_edges(n: int, edges: Iterable[tuple[int, int]]) -> nx.Graph:
     graph = nx.Graph()
     graph.add_nodes_from(range(n))
     graph.add_edges_from(sorted(tuple(sorted(edge)) for edge in edges))
     return graph
 
 
-def _square_rows(n: int) -> int | None:
+def _squarest_grid_rows(n: int) -> int | None:
     """Return the largest divisor of n up to sqrt(n), or None if it is below 3."""
     fit = [r for r in range(3, math.isqrt(n) + 1) if n % r == 0]
     return fit[-1] if fit else None
 
 
-def _connected(
+def _draw_connected(
     draw: Callable[[np.random.Generator], nx.Graph], seed: int, advice: str
 ) -> nx.Graph:
     """Redraw with an incremented key until the graph is connected."""
     validate.integer(seed=seed, at_least=0)
     for count in range(MAX_DRAWS):
         found = draw(RngTree(seed).numpy("topology", draw=count))
-        graph = _graph(found.number_of_nodes(), found.edges)
+        graph = _graph_from_edges(found.number_of_nodes(), found.edges)
         if nx.is_connected(graph):
             return graph
     raise DisconnectedGraphError(

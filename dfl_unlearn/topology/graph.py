@@ -17,8 +17,8 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import coo_array, csgraph, csr_array
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.naming import called, peer_number
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.peer_names import format_peer, resolve_peer
 from dfl_unlearn.errors import (
     ResourceError,
     TopologyError,
@@ -27,15 +27,23 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.topology import mixing as _mixing
 from dfl_unlearn.topology.adjacency import adjacency_matrix
 from dfl_unlearn.topology.mixing import Stochastic, mixing_rules
-from dfl_unlearn.topology.order import one_line
-from dfl_unlearn.topology.positions import Positions, checked_positions, graph_positions
-from dfl_unlearn.topology.simple import check_connected, check_size, to_graph
+from dfl_unlearn.topology.peer_order import to_single_line
+from dfl_unlearn.topology.positions import (
+    Positions,
+    graph_positions,
+    validate_positions,
+)
+from dfl_unlearn.topology.simple_graph import (
+    check_connected,
+    check_graph_size,
+    relabel_graph,
+)
 from dfl_unlearn.topology.spectrum import (
     DENSE_LIMIT,
     is_normal,
     is_symmetric,
-    rounds_of_matrix,
-    rounds_of_rate,
+    rounds_from_powers,
+    rounds_from_rate,
     slem,
 )
 
@@ -122,7 +130,7 @@ class Topology:
                 f"graph: must have no self-loops, got {loops}; a peer's self-weight "
                 "is on the diagonal of W"
             )
-        check_size(n, self.graph.number_of_edges())
+        check_graph_size(n, self.graph.number_of_edges())
         labels = tuple(self.labels) or tuple(map(str, range(n)))
         _check_labels(labels, n)
         graph = self.graph
@@ -138,10 +146,10 @@ class Topology:
         object.__setattr__(self, "weights", weights)
         object.__setattr__(self, "labels", labels)
         if self.left:
-            _check_left(self.left, graph)
+            _check_departed_peers(self.left, graph)
             self.of_members()  # checks that the remaining peers are connected
         elif self.server:
-            _check_server(weights)
+            _check_server_weights(weights)
 
     @classmethod
     def from_graph(
@@ -177,7 +185,7 @@ class Topology:
         Returns:
             The topology, doubly stochastic unless the rule is ``out-degree``.
         """
-        plain, names = to_graph(
+        plain, names = relabel_graph(
             graph,
             order=order,
             make_undirected=make_undirected,
@@ -220,7 +228,7 @@ class Topology:
                 "for one model use Topology.single()"
             )
         nx.freeze(plain)
-        labels = tuple(map(one_line, labels))
+        labels = tuple(map(to_single_line, labels))
         check_connected(plain, labels)
         weights = mixing_rules.build(mixing, graph=plain, **mixing_options)
         pushed = mixing == "out-degree"
@@ -248,11 +256,12 @@ class Topology:
 
     def member(self, peer: int | str) -> int:
         """Return a peer's index, by index or name; it must not have left."""
-        number = peer_number(peer, self.labels)
+        number = resolve_peer(peer, self.labels)
         if number in self.left:
             raise UnknownPeerError(
-                f"peer: must be in the network, got {called(self.labels, number)}, "
-                "which has left; use the run from before it left"
+                "peer: must be in the network, got "
+                f"{format_peer(self.labels, number)}, which has left; use the run from "
+                "before it left"
             )
         return number
 
@@ -313,7 +322,7 @@ class Topology:
             A topology with the same fingerprint.
         """
         graph = self.graph.copy()
-        for peer, point in enumerate(checked_positions(positions, self.labels)):
+        for peer, point in enumerate(validate_positions(positions, self.labels)):
             graph.nodes[peer]["pos"] = point
         return replace(self, graph=nx.freeze(graph))
 
@@ -343,7 +352,7 @@ class Topology:
         validate.integer(
             source=source, at_least=0, at_most=self.n - 1, error=UnknownPeerError
         )
-        distances: NDArray[np.int64] = self._distances(np.array([source]))[0]
+        distances: NDArray[np.int64] = self._hop_distances(np.array([source]))[0]
         return distances
 
     @cached_property
@@ -351,7 +360,7 @@ class Topology:
         """Largest hop distance between two peers; O(N E), computed once."""
         chunk = max(1, 4_000_000 // self.n)
         return max(
-            int(self._distances(np.arange(start, min(start + chunk, self.n))).max())
+            int(self._hop_distances(np.arange(start, min(start + chunk, self.n))).max())
             for start in range(0, self.n, chunk)
         )
 
@@ -383,13 +392,13 @@ class Topology:
             return 0
         symmetric = is_symmetric(self.weights)
         if symmetric or is_normal(self.weights):
-            return rounds_of_rate(self.slem, tolerance)
+            return rounds_from_rate(self.slem, tolerance)
         if self.n > DENSE_LIMIT:
             raise ResourceError(
                 "mixing_rounds: weights that are not normal need dense powers, for at "
                 f"most {DENSE_LIMIT} peers, got {self.n}; use symmetric weights"
             )
-        return rounds_of_matrix(self.weights.toarray() - 1.0 / self.n, tolerance)
+        return rounds_from_powers(self.weights.toarray() - 1.0 / self.n, tolerance)
 
     def fingerprint(self) -> str:
         """Return the SHA-256 of the edges and the mixing matrix.
@@ -430,7 +439,7 @@ class Topology:
         title = html.escape(validate.clean(self.name) or "unnamed topology")
         return f"<table><caption>{title}</caption>{body}</table>"
 
-    def _distances(self, sources: NDArray[np.int64]) -> NDArray[np.int64]:
+    def _hop_distances(self, sources: NDArray[np.int64]) -> NDArray[np.int64]:
         found = csgraph.dijkstra(self._adjacency, unweighted=True, indices=sources)
         distances: NDArray[np.int64] = np.nan_to_num(found, posinf=-1).astype(np.int64)
         return distances
@@ -440,7 +449,7 @@ class Topology:
         return adjacency_matrix(self.graph)
 
 
-def _check_server(weights: csr_array) -> None:
+def _check_server_weights(weights: csr_array) -> None:
     n = weights.shape[0]
     if weights.nnz != n * n or abs(weights.data - 1 / n).max() > _mixing.TOLERANCE:
         raise TopologyError(
@@ -450,7 +459,7 @@ def _check_server(weights: csr_array) -> None:
         )
 
 
-def _check_left(left: tuple[int, ...], graph: nx.Graph) -> None:
+def _check_departed_peers(left: tuple[int, ...], graph: nx.Graph) -> None:
     if left != tuple(i for i in nx.isolates(graph) if i in left):
         raise TopologyError(
             "left: must be a tuple of peers without edges, ascending, got "

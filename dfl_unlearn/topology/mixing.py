@@ -25,7 +25,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.sparse import coo_array, csgraph, csr_array, diags_array, eye_array, issparse
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.errors import (
     InvalidMixingMatrixError,
     InvalidTypeError,
@@ -33,7 +33,7 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.registry import Registry
 from dfl_unlearn.topology.adjacency import adjacency_matrix
-from dfl_unlearn.topology.spectrum import ends, slem, spectral_gap
+from dfl_unlearn.topology.spectrum import extreme_eigenvalues, slem, spectral_gap
 
 Stochastic = Literal["doubly", "row", "column"]
 Matrix: TypeAlias = csr_array | NDArray[np.float64]
@@ -82,10 +82,10 @@ def metropolis_hastings(graph: nx.Graph) -> csr_array:
     Returns:
         W, shape ``(N, N)``.
     """
-    links = _undirected(graph, "metropolis-hastings")
+    links = _undirected_adjacency(graph, "metropolis-hastings")
     degrees = _degrees(links)
     weights = 1.0 / (1.0 + np.maximum(degrees[links.row], degrees[links.col]))
-    return _with_diagonal(links, weights)
+    return _fill_diagonal(links, weights)
 
 
 @mixing_rules.register("max-degree")
@@ -98,8 +98,8 @@ def max_degree(graph: nx.Graph) -> csr_array:
     Returns:
         W, symmetric and doubly stochastic, shape ``(N, N)``.
     """
-    links = _undirected(graph, "max-degree")
-    return _constant_edge(links, 1.0 / (1.0 + _largest(links)))
+    links = _undirected_adjacency(graph, "max-degree")
+    return _constant_weight_matrix(links, 1.0 / (1.0 + _largest_degree(links)))
 
 
 @mixing_rules.register("lazy")
@@ -138,17 +138,17 @@ def laplacian(graph: nx.Graph, *, step: float | None = None) -> csr_array:
         InvalidMixingMatrixError: If ``step`` makes an entry negative. A step at the
             second limit is detected when the Topology is built.
     """
-    links = _undirected(graph, "laplacian")
-    degree = _largest(links)
+    links = _undirected_adjacency(graph, "laplacian")
+    degree = _largest_degree(links)
     if step is None:
-        return _constant_edge(links, 1.0 / (1.0 + degree))
+        return _constant_weight_matrix(links, 1.0 / (1.0 + degree))
     validate.number(step=step, above=0.0)
     if step * degree > 1.0 + TOLERANCE:
         raise InvalidMixingMatrixError(
             f"step: must be at most 1 / largest degree = {1 / degree:g} to keep the "
             f"weights non-negative, got {step:g}; lower it or leave it out"
         )
-    return _constant_edge(links, step)
+    return _constant_weight_matrix(links, step)
 
 
 @mixing_rules.register("best-constant")
@@ -166,12 +166,12 @@ def best_constant(graph: nx.Graph) -> csr_array:
     Returns:
         W, symmetric and doubly stochastic, shape ``(N, N)``.
     """
-    links = _undirected(graph, "best-constant")
-    degree = _largest(links)
+    links = _undirected_adjacency(graph, "best-constant")
+    degree = _largest_degree(links)
     # I - L / (2 degree) is stochastic, and its extreme eigenvalues give those of L.
-    second, smallest = ends(_constant_edge(links, 0.5 / degree))
+    second, smallest = extreme_eigenvalues(_constant_weight_matrix(links, 0.5 / degree))
     fastest = 2.0 / (2.0 * degree * ((1.0 - second) + (1.0 - smallest)))
-    return _constant_edge(links, min(fastest, 1.0 / degree))
+    return _constant_weight_matrix(links, min(fastest, 1.0 / degree))
 
 
 @mixing_rules.register("uniform")
@@ -193,7 +193,7 @@ def uniform(graph: nx.Graph) -> csr_array:
     """
     heard = coo_array(adjacency(graph).T)
     degrees = _degrees(heard)
-    weights = _with_diagonal(heard, 1.0 / (1.0 + degrees[heard.row]))
+    weights = _fill_diagonal(heard, 1.0 / (1.0 + degrees[heard.row]))
     if not is_doubly_stochastic(weights):
         remedy = (
             "add arcs until all in- and out-degrees are equal, or use out-degree "
@@ -303,7 +303,7 @@ def checked(
     _check_entries(matrix, graph)
     _check_sums(matrix, stochastic)
     if connected:
-        _check_mixes(matrix)
+        _check_converges(matrix)
     return matrix
 
 
@@ -322,7 +322,7 @@ def adjacency(graph: nx.Graph) -> csr_array:
 # --- helpers ----------------------------------------------------------------------
 
 
-def _undirected(graph: nx.Graph, rule: str) -> coo_array:
+def _undirected_adjacency(graph: nx.Graph, rule: str) -> coo_array:
     if graph.is_directed():
         raise TopologyError(
             f"mixing {rule!r}: must have an undirected graph, got a directed one; "
@@ -337,15 +337,15 @@ def _degrees(links: coo_array) -> NDArray[np.int64]:
     return np.bincount(links.row, minlength=links.shape[0]).astype(np.int64)
 
 
-def _largest(links: coo_array) -> int:
+def _largest_degree(links: coo_array) -> int:
     return int(max(1, _degrees(links).max()))
 
 
-def _constant_edge(links: coo_array, weight: float) -> csr_array:
-    return _with_diagonal(links, np.full(links.nnz, weight))
+def _constant_weight_matrix(links: coo_array, weight: float) -> csr_array:
+    return _fill_diagonal(links, np.full(links.nnz, weight))
 
 
-def _with_diagonal(links: coo_array, weights: NDArray[np.float64]) -> csr_array:
+def _fill_diagonal(links: coo_array, weights: NDArray[np.float64]) -> csr_array:
     """Put weights on the edges and fill the diagonal so that rows sum to one."""
     n = links.shape[0]
     off = csr_array(coo_array((weights, (links.row, links.col)), shape=(n, n)))
@@ -392,7 +392,9 @@ def _check_entries(matrix: csr_array, graph: nx.Graph) -> None:
     n = matrix.shape[0]
     links = coo_array(adjacency_matrix(graph))
     allowed = np.sort(links.col.astype(np.int64) * n + links.row)
-    on_graph = (rows == columns) | _among(rows.astype(np.int64) * n + columns, allowed)
+    on_graph = (rows == columns) | _isin_sorted(
+        rows.astype(np.int64) * n + columns, allowed
+    )
     off = np.flatnonzero(~on_graph & (values > TOLERANCE))
     if off.size:
         i, j, value = rows[off[0]], columns[off[0]], values[off[0]]
@@ -404,7 +406,9 @@ def _check_entries(matrix: csr_array, graph: nx.Graph) -> None:
     matrix.eliminate_zeros()
 
 
-def _among(keys: NDArray[np.int64], known: NDArray[np.int64]) -> NDArray[np.bool_]:
+def _isin_sorted(
+    keys: NDArray[np.int64], known: NDArray[np.int64]
+) -> NDArray[np.bool_]:
     """Return which keys occur in a sorted array."""
     if not known.size:
         return np.zeros(len(keys), dtype=bool)
@@ -425,7 +429,7 @@ def _check_sums(matrix: csr_array, stochastic: Stochastic) -> None:
             )
 
 
-def _check_mixes(matrix: csr_array) -> None:
+def _check_converges(matrix: csr_array) -> None:
     """Reject a stochastic matrix with SLEM 1, i.e. a reducible or periodic one."""
     count, parts = csgraph.connected_components(matrix, connection="strong")
     if count > 1:

@@ -8,10 +8,10 @@ import networkx as nx
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.naming import called
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.peer_names import format_peer
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.topology.order import one_line
+from dfl_unlearn.topology.peer_order import to_single_line
 
 Positions = Mapping[Any, ArrayLike] | ArrayLike
 """Node or peer -> (x, y), as from NetworkX's layouts, or an array ``(N, 2)``."""
@@ -27,7 +27,7 @@ _PAIRS = (
 
 def node_position(attributes: Mapping[Any, Any]) -> tuple[float, float] | None:
     """Return the finite position in a node's attributes, or None."""
-    return next(filter(None, map(_point, _candidates(attributes))), None)
+    return next(filter(None, map(_parse_point, _position_candidates(attributes))), None)
 
 
 def graph_positions(graph: nx.Graph) -> NDArray[np.float64] | None:
@@ -40,7 +40,7 @@ def graph_positions(graph: nx.Graph) -> NDArray[np.float64] | None:
     return np.array(points) if len(set(points)) > 1 else None
 
 
-def checked_positions(
+def validate_positions(
     positions: Positions, labels: Sequence[str]
 ) -> list[tuple[float, float]]:
     """Validate positions, keyed by node name or peer index, and sort them by peer.
@@ -52,7 +52,7 @@ def checked_positions(
         InvalidArgumentError: If a peer has no finite position, or all are equal.
     """
     if isinstance(positions, Mapping):
-        given = _in_order(positions, labels)
+        given = _positions_by_peer(positions, labels)
     else:
         rows: Any = positions.tolist() if hasattr(positions, "tolist") else positions
         validate.of_type(
@@ -68,10 +68,11 @@ def checked_positions(
         )
     points = []
     for peer, value in enumerate(given):
-        if (point := _point(value)) is None:
+        if (point := _parse_point(value)) is None:
             raise InvalidArgumentError(
-                f"positions: must be two finite numbers for {called(labels, peer)}, "
-                f"got {validate.show(value)}; give every peer its (x, y)"
+                "positions: must be two finite numbers for "
+                f"{format_peer(labels, peer)}, got {validate.show(value)}; give every "
+                "peer its (x, y)"
             )
         points.append(point)
     if len(set(points)) == 1 < len(points):
@@ -82,9 +83,11 @@ def checked_positions(
     return points
 
 
-def _in_order(positions: Mapping[Any, Any], labels: Sequence[str]) -> list[Any]:
+def _positions_by_peer(
+    positions: Mapping[Any, Any], labels: Sequence[str]
+) -> list[Any]:
     """Look up positions by name or by index, whichever covers more peers."""
-    named = {one_line(str(node)): value for node, value in positions.items()}
+    named = {to_single_line(str(node)): value for node, value in positions.items()}
     return min(
         [named.get(name) for name in labels],
         [positions.get(peer) for peer in range(len(labels))],
@@ -92,7 +95,7 @@ def _in_order(positions: Mapping[Any, Any], labels: Sequence[str]) -> list[Any]:
     )
 
 
-def _candidates(attributes: Mapping[Any, Any]) -> Iterator[Any]:
+def _position_candidates(attributes: Mapping[Any, Any]) -> Iterator[Any]:
     yield attributes.get("pos")
     for x, y in _PAIRS:
         yield attributes.get(x), attributes.get(y)
@@ -101,7 +104,7 @@ def _candidates(attributes: Mapping[Any, Any]) -> Iterator[Any]:
         yield look.get("position")
 
 
-def _point(value: Any) -> tuple[float, float] | None:
+def _parse_point(value: Any) -> tuple[float, float] | None:
     if isinstance(value, str):  # Graphviz writes "x,y", and "!" after a pinned one
         value = value.strip("()[]! ").replace(",", " ").split()
     elif isinstance(value, Mapping):

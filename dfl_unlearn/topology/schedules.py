@@ -8,7 +8,7 @@ import networkx as nx
 from scipy.sparse import csr_array, eye_array
 from scipy.sparse.csgraph import connected_components
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.errors import (
     DisconnectedGraphError,
     InvalidArgumentError,
@@ -16,13 +16,13 @@ from dfl_unlearn.errors import (
     TopologyError,
 )
 from dfl_unlearn.registry import Registry
-from dfl_unlearn.topology.changing.base import ChangingNetwork
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
 from dfl_unlearn.topology.mixing import Stochastic
+from dfl_unlearn.topology.time_varying.base import ChangingNetwork
 
 schedules: Registry[TopologySchedule] = Registry(
     "schedules",
-    packages=("dfl_unlearn.topology.schedules", "dfl_unlearn.topology.changing"),
+    packages=("dfl_unlearn.topology.schedules", "dfl_unlearn.topology.time_varying"),
 )
 
 
@@ -93,7 +93,7 @@ class TopologySequence:
                 "topologies: must all have rows or all have columns that sum to 1, got "
                 "some of each; use one mixing rule"
             )
-        if not self._connected(0, len(self.topologies)):
+        if not self._union_is_connected(0, len(self.topologies)):
             raise DisconnectedGraphError(
                 "topologies: must be connected together, got peers that never reach "
                 "each other; add a topology with the missing edges"
@@ -111,7 +111,7 @@ class TopologySequence:
         return next(
             rounds
             for rounds in range(1, period + 1)
-            if all(self._connected(start, rounds) for start in range(period))
+            if all(self._union_is_connected(start, rounds) for start in range(period))
         )
 
     @property
@@ -124,7 +124,7 @@ class TopologySequence:
         """Return the topology of gossip round ``t``."""
         return self.topologies[t % len(self.topologies)]
 
-    def _connected(self, start: int, rounds: int) -> bool:
+    def _union_is_connected(self, start: int, rounds: int) -> bool:
         """Return whether the union of some rounds is strongly connected."""
         union = sum(self.at(t).weights for t in range(start, start + rounds))
         return bool(connected_components(union, connection="strong")[0] == 1)
@@ -151,19 +151,19 @@ class OnePeerExponential(ChangingNetwork):
     @property
     def connected_within(self) -> int:
         """Number of consecutive rounds whose union is always connected."""
-        return self._turns.connected_within
+        return self._sequence.connected_within
 
     def network(self, t: int) -> Topology:
         """Return the topology of round ``t``, with one arc to and from each peer."""
-        return self._turns.at(t)
+        return self._sequence.at(t)
 
     @cached_property
-    def _turns(self) -> TopologySequence:
+    def _sequence(self) -> TopologySequence:
         self._check_fitted()
         jumps = [1 << k for k in range((self.n - 1).bit_length())]
-        return TopologySequence(topologies=tuple(map(self._jump, jumps)))
+        return TopologySequence(topologies=tuple(map(self._offset_topology, jumps)))
 
-    def _jump(self, jump: int) -> Topology:
+    def _offset_topology(self, jump: int) -> Topology:
         graph = nx.DiGraph()
         graph.add_nodes_from(range(self.n))
         graph.add_edges_from(((i + jump) % self.n, i) for i in range(self.n))
@@ -176,7 +176,7 @@ class OnePeerExponential(ChangingNetwork):
         )
 
 
-def fitted(
+def resolve_schedule(
     schedule: TopologySchedule | None, topology: Topology, seed: int
 ) -> TopologySchedule:
     """Return a run's schedule, with unset peers, seed and edges filled in.

@@ -40,12 +40,12 @@ def slem(weights: csr_array | NDArray[np.float64]) -> float:
     if n == 1:
         return 0.0
     if is_symmetric(matrix):
-        return min(1.0, max(map(abs, ends(matrix))))
+        return min(1.0, max(map(abs, extreme_eigenvalues(matrix))))
     if n <= DENSE_LIMIT:
         values = np.linalg.eigvals(matrix.toarray())
     else:
         try:
-            values = eigs(matrix, k=2, v0=_start(n), return_eigenvectors=False)
+            values = eigs(matrix, k=2, v0=_start_vector(n), return_eigenvectors=False)
         except ArpackNoConvergence as error:
             raise SolverNotConvergedError(_STOPPED.format(n)) from error
     return min(1.0, float(np.sort(np.abs(values))[-2]))
@@ -66,7 +66,7 @@ def is_normal(weights: csr_array) -> bool:
     return bool(abs(weights @ weights.T - weights.T @ weights).max() <= 1e-12)
 
 
-def rounds_of_rate(rate: float, tolerance: float) -> int:
+def rounds_from_rate(rate: float, tolerance: float) -> int:
     """Return the smallest t >= 1 with rate^t <= tolerance.
 
     ``rate`` is in [0, 1] and ``tolerance`` in (0, 1).
@@ -87,7 +87,7 @@ def rounds_of_rate(rate: float, tolerance: float) -> int:
     return t
 
 
-def rounds_of_matrix(deviation: NDArray[np.float64], tolerance: float) -> int:
+def rounds_from_powers(deviation: NDArray[np.float64], tolerance: float) -> int:
     """Return the smallest t >= 1 with ||D^t||_2 <= tolerance, by binary lifting.
 
     ``deviation`` is the dense D = W - J of a doubly stochastic W, so the norms of its
@@ -104,7 +104,7 @@ def rounds_of_matrix(deviation: NDArray[np.float64], tolerance: float) -> int:
     return t + 1
 
 
-def ends(matrix: csr_array) -> tuple[float, float]:
+def extreme_eigenvalues(matrix: csr_array) -> tuple[float, float]:
     """Return the second largest and the smallest eigenvalue of W, in this order.
 
     W is symmetric and stochastic, with at least two rows.
@@ -117,12 +117,16 @@ def ends(matrix: csr_array) -> tuple[float, float]:
         matrix.shape, matvec=lambda x: matrix @ x - x.mean(), dtype=np.float64
     )  # W - J, whose largest eigenvalue is the second largest of W
     lower = 2.0 * matrix.diagonal().min() - 1.0  # Gershgorin lower bound
-    second = _extreme(deflated, matrix, which="LA", shift=1.0 + 1e-9, skip=1)
-    smallest = _extreme(matrix, matrix, which="SA", shift=lower - 1e-9, skip=0)
+    second = _sparse_extreme_eigenvalue(
+        deflated, matrix, which="LA", shift=1.0 + 1e-9, skip=1
+    )
+    smallest = _sparse_extreme_eigenvalue(
+        matrix, matrix, which="SA", shift=lower - 1e-9, skip=0
+    )
     return second, smallest
 
 
-def _extreme(
+def _sparse_extreme_eigenvalue(
     operator: csr_array | LinearOperator,
     matrix: csr_array,
     *,
@@ -135,7 +139,7 @@ def _extreme(
     # Their factorisations stay sparse, so shift-invert finds the eigenvalue nearest to
     # a shift just outside the spectrum, after `skip` known ones.
     n = matrix.shape[0]
-    options = {"v0": _start(n), "return_eigenvectors": False}
+    options = {"v0": _start_vector(n), "return_eigenvectors": False}
     with contextlib.suppress(ArpackNoConvergence):
         return float(
             eigsh(operator, k=1, which=which, ncv=64, maxiter=20, **options)[0]
@@ -147,5 +151,5 @@ def _extreme(
     return float(found.min() if which == "LA" else found.max())
 
 
-def _start(n: int) -> NDArray[np.float64]:
+def _start_vector(n: int) -> NDArray[np.float64]:
     return RngTree("lanczos").numpy("topology").standard_normal(n)

@@ -10,37 +10,44 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from dfl_unlearn._base import validate
-from dfl_unlearn.accounting.books.entries import Attempt
+from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.certificate import Certificate
-from dfl_unlearn.accounting.ledger import PrivacyLedger
+from dfl_unlearn.accounting.ledger.entries import Attempt
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.data.coalesce import coalesce as coalesce_requests
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.requests.coalesce import coalesce as put_together
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.folder.personal import without_statistics
+from dfl_unlearn.engine.personal_state import without_statistics
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.sharing.references import retrain_once, reusing_references
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.engine.training.memory import retraining_memory
-from dfl_unlearn.engine.training.timing import work_clock
+from dfl_unlearn.engine.training.protocol_timer import work_clock
 from dfl_unlearn.errors import (
     DflUnlearnError,
     InvalidForgetSetError,
     NumericalError,
     ResidualExceedsCapError,
 )
+from dfl_unlearn.simulation.training_cache.retrained_references import (
+    retrain_cached,
+    reusing_references,
+)
 from dfl_unlearn.unlearning.arguments import (
+    ambiguous_peer_warnings,
     checked_run,
-    meanings,
     protocol_from,
     requests_from,
+)
+from dfl_unlearn.unlearning.attempt_identity import (
+    identify_attempt,
+    protocol_settings_json,
 )
 from dfl_unlearn.unlearning.checks import (
     check_attempt,
     check_averaging,
     check_conditions,
     check_kind,
-    check_views,
+    check_messages_guarded,
     message_guard,
 )
 from dfl_unlearn.unlearning.contracts import (
@@ -49,22 +56,21 @@ from dfl_unlearn.unlearning.contracts import (
     label_of,
     unlearners,
 )
-from dfl_unlearn.unlearning.cost import with_traffic
-from dfl_unlearn.unlearning.identity import identify_attempt, settings
-from dfl_unlearn.unlearning.no_requests import nothing_asked
+from dfl_unlearn.unlearning.cost import add_communication_cost
+from dfl_unlearn.unlearning.empty_request import empty_request_outcome
 from dfl_unlearn.unlearning.requests.departure import (
     check_reference,
-    with_departures,
-    without_leaver,
+    drop_departed_peers,
+    without_departing_peer,
 )
-from dfl_unlearn.unlearning.requests.membership import without_left
-from dfl_unlearn.unlearning.requests.residual import with_pending
-from dfl_unlearn.unlearning.requests.slots import without_old_slots
-from dfl_unlearn.unlearning.screening import Screening, advised
+from dfl_unlearn.unlearning.requests.optimizer_state import drop_stale_optimizer_state
+from dfl_unlearn.unlearning.requests.participants import without_departed_peers
+from dfl_unlearn.unlearning.requests.residual_influence import mark_pending_peers
+from dfl_unlearn.unlearning.screening import Screening, add_screening_advice
 
 if TYPE_CHECKING:
-    from dfl_unlearn.store.folder import RunFolder
-    from dfl_unlearn.unlearning.kept.attempts import OutcomeFolder
+    from dfl_unlearn.simulation.folder.run_folder import RunFolder
+    from dfl_unlearn.unlearning.storage.attempts import OutcomeFolder
 
 _log = logging.getLogger(__name__)
 
@@ -140,16 +146,22 @@ def unlearn(
     if screening is not None:
         validate.of_type(Screening, screening=screening)
     labels = run.topology.labels
-    said = tuple(dict.fromkeys(text for one in asked for text in meanings(one, labels)))
+    said = tuple(
+        dict.fromkeys(
+            text for one in asked for text in ambiguous_peer_warnings(one, labels)
+        )
+    )
     for text in said:
         _log.warning("%s", text)
     requests = _unique_requests([one.numbered(labels) for one in asked], run)
     if not requests:
-        return nothing_asked(run, protocol, unlearners.name_of(protocol), reference)
+        return empty_request_outcome(
+            run, protocol, unlearners.name_of(protocol), reference
+        )
     if coalesce and len(requests) > 1:
         for one in requests:
             check_kind(one, protocol)
-        requests = [put_together(requests, run.data)]
+        requests = [coalesce_requests(requests, run.data)]
     if len(requests) > 1 and isinstance(reference, TrainedRun):
         raise InvalidForgetSetError(
             "reference: must be True or False for several requests, got a run; each "
@@ -231,7 +243,7 @@ class _UnlearningAttempt:
             except ResidualExceedsCapError as error:
                 if error.evidence:  # the rejection depended on the forget set
                     rows = np.flatnonzero(self.request.mask(self.run.data))
-                    self.run.refusals.note(rows, settings(self.protocol))
+                    self.run.refusals.note(rows, protocol_settings_json(self.protocol))
                 raise
 
     @contextmanager
@@ -244,12 +256,14 @@ class _UnlearningAttempt:
                 self.request = replace(self.request, request_id=f"r{self.run.requests}")
             yield None
             return
-        from dfl_unlearn.store.folder import RunFolder
-        from dfl_unlearn.unlearning.kept.attempts import named_in
+        from dfl_unlearn.simulation.folder.run_folder import RunFolder
+        from dfl_unlearn.unlearning.storage.attempts import assign_request_id
 
         folder = RunFolder(path)
         with folder.locked():
-            self.request = named_in(folder, self.request, self.protocol, self.run)
+            self.request = assign_request_id(
+                folder, self.request, self.protocol, self.run
+            )
             yield folder
 
     def check(self) -> None:
@@ -270,7 +284,7 @@ class _UnlearningAttempt:
         """Fork the ledger; an attempt that fails before spending leaves no files."""
         run = self.run
         if folder is not None:
-            from dfl_unlearn.unlearning.kept.attempts import OutcomeFolder
+            from dfl_unlearn.unlearning.storage.attempts import OutcomeFolder
 
             self.storage = OutcomeFolder.open(folder, self.request, self.protocol, run)
         ledger = run.ledger.fork() if self.storage is None else self.storage.ledger(run)
@@ -302,23 +316,29 @@ class _UnlearningAttempt:
                 f"peer {int(bad.nonzero()[0])} became non-finite in {name}; nothing of "
                 "the run was changed; add damping or lower learning_rate"
             )
-        check_views(outcome, name)
+        check_messages_guarded(outcome, name)
         check_conditions(outcome, name)
         check_averaging(outcome, name)
-        return without_old_slots(replace(outcome, run=self.run, cost=cost))
+        return drop_stale_optimizer_state(replace(outcome, run=self.run, cost=cost))
 
     def measure(self, outcome: Outcome) -> Outcome:
         """Add pending and departed peers, communication cost and common notes."""
         run, request = self.run, self.request
-        outcome = with_departures(with_pending(outcome))
-        cost = with_traffic(outcome.cost, outcome.messages, run, request.requester)
+        outcome = drop_departed_peers(mark_pending_peers(outcome))
+        cost = add_communication_cost(
+            outcome.cost, outcome.messages, run, request.requester
+        )
         certificate = _add_common_notes(outcome.certificate, run, request)
         return replace(outcome, certificate=certificate, cost=cost)
 
     def screen(self, outcome: Outcome) -> Outcome:
         """Apply the screening limits, or only advise if there are none."""
         screening = self.screening
-        return advised(outcome) if screening is None else screening.reviewed(outcome)
+        return (
+            add_screening_advice(outcome)
+            if screening is None
+            else screening.review_outcome(outcome)
+        )
 
     def add_reference(self, outcome: Outcome) -> Outcome:
         """Attach the retrained reference, training it if necessary."""
@@ -329,8 +349,10 @@ class _UnlearningAttempt:
         left = np.zeros(self.run.topology.n, dtype=np.bool_)
         if outcome.progress is not None:
             left[list(outcome.progress.left_before("computed"))] = True
-        retained = without_left(self.run, left).data.without(self.request)
-        retrained = retrain_once(without_leaver(self.run, self.request), retained)
+        retained = without_departed_peers(self.run, left).data.without(self.request)
+        retrained = retrain_cached(
+            without_departing_peer(self.run, self.request), retained
+        )
         return replace(outcome, reference=retrained)
 
     def store(self, outcome: Outcome) -> Outcome:
@@ -340,10 +362,14 @@ class _UnlearningAttempt:
         if self.storage is None:
             return outcome
         if self.identity is None:
-            from dfl_unlearn.unlearning.kept.shared_noise import with_shared_noise
+            from dfl_unlearn.unlearning.storage.shared_noise import (
+                downgrade_if_noise_shared,
+            )
 
-            outcome = with_shared_noise(outcome, self.storage.folder, self.storage.rel)
-        outcome = self.storage.with_kept_state(outcome)
+            outcome = downgrade_if_noise_shared(
+                outcome, self.storage.folder, self.storage.rel
+            )
+        outcome = self.storage.note_pre_request_files(outcome)
         self.storage.write(outcome)
         return outcome
 

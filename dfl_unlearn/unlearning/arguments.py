@@ -4,12 +4,12 @@ import numbers
 from collections.abc import Iterable, Sequence
 from typing import cast
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.naming import other_meaning
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.peer_names import ambiguous_peer_note
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
-from dfl_unlearn.registry import required_names
+from dfl_unlearn.registry import required_field_names
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol, unlearners
 
 
@@ -22,7 +22,7 @@ def checked_run(run: object, request: object) -> TrainedRun:
         why = "the run comes first: unlearn(run, request, protocol)"
     elif isinstance(run, Outcome):
         why = "continue from an outcome with outcome.as_run()"
-    raise InvalidTypeError(_wrong("run", "a TrainedRun", run, why))
+    raise InvalidTypeError(_type_error_message("run", "a TrainedRun", run, why))
 
 
 def requests_from(request: object) -> list[ForgetRequest]:
@@ -31,7 +31,7 @@ def requests_from(request: object) -> list[ForgetRequest]:
         return [request]
     if _is_protocol(request):
         raise InvalidTypeError(
-            _wrong(
+            _type_error_message(
                 "request",
                 "a ForgetRequest",
                 request,
@@ -39,24 +39,26 @@ def requests_from(request: object) -> list[ForgetRequest]:
             )
         )
     if isinstance(request, str | bytes | dict) or not isinstance(request, Iterable):
-        raise InvalidTypeError(_no_request(request))
+        raise InvalidTypeError(_not_a_request_message(request))
     several = list(request)
     for one in several:
         if not isinstance(one, ForgetRequest):
             if all(_is_number(other) for other in several):
-                raise InvalidTypeError(_no_request(several))
-            raise InvalidTypeError(_no_request(one))
+                raise InvalidTypeError(_not_a_request_message(several))
+            raise InvalidTypeError(_not_a_request_message(one))
     return several
 
 
-def meanings(request: ForgetRequest, labels: Sequence[str]) -> tuple[str, ...]:
+def ambiguous_peer_warnings(
+    request: ForgetRequest, labels: Sequence[str]
+) -> tuple[str, ...]:
     """Return a warning for each peer index that is also another peer's label."""
     if (
         request.kind == "class" and request.items
     ):  # its owners were looked up, not user-supplied
         return ()
     given = (peer for peer in request.peers if not isinstance(peer, str))
-    return tuple(filter(None, (other_meaning(peer, labels) for peer in given)))
+    return tuple(filter(None, (ambiguous_peer_note(peer, labels) for peer in given)))
 
 
 def protocol_from(protocol: object) -> UnlearningProtocol:
@@ -65,7 +67,7 @@ def protocol_from(protocol: object) -> UnlearningProtocol:
         return unlearners.build(protocol)
     if isinstance(protocol, ForgetRequest):
         raise InvalidTypeError(
-            _wrong(
+            _type_error_message(
                 "protocol",
                 "a protocol or its name",
                 protocol,
@@ -76,7 +78,7 @@ def protocol_from(protocol: object) -> UnlearningProtocol:
         unlearners.name_of(
             protocol
         )  # raises with a hint if this is a single-model method
-        if absent := required_names(protocol):
+        if absent := required_field_names(protocol):
             given = ", ".join(f"{name}=..." for name in absent)
             raise InvalidArgumentError(
                 f"protocol: must be built with {', '.join(absent)}, got the class "
@@ -86,7 +88,7 @@ def protocol_from(protocol: object) -> UnlearningProtocol:
         return built
     if not callable(getattr(protocol, "unlearn", None)):
         raise InvalidTypeError(
-            _wrong(
+            _type_error_message(
                 "protocol",
                 "a protocol or its name",
                 protocol,
@@ -96,7 +98,7 @@ def protocol_from(protocol: object) -> UnlearningProtocol:
     return cast(UnlearningProtocol, protocol)
 
 
-def _no_request(given: object) -> str:
+def _not_a_request_message(given: object) -> str:
     """Return the error message for a non-request, suggesting the intended call."""
     if _is_number(given):
         why = (
@@ -117,10 +119,10 @@ def _no_request(given: object) -> str:
         )
     else:
         why = "e.g. ForgetRequest.whole_peer(3) or ForgetRequest.samples(3, [0, 4])"
-    return _wrong("request", "a ForgetRequest or several", given, why)
+    return _type_error_message("request", "a ForgetRequest or several", given, why)
 
 
-def _wrong(name: str, needed: str, given: object, why: str) -> str:
+def _type_error_message(name: str, needed: str, given: object, why: str) -> str:
     kind = given.__name__ if isinstance(given, type) else validate.show(given)
     return f"{name}: must be {needed}, got {kind}; {why}"
 

@@ -8,10 +8,10 @@ unguarded messages or omit a required assumption.
 import numpy as np
 
 from dfl_unlearn.accounting.certificate import CLAIMED
-from dfl_unlearn.accounting.ledger import PrivacyLedger
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.given import network_after
+from dfl_unlearn.engine.inputs import network_after
 from dfl_unlearn.engine.messages.transport import Guard
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import (
@@ -21,14 +21,14 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.unlearning.compatibility import check_private, check_training
 from dfl_unlearn.unlearning.contracts import (
     Outcome,
     UnlearningProtocol,
     label_of,
 )
-from dfl_unlearn.unlearning.requests.departure import without_leaver
-from dfl_unlearn.unlearning.requests.membership import check_left
-from dfl_unlearn.unlearning.serving import check_private, check_training
+from dfl_unlearn.unlearning.requests.departure import without_departing_peer
+from dfl_unlearn.unlearning.requests.participants import check_owners_present
 
 
 def check_before_training(
@@ -75,10 +75,10 @@ def check_attempt(
                 "newton-fisher with scope='joint', or retrain"
                 if run.record is None and run.requests
                 else "train with "
-                f"record=RecordPlan.for_protocols({_object_or_class(protocol)})"
+                f"record=RecordPlan.for_protocols({_record_plan_argument(protocol)})"
             )
         )
-    check_left(run, request)
+    check_owners_present(run, request)
     check = getattr(protocol, "check", None)
     if check is not None:
         check(run, request)
@@ -123,7 +123,7 @@ def message_guard(
     )
 
 
-def check_views(outcome: Outcome, name: str) -> None:
+def check_messages_guarded(outcome: Outcome, name: str) -> None:
     """Reject a certificate that covers all messages if the log was not guarded."""
     certificate = outcome.certificate
     if (
@@ -154,7 +154,7 @@ def check_conditions(outcome: Outcome, name: str) -> None:
     stepped = stepped and not getattr(outcome.protocol, "after_any_steps", False)
     run = outcome.run
     if getattr(outcome.protocol, "without_requester", False):
-        run = without_leaver(run, outcome.request)
+        run = without_departing_peer(run, outcome.request)
     conditions = run.conditions(outcome.request, start=begun, steps=stepped)
     for condition in conditions:
         if condition not in certificate.assumptions:
@@ -181,7 +181,7 @@ def check_averaging(outcome: Outcome, name: str) -> None:
         )
 
 
-def _object_or_class(protocol: UnlearningProtocol) -> str:
+def _record_plan_argument(protocol: UnlearningProtocol) -> str:
     """Return the source text of the argument for ``RecordPlan.for_protocols``."""
     by_fields = isinstance(getattr(type(protocol), "needs", None), property)
     return "protocol" if by_fields else type(protocol).__name__

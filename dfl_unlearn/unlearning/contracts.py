@@ -10,16 +10,20 @@ from typing import Literal, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._files.files import write_file
-from dfl_unlearn._files.tensors import to_safetensors
+from dfl_unlearn._core import peer_names, validate
+from dfl_unlearn._core.files.atomic import write_file
+from dfl_unlearn._core.files.safetensors_io import to_safetensors
+from dfl_unlearn._core.key_value import changed_settings, settings_line
+from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.evidence import Evidence
-from dfl_unlearn.accounting.ledger import PrivacyLedger
-from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.folder.personal import Personal
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.data.evaluation_subset import describe_test_subset
+from dfl_unlearn.data.forget import ForgetRequest, describe_request
 from dfl_unlearn.engine.messages.transport import MessageLog
-from dfl_unlearn.engine.run import CarriedOut, TrainedRun
+from dfl_unlearn.engine.personal_state import Personal, personalized_params
+from dfl_unlearn.engine.rounds.history import peer_scores
+from dfl_unlearn.engine.run import CarriedOut, TrainedRun, describe_scoring
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import InsecureNoiseError, RefusedError, UnknownNameError
 from dfl_unlearn.registry import JoinedRegistry, Registry
@@ -27,7 +31,8 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.certificates.noise_modes import simulated_releases
 from dfl_unlearn.unlearning.cost import Cost
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.requests.delivery_progress import RequestProgress, Residual
+from dfl_unlearn.unlearning.single_model.interface import (
     Budget,
     LocalOutcome,
     LocalTask,
@@ -35,8 +40,6 @@ from dfl_unlearn.unlearning.one_model.local import (
     UnlearningMethod,
     methods,
 )
-from dfl_unlearn.unlearning.outcome_text import claim_words, outcome_facts
-from dfl_unlearn.unlearning.requests.progress import Progress, Residual
 
 __all__ = [
     "Budget",
@@ -56,6 +59,8 @@ __all__ = [
 ]
 
 OutcomeStatus = Literal["complete", "incomplete", "held_for_review"]
+_QUICK = 2e9
+"""Limit on peers * test samples * parameters for evaluating a summary."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -119,7 +124,7 @@ class Outcome:
     status: OutcomeStatus = "complete"
     pending: tuple[int, ...] = ()
     residual_influence: Mapping[int, Residual] = field(default_factory=dict)
-    progress: Progress | None = None
+    progress: RequestProgress | None = None
     keep_checkpoints: bool = False
     personal: Personal = field(default_factory=dict)
     evidence: Evidence | None = None
@@ -185,7 +190,7 @@ class Outcome:
 
     def __str__(self) -> str:
         """Summarize the forget set, certificate, test metric and cost."""
-        facts = outcome_facts(self)
+        facts = summarize_outcome(self)
         width = max(map(len, facts))
         return "\n".join(f"{key:<{width}}  {text}" for key, text in facts.items())
 
@@ -193,7 +198,7 @@ class Outcome:
         """Return the protocol, request and certificate status in one line."""
         return validate.clean(
             f"Outcome({self.label} on {self.request!r}: "
-            f"{claim_words(self.certificate)})"
+            f"{format_certificate_status(self.certificate)})"
         )
 
     def _repr_html_(self) -> str:
@@ -204,7 +209,7 @@ class Outcome:
         )
         cells = "".join(
             f"<tr><th>{html.escape(key)}</th><td>{html.escape(text)}</td></tr>"
-            for key, text in outcome_facts(self).items()
+            for key, text in summarize_outcome(self).items()
         )
         claim = self.certificate
         shown = "no certificate" if claim is None else claim._repr_html_()
@@ -286,7 +291,7 @@ class UnlearningProtocol(Protocol):
     * ``check(run, request)``: raise before anything changes.
     * ``check_model(model, num_classes)``, ``check_network(topology, request)`` and
       ``check_training(config)``: raise before training if the model, the topology or
-      the trainer is unsupported; see ``unlearning.serving``.
+      the trainer is unsupported; see ``unlearning.compatibility``.
     * ``predicted_shift(run, request)``: the sensitivity its release is calibrated to.
     * ``held(run, request)``: the parts of ``needs`` that other state substitutes for.
     * ``why_not(kind)``: advice for an unsupported request kind.
@@ -304,21 +309,14 @@ def label_of(protocol: UnlearningProtocol) -> str:
 
 
 protocols: Registry[UnlearningProtocol] = Registry(
-    "protocols",
-    packages=(
-        "dfl_unlearn.unlearning.newton.newton_fisher",
-        "dfl_unlearn.unlearning.one_shot.one_shot_newton",
-        "dfl_unlearn.unlearning.rr_du.rr_du",
-        "dfl_unlearn.unlearning.at_peer.at_peer",
-        "dfl_unlearn.unlearning.protocols",
-    ),
+    "protocols", packages=("dfl_unlearn.unlearning.protocols",)
 )
 baselines: Registry[UnlearningProtocol] = Registry(
-    "baselines", packages=("dfl_unlearn.baselines",)
+    "baselines", packages=("dfl_unlearn.unlearning.protocols.baselines",)
 )
 
 
-class _Unlearners(JoinedRegistry[UnlearningProtocol]):
+class _UnlearnerRegistry(JoinedRegistry[UnlearningProtocol]):
     """Registry of protocols and baselines, with hints for single-model methods."""
 
     def elsewhere(self, name: str) -> str:
@@ -344,7 +342,94 @@ class _Unlearners(JoinedRegistry[UnlearningProtocol]):
         return super().name_of(entry)
 
 
-unlearners: Registry[UnlearningProtocol] = _Unlearners(
+unlearners: Registry[UnlearningProtocol] = _UnlearnerRegistry(
     "protocols and baselines", protocols, baselines
 )
 """All protocols and baselines, by name."""
+
+
+def format_settings(protocol: UnlearningProtocol) -> str:
+    """Format a protocol's epsilon and non-default hyperparameters as ``key=value``."""
+    return settings_line(changed_settings(protocol, always=("epsilon",)))
+
+
+def format_certificate_status(certificate: Certificate | None) -> str:
+    """Format a certificate's status and privacy parameters."""
+    if certificate is None:
+        return "no certificate"
+    words = certificate.status.replace("_", ", ")
+    if certificate.epsilon is None or certificate.status == "exact":
+        return words
+    return (
+        f"{words}: ε = {round_up(certificate.epsilon):g}, "
+        f"δ = {round_up(certificate.delta or 0.0):g} ({certificate.scope})"
+    )
+
+
+def summarize_outcome(outcome: Outcome) -> dict[str, str]:
+    """Return an outcome's summary as one line of text per key.
+
+    Args:
+        outcome: The outcome; its models are evaluated on the test set if that is cheap.
+
+    Returns:
+        ``forgotten``, ``protocol``, ``certificate`` and ``cost``, and if applicable
+        ``status``, the test metric, ``preparation`` and ``notes``.
+    """
+    run, request = outcome.run, outcome.request
+    settings = format_settings(outcome.protocol)
+    facts = {
+        "forgotten": f"{describe_request(request, run.topology.labels)}"
+        f"{_format_forget_size(outcome)}, "
+        f"request {request.request_id or '-'}",
+        "protocol": f"{outcome.label} {settings}".rstrip(),
+        "certificate": format_certificate_status(outcome.certificate),
+    }
+    if outcome.status != "complete":
+        facts["status"] = outcome.status.replace("_", " ")
+        if outcome.pending:
+            waiting = [
+                peer_names.format_peer(run.topology.labels, i) for i in outcome.pending
+            ]
+            facts["status"] += f": uncorrected peers are {', '.join(waiting[:5])}"
+            more = len(waiting) - 5
+            facts["status"] += f" and {more} more" if more > 0 else ""
+    if score := _format_test_metric(outcome):
+        facts[run.rising_score] = score
+    for name, cost in (("cost", outcome.cost), ("preparation", outcome.preparation)):
+        if cost is not None:
+            facts[name] = (
+                f"{cost.gradient_evaluations:,} gradients, {cost.messages:,} messages, "
+                f"{cost.payload_bytes:,} bytes, {cost.wall_seconds:.2f} s"
+            )
+    said = [str(text) for key, text in outcome.info.items() if key.startswith("note")]
+    if said or outcome.notes:
+        facts["notes"] = " ".join([*said, "; ".join(outcome.notes)]).strip()
+    return {key: validate.clean(text) for key, text in facts.items()}
+
+
+def _format_forget_size(outcome: Outcome) -> str:
+    """Format the forget set's size, unless the request's description states it."""
+    request = outcome.request
+    if request.is_nothing or request.about_graph or request.kind == "samples":
+        return ""
+    return f" ({request.size(outcome.run.data):,} samples)"
+
+
+def _format_test_metric(outcome: Outcome) -> str:
+    """Format the mean test metric after, before and for the retrained reference."""
+    run, members = outcome.run, outcome.topology.members
+    work = float(outcome.state.params.numel()) * len(run.data.test)
+    told = []
+    if 0 < work <= _QUICK:
+        params = personalized_params(outcome.state.params, outcome.personal)
+        told.append(f"{peer_scores(run.model, params, run.data)[members].mean():.4f}")
+        if how := describe_test_subset(len(run.data.test), run.data.n):
+            told[0] += f" ({how})"
+    for name, other in (("before", run), ("retrained", outcome.reference)):
+        known = None if other is None else other.history
+        if other is not None and known is not None and len(known.rounds):
+            last = known.accuracy[-1, members].mean()
+            part = f" ({how})" if (how := describe_scoring(other)) else ""
+            told += [f"{name} {last:.4f}{part}"] if np.isfinite(last) else []
+    return ", ".join(told)

@@ -3,7 +3,10 @@
 from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, ClassVar
 
-from dfl_unlearn.engine.messages.clock import protocol_seconds, unplaced_work
+from dfl_unlearn.engine.messages.simulated_time import (
+    protocol_seconds,
+    unattributed_work,
+)
 
 if TYPE_CHECKING:
     from dfl_unlearn.engine.messages.log import MessageLog
@@ -25,7 +28,7 @@ class Cost:
         solver_iterations: Iterations of linear solvers.
         wall_seconds: Elapsed time, without evaluation on test data.
         simulated_seconds: Time from the request until the last peer finishes, on the
-            simulated clock of ``engine.messages.clock``.
+            simulated clock of ``engine.messages.simulated_time``.
         record_bytes: Bytes of the training record that was read.
         steps_forget: Optimizer steps of a local method on the forget set.
         steps_retain: Optimizer steps of a local method on the retain set.
@@ -84,7 +87,7 @@ class Cost:
         return Cost(**values)
 
 
-def with_traffic(
+def add_communication_cost(
     cost: Cost, log: "MessageLog", run: "TrainedRun", requester: int
 ) -> Cost:
     """Add a log's messages, bytes, computing peers and simulated time to a cost."""
@@ -92,7 +95,7 @@ def with_traffic(
     # be assumed after training rounds; the number of peers is then unknown.
     n, samples, rounding = run.topology.n, cost.gradient_evaluations, cost.rounds / 2
     each = log.computed(n)
-    rest = unplaced_work(log, n, samples, rounding)
+    rest = unattributed_work(log, n, samples, rounding)
     unknown = rest > 0 and cost.rounds > 0 and not each.any()
     each[requester] += rest
     return replace(

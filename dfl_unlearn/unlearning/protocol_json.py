@@ -3,12 +3,17 @@
 from collections.abc import Mapping
 from typing import Any
 
-from dfl_unlearn._base.fields import MEANT, omitted_fields, stored_fields, to_tables
-from dfl_unlearn._base.strict import read_strict
+from dfl_unlearn._core.dataclass_parsing import read_strict
+from dfl_unlearn._core.stored_fields import (
+    MEANT,
+    implied_legacy_fields,
+    stored_fields,
+    to_tables,
+)
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.registry import Registry
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol, unlearners
-from dfl_unlearn.unlearning.one_model.local import UnlearningMethod, methods
+from dfl_unlearn.unlearning.single_model.interface import UnlearningMethod, methods
 
 REGISTRIES: dict[Any, Registry[Any]] = {
     UnlearningProtocol: unlearners,
@@ -27,12 +32,12 @@ def protocol_of(form: Mapping[str, Any]) -> UnlearningProtocol:
     """Return the protocol that ``form_of`` serialized."""
     kind: Any = UnlearningProtocol
     protocol: UnlearningProtocol = read_strict(
-        kind, as_stored(form), "", registries=REGISTRIES, path="protocol"
+        kind, fill_omitted_fields(form), "", registries=REGISTRIES, path="protocol"
     )
     return protocol
 
 
-def as_stored(form: Any, *, earlier_defaults: bool = False) -> Any:
+def fill_omitted_fields(form: Any, *, earlier_defaults: bool = False) -> Any:
     """Fill in the values that a stored protocol's omitted fields stand for.
 
     With ``earlier_defaults``, a user-written table also gets the earlier defaults.
@@ -45,6 +50,8 @@ def as_stored(form: Any, *, earlier_defaults: bool = False) -> Any:
         return form
     cls = unlearners.get(name)
     meant = (
-        MEANT.get(cls.__name__, {}) if earlier_defaults else omitted_fields(cls, form)
+        MEANT.get(cls.__name__, {})
+        if earlier_defaults
+        else implied_legacy_fields(cls, form)
     )
     return {**meant, **form}

@@ -10,15 +10,15 @@ accepts untrusted requests should enable it.
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.simulator import peer_scores
 from dfl_unlearn.errors import (
     RequestRateError,
     ResidualExceedsCapError,
     UnsupportedRequestError,
 )
+from dfl_unlearn.simulation.simulator import peer_scores
 
 if TYPE_CHECKING:
     from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
@@ -55,7 +55,7 @@ class Screening:
                 max_utility_drop=self.max_utility_drop, at_least=0, at_most=1
             )
 
-    def excess(self, run: TrainedRun, request: ForgetRequest) -> str:
+    def describe_excess(self, run: TrainedRun, request: ForgetRequest) -> str:
         """Describe the owner most above ``max_share``; "" if there is none."""
         if self.max_share is None:
             return ""
@@ -95,7 +95,7 @@ class Screening:
             UnsupportedRequestError: If ``max_delta`` is set and the protocol cannot
                 predict its sensitivity.
         """
-        excess = self.excess(run, request)
+        excess = self.describe_excess(run, request)
         if excess:
             raise RequestRateError(
                 f"request {request.request_id}: asks for {excess}; nothing was sent: "
@@ -117,7 +117,7 @@ class Screening:
                 "nothing was sent: retrain, or raise max_delta"
             )
 
-    def reviewed(self, outcome: "Outcome") -> "Outcome":
+    def review_outcome(self, outcome: "Outcome") -> "Outcome":
         """Hold an outcome for review if accuracy fell too far; its budget is spent."""
         run = outcome.run
         if self.max_utility_drop is None or run.data.num_classes == 0:
@@ -138,7 +138,7 @@ class Screening:
         return replace(outcome, status="held_for_review", notes=(*outcome.notes, note))
 
 
-def advised(outcome: "Outcome") -> "Outcome":
+def add_screening_advice(outcome: "Outcome") -> "Outcome":
     """Add a note if the default screening would have rejected an unscreened request.
 
     Only the fraction of samples is checked, which is free. A request for an entire peer
@@ -147,7 +147,7 @@ def advised(outcome: "Outcome") -> "Outcome":
     Returns:
         The outcome, with the note if one applies.
     """
-    excess = Screening().excess(outcome.run, outcome.request)
+    excess = Screening().describe_excess(outcome.run, outcome.request)
     if not excess or outcome.request.kind == "peer":
         return outcome
     note = f"screening advises against requests like this one: {excess}"

@@ -3,55 +3,77 @@
 import inspect
 import re
 import textwrap
+from importlib import import_module
 from pathlib import Path
 
 import dfl_unlearn
 
-# What documents import from below the top: title of a page -> its modules.
+# Package -> its modules that are documented as a whole, besides its top-level names.
 MODULES = {
-    "Graph networks": (
-        "graph.sources",
-        "graph.own",
+    "topology": (),
+    "data": ("data.batch",),
+    "models": (),
+    "accounting": (
+        "accounting.bounds.deletion_capacity",
+        "accounting.bounds.trajectory",
+    ),
+    "engine": (),
+    "simulation": (),
+    "tracing": ("tracing.exact_influence",),
+    "unlearning": (
+        "unlearning.single_model.interface",
+        "unlearning.single_model.optimizers",
+        "unlearning.single_model.workspace",
+        "unlearning.protocols.rr_du.gradient_alignment",
+    ),
+    "evaluation": ("evaluation.audits.audit",),
+    "reporting": (),
+    "experiment": (),
+    "flower": (),
+    "graph": (
+        "graph.datasets",
+        "graph.inputs",
         "graph.training",
         "graph.forget",
         "graph.verify",
+        "graph.pyg",
     ),
-    "Language models": ("language.models", "language.forget", "language.tiny"),
-    "Tools for methods": (
-        "data.batch",
-        "unlearning.one_model.local",
-        "unlearning.one_model.optimizers",
-        "unlearning.one_model.work",
-    ),
-    "Errors": ("errors",),
+    "language": ("language.models", "language.forget", "language.tiny"),
+    "rng": (),
+    "errors": ("errors",),
 }
 
 
 def write_reference(folder: Path) -> None:
-    """Write an index, a page per topic, and the pages of names and commands."""
+    """Write an index by topic, a page per package, and registries and commands."""
     index = _title("Reference", "=")
     index += "Every name in these tables is imported ``from dfl_unlearn``.\n\n"
-    pages = {}
     for topic, names in dfl_unlearn._TOPICS.items():
         rows = [(f":py:obj:`~dfl_unlearn.{name}`", _about(name)) for name in names]
         index += _title(topic, "-") + _table(rows)
-        pages[topic] = "".join(map(_described, names))
+    pages = {package: _package_page(package) for package in MODULES}
     pages["Registered names"] = _registered()
     pages["Commands"] = _commands()
-    for title, modules in MODULES.items():
-        pages[title] = "".join(
-            _title(f"dfl_unlearn.{module}", "-")
-            + f".. automodule:: dfl_unlearn.{module}\n   :members:\n\n"
-            for module in modules
-        )
 
     folder.mkdir()
-    index += _title("All pages", "-") + ".. toctree::\n   :maxdepth: 1\n\n"
+    index += _title("Packages", "-") + ".. toctree::\n   :maxdepth: 1\n\n"
     for title, text in pages.items():
         stem = title.lower().replace(" ", "-")
         (folder / f"{stem}.rst").write_text(_title(title, "=") + text, "utf-8")
         index += f"   {stem}\n"
     (folder / "index.rst").write_text(index, "utf-8")
+
+
+def _package_page(package: str) -> str:
+    text = _first_line(import_module(f"dfl_unlearn.{package}")) + "\n\n"
+    names = [
+        n for n, home in dfl_unlearn._HOMES.items() if home.split(".")[1] == package
+    ]
+    text += "".join(map(_described, names))
+    for module in MODULES[package]:
+        text += _title(f"dfl_unlearn.{module}", "-")
+        text += f".. automodule:: dfl_unlearn.{module}\n   :members:\n\n"
+    return text
 
 
 def _about(name: str) -> str:
@@ -77,7 +99,7 @@ def _described(name: str) -> str:
 def _registered() -> str:
     from dfl_unlearn.cli.commands.list_ import KINDS, load_registry
 
-    text = "What can be named in a call, in a file or on the command line.\n\n"
+    text = "Names that function calls, experiment files and commands accept.\n\n"
     for registry in map(load_registry, KINDS):
         entries = {name: registry.get(name) for name in registry.names()}
         text += f".. _registered-{registry.kind}:\n\n" + _title(registry.kind, "-")

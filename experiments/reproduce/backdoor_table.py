@@ -190,7 +190,7 @@ def draw(table: pd.DataFrame, path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.plots._style import BLUE, GREY, PALE, RED, STYLE
+    from dfl_unlearn.reporting.plots._style import BLUE, GREY, PALE, RED, STYLE
 
     walks, table = curves(table), headline(table)
     methods = list(dict.fromkeys(table.method))[::-1]

@@ -16,8 +16,8 @@ from typing import Any, TypeVar
 
 from settings import processes
 
-from dfl_unlearn._files.files import write_file
-from dfl_unlearn.engine.machine import cores
+from dfl_unlearn._core.files.atomic import write_file
+from dfl_unlearn.engine.resources import cores
 from dfl_unlearn.engine.threads import limited_threads
 
 FORMAT = 1

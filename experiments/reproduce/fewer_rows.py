@@ -6,7 +6,7 @@ from typing import Any
 import torch
 
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.sources import Dataset, datasets
+from dfl_unlearn.data.datasets import Dataset, datasets
 from dfl_unlearn.rng import RngTree
 
 

@@ -46,11 +46,12 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.accounting.calibrate import noise_multiplier_for
-from dfl_unlearn.accounting.groups import group_curve
+from dfl_unlearn.accounting.group_privacy import group_curve
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
-from dfl_unlearn.baselines.dp_gossip import DpGossipBaseline
-from dfl_unlearn.data.poison import Trigger, backdoored
+from dfl_unlearn.data.poisoning import backdoored
+from dfl_unlearn.data.trigger import Trigger
 from dfl_unlearn.engine.config import LocalSteps
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import (
@@ -59,10 +60,10 @@ from dfl_unlearn.errors import (
     RefusedError,
 )
 from dfl_unlearn.evaluation.view import World, evaluate
-from dfl_unlearn.forgetting import planned
+from dfl_unlearn.experiment.trials import planned
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.unlearning.contracts import Outcome, UnlearningProtocol
+from dfl_unlearn.unlearning.protocols.baselines.dp_gossip import DpGossipBaseline
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 

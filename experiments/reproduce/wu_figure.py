@@ -27,7 +27,7 @@ def draw(table: pd.DataFrame, measured: pd.DataFrame, path: Path) -> None:
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
-    from dfl_unlearn.plots._style import STYLE
+    from dfl_unlearn.reporting.plots._style import STYLE
 
     with rc_context(STYLE):
         figure = Figure(figsize=(12.4, 5.0), layout="constrained", dpi=150)
@@ -40,7 +40,7 @@ def draw(table: pd.DataFrame, measured: pd.DataFrame, path: Path) -> None:
 
 def draw_slopes(measured: pd.DataFrame, axes: Any) -> None:
     """Draw the error of one step against the distance of the two minimizers."""
-    from dfl_unlearn.plots._style import BLUE, GREY, ORANGE, RED, log_axis
+    from dfl_unlearn.reporting.plots._style import BLUE, GREY, ORANGE, RED, log_axis
 
     colours = {"diagonal": RED, "full Hessian": ORANGE, "exact": BLUE}
     markers = dict(zip(dict.fromkeys(measured.problem), "os^Dv", strict=False))
@@ -83,7 +83,15 @@ def draw_slopes(measured: pd.DataFrame, axes: Any) -> None:
 
 def draw_left(table: pd.DataFrame, axes: Any) -> None:
     """Draw every method's distance to the retrained models, by kind of request."""
-    from dfl_unlearn.plots._style import BLUE, GREEN, INK, ORANGE, PINK, RED, log_axis
+    from dfl_unlearn.reporting.plots._style import (
+        BLUE,
+        GREEN,
+        INK,
+        ORANGE,
+        PINK,
+        RED,
+        log_axis,
+    )
 
     colours = dict(zip(SHOWN, (INK, RED, ORANGE, GREEN, BLUE, PINK), strict=True))
     keys = ["model", "request"]
@@ -111,7 +119,7 @@ def draw_left(table: pd.DataFrame, axes: Any) -> None:
 
 def draw_noise(table: pd.DataFrame, axes: Any) -> None:
     """Draw accuracy under certified noise against the public cap."""
-    from dfl_unlearn.plots._style import CURVES, GREY, log_axis, percent_axis
+    from dfl_unlearn.reporting.plots._style import CURVES, GREY, log_axis, percent_axis
 
     rows = table[table.method.str.startswith("certified, cap")]
     rows = rows[(rows.request == "samples") & rows.accuracy.notna()]

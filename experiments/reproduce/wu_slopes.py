@@ -21,12 +21,12 @@ import pandas as pd
 from fewer_rows import fewer_rows
 
 from dfl_unlearn import ForgetRequest, PeerData, SimulationConfig, simulate
-from dfl_unlearn.curvature.newton import newton_step
-from dfl_unlearn.curvature.operators import DiagonalFisher
-from dfl_unlearn.data.sources import datasets
+from dfl_unlearn.data.datasets import datasets
+from dfl_unlearn.models.curvature.newton import newton_step
+from dfl_unlearn.models.curvature.operators import DiagonalFisher
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.certificates.retained import (
+from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,
     network_objective,
 )

@@ -4,7 +4,7 @@ from hypothesis import strategies as st
 
 from dfl_unlearn.accounting.calibrate import noise_multiplier_for
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
-from dfl_unlearn.accounting.ledger import PrivacyBudget, PrivacyLedger
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget, PrivacyLedger
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.accounting.rdp import curve_of
 from dfl_unlearn.errors import (

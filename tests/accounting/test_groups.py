@@ -8,7 +8,7 @@ from oracles.divergences import gaussian_log_density, renyi_divergence
 from scipy.special import logsumexp
 from scipy.stats import binom
 
-from dfl_unlearn.accounting.groups import group_curve
+from dfl_unlearn.accounting.group_privacy import group_curve
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.accounting.rdp import curve_of
 from dfl_unlearn.errors import InvalidArgumentError

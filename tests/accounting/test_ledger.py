@@ -15,8 +15,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
-from dfl_unlearn.accounting.groups import group_curve
-from dfl_unlearn.accounting.ledger import PrivacyBudget, PrivacyLedger, colluding
+from dfl_unlearn.accounting.group_privacy import group_curve
+from dfl_unlearn.accounting.ledger.privacy_ledger import (
+    PrivacyBudget,
+    PrivacyLedger,
+    colluding,
+)
 from dfl_unlearn.accounting.mechanisms import (
     DiscreteGaussianMechanism,
     GaussianMechanism,
@@ -925,7 +929,7 @@ def test_a_copy_that_cannot_be_written_leaves_no_file(tmp_path, monkeypatch):
 
 WRITER = """
 import os, sys
-from dfl_unlearn.accounting.ledger import PrivacyLedger
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.mechanisms import GaussianMechanism
 ledger = PrivacyLedger.load(sys.argv[1])
 released = os.open(sys.argv[2], os.O_WRONLY | os.O_APPEND | os.O_CREAT)

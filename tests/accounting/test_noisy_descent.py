@@ -6,7 +6,7 @@ from scipy.optimize import lsq_linear
 from scipy.stats import norm
 
 from dfl_unlearn.accounting.bounds.langevin import langevin_shift
-from dfl_unlearn.accounting.bounds.network import final_model_rdp
+from dfl_unlearn.accounting.bounds.network_dp import final_model_rdp
 from dfl_unlearn.accounting.gaussian import gaussian_delta, gaussian_epsilon
 from dfl_unlearn.errors import InvalidArgumentError
 

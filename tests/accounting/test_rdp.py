@@ -7,13 +7,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from oracles.divergences import gaussian_log_density, renyi_divergence
 
+from dfl_unlearn.accounting.approximate_dp import group_privacy, triangle
 from dfl_unlearn.accounting.gaussian import gaussian_delta, gaussian_epsilon
 from dfl_unlearn.accounting.mechanisms import (
     DiscreteGaussianMechanism,
     GaussianMechanism,
     SampledGaussianMechanism,
 )
-from dfl_unlearn.accounting.pairs import group_privacy, triangle
 from dfl_unlearn.accounting.rdp import (
     DEFAULT_ORDERS,
     EpsilonResult,

@@ -11,9 +11,9 @@ from oracles.sampled_gaussian import (
     random_cases,
 )
 
-from dfl_unlearn.accounting import sampled
+from dfl_unlearn.accounting import sampled_gaussian
 from dfl_unlearn.accounting.rdp import DEFAULT_ORDERS, RdpCurve, rdp_gaussian
-from dfl_unlearn.accounting.sampled import rdp_sampled_gaussian
+from dfl_unlearn.accounting.sampled_gaussian import rdp_sampled_gaussian
 from dfl_unlearn.errors import InvalidArgumentError, InvalidPrivacyParameterError
 
 INTEGERS = tuple(order for order in DEFAULT_ORDERS if order == int(order))
@@ -228,10 +228,10 @@ def test_sharp_integrals_stay_between_their_neighbours(noise, order):
 @pytest.mark.parametrize("broken", [math.nan, -1.0, 0.0, 1e-9, 1e9])
 def test_an_integral_that_went_wrong_gives_the_chord(broken, monkeypatch):
     exact = one(0.1, 1.0, 3.7)
-    sampled._values.cache_clear()
-    monkeypatch.setattr(sampled, "_log_moment_fractional", lambda *_: broken)
+    sampled_gaussian._cached_rdp.cache_clear()
+    monkeypatch.setattr(sampled_gaussian, "_log_moment_fractional", lambda *_: broken)
     chord = one(0.1, 1.0, 3.7)
-    sampled._values.cache_clear()
+    sampled_gaussian._cached_rdp.cache_clear()
     low, high = one(0.1, 1.0, 3), one(0.1, 1.0, 4)
     assert exact <= chord <= high
     assert chord == pytest.approx((0.3 * 2 * low + 0.7 * 3 * high) / 2.7, rel=1e-7)

@@ -5,18 +5,18 @@ import json
 import pytest
 
 from dfl_unlearn import PeerData, SimulationConfig, simulate
-from dfl_unlearn.accounting.bounds.second_opinion import second_opinion
-from dfl_unlearn.accounting.ledger import PrivacyLedger
+from dfl_unlearn.accounting.bounds.prv_crosscheck import second_opinion
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.cli import main
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
-from dfl_unlearn.engine.training.private import charge_rounds
+from dfl_unlearn.engine.training.privacy_spending import spend_training_budget
 from dfl_unlearn.errors import InvalidArgumentError
 
 
 def charged(rate, noise, *parts):
     ledger = PrivacyLedger()
     for rounds in parts:
-        charge_rounds(
+        spend_training_budget(
             ledger, DpGossip(rate=rate, noise_multiplier=noise).private, rounds
         )
     return ledger

@@ -17,11 +17,10 @@ import torch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
-from dfl_unlearn.engine.run import load_run
-from dfl_unlearn.engine.simulator import resume, simulate
+from dfl_unlearn.simulation.simulator import load_run, resume, simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.kept.store import commit_outcome
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
 
 PEERS, FEATURES, BEFORE, AFTER, EVERY = 12, 199, 15, 30, 4
 CONFIG = SimulationConfig(

@@ -14,7 +14,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from ray_jobs import ROUGH, After, clean, daemon, kill, on_ray
 
-from dfl_unlearn._base.stopping import StoppedError, stopped_by_signals
+from dfl_unlearn._core.signals import StoppedError, raise_on_signals
 from dfl_unlearn.engine.ray.fault_hook import FAULT
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.errors import DflUnlearnError
@@ -51,7 +51,7 @@ def signal_comes(name, round_, folder):
 def ends(blow, folder):
     os.environ[FAULT] = "delay:100"
     try:
-        with stopped_by_signals():
+        with raise_on_signals():
             on_ray(callbacks=[blow], folder=folder)
     except (DflUnlearnError, StoppedError) as error:
         say(type(error).__name__, str(error))

@@ -12,9 +12,9 @@ import numpy as np
 import psutil
 import pytest
 
-from dfl_unlearn._base.kill_hook import FAULT
-from dfl_unlearn.accounting.ledger import PrivacyLedger
-from dfl_unlearn.store.folder import RunFolder
+from dfl_unlearn._core.kill_hook import FAULT
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
 sys.path.insert(0, str(Path(__file__).parent))
 import program

@@ -13,7 +13,7 @@ from ray_jobs import RING
 
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
 
 PROGRAM = Path(__file__).parent / "ray_program.py"

@@ -16,11 +16,10 @@ import psutil
 import pytest
 from ray_jobs import After, clean, hooked, on_ray
 
-from dfl_unlearn.engine.ray import crew, runtime
-from dfl_unlearn.engine.ray.backend import RaySharded
+from dfl_unlearn.engine.ray import runtime, worker_pool
+from dfl_unlearn.engine.ray.backend import RayBackend
 from dfl_unlearn.engine.ray.environment import without_api_server
-from dfl_unlearn.engine.ray.runtime import ray_session
-from dfl_unlearn.engine.ray.sockets import check_loopback, ray_sockets
+from dfl_unlearn.engine.ray.runtime import check_loopback, ray_session, ray_sockets
 from dfl_unlearn.errors import InsecureRayError
 
 pytestmark = [pytest.mark.ray, pytest.mark.chaos]
@@ -145,18 +144,18 @@ def test_a_worker_that_ray_restarted_in_silence_is_found_by_its_epoch(
     machines, session, monkeypatch, caplog
 ):
     """The idle case: no call is under way when the machine dies, so none fails."""
-    monkeypatch.setattr(crew, "_RESTARTS", -1)
+    monkeypatch.setattr(worker_pool, "_RESTARTS", -1)
     for _, actor in session.idle:
         session.ray.kill(actor)
     session.idle.clear()
     engines = []
-    bring = RaySharded._bring_back
+    bring = RayBackend._restore_workers
 
     def seen(engine):
         engines[:] = [engine]
         bring(engine)
 
-    monkeypatch.setattr(RaySharded, "_bring_back", seen)
+    monkeypatch.setattr(RayBackend, "_restore_workers", seen)
 
     def lose():
         machines.replace()

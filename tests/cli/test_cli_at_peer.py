@@ -6,13 +6,13 @@ import shutil
 import pytest
 
 from dfl_unlearn import cli
-from dfl_unlearn.engine.run import load_run
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
-from dfl_unlearn.unlearning.kept.store import load_outcomes
-from dfl_unlearn.unlearning.methods.paired.salun import SalUn
-from dfl_unlearn.unlearning.one_model.local import kinds_of, methods
+from dfl_unlearn.simulation.simulator import load_run
+from dfl_unlearn.unlearning.methods.salun import SalUn
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
+from dfl_unlearn.unlearning.single_model.interface import kinds_of, methods
+from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
 EXPERIMENT = """
 name = "a"

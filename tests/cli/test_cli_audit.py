@@ -7,12 +7,12 @@ import pytest
 import torch
 
 from dfl_unlearn import cli
-from dfl_unlearn.engine.run import load_run
 from dfl_unlearn.evaluation.audits.result import AuditResult
-from dfl_unlearn.evaluation.audits.store import load_audits, save_audit
-from dfl_unlearn.report import write_report
-from dfl_unlearn.unlearning.kept.store import load_outcomes
-from dfl_unlearn.unlearning.newton.mean import MeanModel
+from dfl_unlearn.evaluation.audits.storage import load_audits, save_audit
+from dfl_unlearn.reporting.report import write_report
+from dfl_unlearn.simulation.simulator import load_run
+from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModelVariant
+from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
 FILE = """
 name = "small"
@@ -88,14 +88,14 @@ def test_one_document_for_programs_and_a_request_by_its_id(runs, capsys):
 
 @pytest.mark.long
 def test_a_refuted_certificate_ends_with_code_3(runs, capsys, monkeypatch):
-    right = MeanModel.correct
+    right = MeanModelVariant.correct
 
     def broken(protocol, run, kept, *rest):
         found = right(protocol, run, kept, *rest)
         mean = run.state.mean()
         return replace(found, rows=mean.expand_as(found.rows), distance=0.0)
 
-    monkeypatch.setattr(MeanModel, "correct", broken)
+    monkeypatch.setattr(MeanModelVariant, "correct", broken)
     words = ("audit", "small", "--runs", runs, "--replicas", 60)
     assert call(*words) == 3
     assert "verdict: REFUTED" in capsys.readouterr().out

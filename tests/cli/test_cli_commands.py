@@ -395,7 +395,7 @@ def test_the_demo_as_json_and_its_outcomes_in_the_order_they_were_made(
     tmp_path, capsys
 ):
     from dfl_unlearn import load_run
-    from dfl_unlearn.unlearning.kept.store import load_outcomes
+    from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
     assert call("demo", "--runs", tmp_path, "--json") == 0
     document = json.loads(capsys.readouterr().out)

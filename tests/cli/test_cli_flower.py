@@ -11,8 +11,8 @@ from safetensors.numpy import load_file
 
 from dfl_unlearn import cli, errors, plot, write_report
 from dfl_unlearn.flower import run_app
-from dfl_unlearn.report import report_page
-from dfl_unlearn.results.app import AppView
+from dfl_unlearn.reporting.report import report_page
+from dfl_unlearn.reporting.results.flower_app import AppView
 from tests.browser import launched, opened
 from tests.flower_apps import DIGITS, PATH_OF_FOUR, client, new_app, server
 

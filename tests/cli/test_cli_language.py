@@ -10,7 +10,7 @@ pytest.importorskip(
 pytest.importorskip("peft", reason="needs peft: pip install 'dfl-unlearn[language]'")
 
 from dfl_unlearn import cli
-from dfl_unlearn.cli.commands.language import text_numbers
+from dfl_unlearn.cli.commands.language import parse_text_indices
 from dfl_unlearn.language.tiny import TinySpec, authors, untrained
 
 TEXTS = authors(2)
@@ -69,4 +69,4 @@ def test_what_cannot_be_done_is_said(arguments, words, known, tmp_path, capsys):
 
 
 def test_numbers_may_be_ranges():
-    assert text_numbers("3, 0-2,2") == [0, 1, 2, 3]
+    assert parse_text_indices("3, 0-2,2") == [0, 1, 2, 3]

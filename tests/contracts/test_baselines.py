@@ -12,8 +12,8 @@ from worlds import trained
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.contracts import baselines
 
@@ -101,7 +101,7 @@ def test_float64_runs_are_served_too(name):
 
 @every_baseline
 def test_a_baseline_is_kept_with_its_fields(name, tmp_path):
-    from dfl_unlearn.unlearning.kept.store import load_outcomes
+    from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
     saved = run_for(name).save(tmp_path / "a")
     outcome = unlearn(saved, any_served(name), name, folder=saved.folder)

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 import torch
 
+from dfl_unlearn.data.datasets import Dataset, datasets
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.data.sources import Dataset, datasets
 from dfl_unlearn.errors import MissingDataError
 
 FROM_FILES = ("mnist", "cifar10", "image-parquet")

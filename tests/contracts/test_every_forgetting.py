@@ -25,13 +25,13 @@ from dfl_unlearn.accounting.noise.release import GaussianRelease
 from dfl_unlearn.cli.commands.list_ import list_
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.failures.plan import ScheduledChurn
-from dfl_unlearn.engine.simulator import continue_training
 from dfl_unlearn.errors import SensitivityUnprovenError, UnsupportedRequestError
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
-from dfl_unlearn.unlearning.certificates.parties import covered_observers
+from dfl_unlearn.simulation.simulator import continue_training
+from dfl_unlearn.unlearning.certificates.shared_assumptions import covered_observers
+from dfl_unlearn.unlearning.compatibility import incompatibility_reasons
 from dfl_unlearn.unlearning.contracts import unlearners
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
-from dfl_unlearn.unlearning.serving import refusals
 
 pytestmark = pytest.mark.long
 
@@ -61,7 +61,7 @@ def later(outcome):
 )
 def test_a_protocol_serves_as_listed_or_names_those_that_do(name, case):
     run, protocol = trained(case), PROTOCOLS[name]
-    listed = refusals(run.config)
+    listed = incompatibility_reasons(run.config)
     if listed[name]:
         others = ", ".join(other for other, why in listed.items() if not why)
         with pytest.raises(
@@ -84,7 +84,9 @@ def test_the_command_lists_who_serves_each_trainer(capsys):
     list_("trainers", as_json=True)
     listed = {e["name"]: e for e in json.loads(capsys.readouterr().out)["trainers"]}
     for case, config in TRAINERS.items():
-        served = [name for name, why in refusals(config).items() if not why]
+        served = [
+            name for name, why in incompatibility_reasons(config).items() if not why
+        ]
         assert listed[case]["served_by"] == served
         assert {*served, *listed[case]["refused_by"]} == set(unlearners)
     list_("trainers", verbose=True)
@@ -173,7 +175,9 @@ def test_slots_that_a_protocol_hands_on_are_dropped(monkeypatch, same_release):
 
     monkeypatch.setattr(NewtonFisher, "unlearn", careless)
     assert look_alike(NewtonFisher(), *two_worlds("choco-sgd"))
-    monkeypatch.setattr("dfl_unlearn.unlearning.apply.without_old_slots", lambda o: o)
+    monkeypatch.setattr(
+        "dfl_unlearn.unlearning.apply.drop_stale_optimizer_state", lambda o: o
+    )
     assert not look_alike(NewtonFisher(), *two_worlds("choco-sgd"))
 
 

@@ -20,16 +20,16 @@ from trainings import (
 
 from dfl_unlearn import FlatModel, PeerData, influence
 from dfl_unlearn.engine.config import trainers
-from dfl_unlearn.engine.tracing.cone import light_cone, one_hop_a_round
-from dfl_unlearn.engine.tracing.influence import (
-    by_mixing,
+from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.reporting.report import report_page
+from dfl_unlearn.tracing.exact_influence import (
+    mixing_power_traces,
     track_influence,
     who_influenced,
 )
-from dfl_unlearn.engine.tracing.linear import influence_modes
-from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.record.influence import influence_trace
-from dfl_unlearn.report import report_page
+from dfl_unlearn.tracing.influence_trace import influence_trace
+from dfl_unlearn.tracing.light_cone import light_cone, one_hop_a_round
+from dfl_unlearn.tracing.supported_trainers import influence_modes
 
 pytestmark = pytest.mark.long
 
@@ -135,7 +135,7 @@ def test_the_page_speaks_of_one_hop_a_round_only_where_that_holds(case):
 @pytest.mark.parametrize("case", ["async-gossip,parts", "ad-psgd", "push-sum,arcs"])
 def test_mixing_power_of_all_sources_is_that_of_each(case):
     run = trained(case)
-    for trace in by_mixing(run, range(N), ROUNDS):
+    for trace in mixing_power_traces(run, range(N), ROUNDS):
         alone = influence(run, trace.source, mode="mixing_power")
         np.testing.assert_array_equal(trace.norms, alone.norms)
 

@@ -6,12 +6,12 @@ import torch
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.errors import UnsupportedModelError, UnsupportedRequestError
+from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.forget import forget
-from dfl_unlearn.graph.sources import load_graph
 from dfl_unlearn.graph.training import train
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
-from dfl_unlearn.unlearning.one_model.local import methods, takes_rows
-from dfl_unlearn.unlearning.one_model.training import TrainingRecipe
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
+from dfl_unlearn.unlearning.single_model.interface import methods, takes_rows
+from dfl_unlearn.unlearning.single_model.training import TrainingRecipe
 
 SMALL = {
     "graph-eraser": {

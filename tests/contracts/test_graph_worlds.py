@@ -15,12 +15,16 @@ from test_graph_methods import SMALL
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.graph.data import GraphData, sorted_edges
+from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.forget import forget
-from dfl_unlearn.graph.networks.logistic import Logistic, OneAgainstRest, weight_matrix
-from dfl_unlearn.graph.sources import load_graph
+from dfl_unlearn.graph.networks.logistic import (
+    Logistic,
+    OneVsRestObjective,
+    weight_matrix,
+)
 from dfl_unlearn.graph.training import train
 from dfl_unlearn.unlearning.methods.retrain import Retrain
-from dfl_unlearn.unlearning.one_model.local import Budget, methods, uses_of
+from dfl_unlearn.unlearning.single_model.interface import Budget, methods, uses_of
 
 GONE = 5
 """The node whose data the worlds differ in; it is trained on."""
@@ -98,7 +102,9 @@ def released(trained):
         return trained.params.double()
     graph, weights = trained.graph, weight_matrix(trained.model, trained.params)
     silent = torch.zeros_like(weights)
-    loss = OneAgainstRest.of(trained.model, graph.train, trained.recipe.penalty, silent)
+    loss = OneVsRestObjective.of(
+        trained.model, graph.train, trained.recipe.penalty, silent
+    )
     return loss.gradient(weights).flatten()
 
 

@@ -11,16 +11,21 @@ from networks import blobs
 from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
 from dfl_unlearn.unlearning.contracts import methods
-from dfl_unlearn.unlearning.one_model.local import Budget, only, row_methods, uses_of
-from dfl_unlearn.unlearning.one_model.tasks import local_task
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
+from dfl_unlearn.unlearning.single_model.interface import (
+    Budget,
+    only,
+    row_methods,
+    uses_of,
+)
+from dfl_unlearn.unlearning.single_model.tasks import local_task
 
 REQUESTS = {
     "samples": ForgetRequest.samples(peer=0, indices=[0, 3, 5, 8]),
@@ -284,7 +289,7 @@ def test_float64_is_served_too(name):
 @pytest.mark.long
 @every_method
 def test_a_method_is_kept_with_its_fields(name, tmp_path, run):
-    from dfl_unlearn.unlearning.kept.store import load_outcomes
+    from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
     saved = run.save(tmp_path / "a")
     protocol = AtPeer(method=methods.build(name))

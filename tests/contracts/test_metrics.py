@@ -15,8 +15,8 @@ from evaluation.outcomes import (
 
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
 from dfl_unlearn.evaluation.metrics import info_of, metrics
+from dfl_unlearn.evaluation.tables.metric_table import WORLDS
 from dfl_unlearn.evaluation.view import EvaluationView
-from dfl_unlearn.store.table import WORLDS
 
 every_metric = pytest.mark.parametrize("name", metrics.names())
 

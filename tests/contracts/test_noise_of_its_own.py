@@ -16,7 +16,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
 PLAIN = NewtonFisher(recovery_rounds=0)
 OTHERS = {

@@ -6,8 +6,10 @@ from matplotlib.figure import Figure
 from results.handmade import made_outcome, made_run, three_outcomes
 
 from dfl_unlearn.errors import MissingInputError
-from dfl_unlearn.plots import draw, plots, render
-from dfl_unlearn.results.view import ResultsView
+from dfl_unlearn.reporting.plots import draw
+from dfl_unlearn.reporting.plots.paper.figure import render
+from dfl_unlearn.reporting.plots.registry import plots
+from dfl_unlearn.reporting.results.view import ResultsView
 
 VIEWS = {
     "two peers": lambda: three_outcomes(made_run(n=2)),

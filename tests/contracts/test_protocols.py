@@ -12,8 +12,8 @@ from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.run import TrainedRun, state_digest
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.contracts import protocols
 
@@ -171,7 +171,7 @@ def test_float64_runs_are_served_too(name):
 
 @every_protocol
 def test_a_protocol_is_kept_with_its_fields(name, tmp_path, run):
-    from dfl_unlearn.unlearning.kept.store import load_outcomes
+    from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
     saved = run.save(tmp_path / "a")
     outcome = unlearn(saved, served(name, "samples"), name, folder=saved.folder)

@@ -26,12 +26,12 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.language.forget import forget
 from dfl_unlearn.language.methods.scope_aware import ScopeAware
 from dfl_unlearn.language.models import peers_of
-from dfl_unlearn.report import report_page
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
-from dfl_unlearn.unlearning.one_model.local import methods, takes_texts, uses_of
+from dfl_unlearn.reporting.report import report_page
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.requests.dilution import dilution_weights
+from dfl_unlearn.unlearning.single_model.interface import methods, takes_texts, uses_of
 
-# Single-image unlearning needs a model that sees; tests/multimodal has it.
+# Single-image unlearning needs a model that sees; tests/language/multimodal has it.
 NAMES = [n for n in methods if takes_texts(methods.get(n)) and n != "siu"]
 GONE = (0, 1, 2, 3)
 

@@ -14,13 +14,13 @@ from hypothesis import strategies as st
 from worlds import BOUND, CLASSES, SETTINGS, carried_out
 
 from dfl_unlearn.accounting.certificate import CLAIMED
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
 from dfl_unlearn.unlearning.contracts import methods, unlearners
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.one_model.local import takes_rows, takes_texts
-from dfl_unlearn.unlearning.one_shot.one_shot_newton import OneShotNewton
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
-from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.one_shot.one_shot_newton import OneShotNewton
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
+from dfl_unlearn.unlearning.single_model.interface import takes_rows, takes_texts
 
 # Fields without which an entry makes no claim, or another one than by its defaults.
 MORE = {

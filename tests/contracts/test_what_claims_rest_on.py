@@ -16,26 +16,26 @@ from torch import nn
 from worlds import BOUND, SETTINGS, asked_in, trained
 
 from dfl_unlearn.accounting.certificate import CLAIMED
+from dfl_unlearn.data.datasets import scaling_assumption
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.data.sources import scaled_by
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.folder.refusals import Refusals
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.errors import (
     DflUnlearnError,
     ResidualExceedsCapError,
     SensitivityUnprovenError,
 )
+from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.forget import forget
 from dfl_unlearn.graph.networks.ridge import Ridge
-from dfl_unlearn.graph.sources import load_graph
 from dfl_unlearn.graph.training import train
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.one_model.local import untrained_params
-from dfl_unlearn.unlearning.one_model.tasks import local_task
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.single_model.interface import untrained_params
+from dfl_unlearn.unlearning.single_model.tasks import local_task
 
 SURE = ("exact", "certified")
 every_entry = pytest.mark.parametrize("name", ENTRIES)
@@ -57,7 +57,9 @@ def claims_of(name, change=lambda run: run):
 
 def scaled(run):
     """The run on data that are scaled by statistics of the forgotten rows too."""
-    return run.replaced(data=replace(run.data, condition=scaled_by("all rows")))
+    return run.replaced(
+        data=replace(run.data, condition=scaling_assumption("all rows"))
+    )
 
 
 def refused_before(run):

@@ -6,9 +6,9 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dfl_unlearn.data.coalesce import coalesce
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.data.requests.coalesce import coalesce
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidForgetSetError,

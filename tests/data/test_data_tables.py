@@ -7,9 +7,9 @@ import pandas as pd
 import pytest
 import torch
 
+from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.data.sources import datasets
 from dfl_unlearn.errors import (
     DataError,
     InputFileError,

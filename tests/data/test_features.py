@@ -13,8 +13,6 @@ from dfl_unlearn.data.features import frozen_features, random_features
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.run import load_run
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import (
@@ -24,10 +22,11 @@ from dfl_unlearn.errors import (
     SensitivityUnprovenError,
     UnsupportedRequestError,
 )
+from dfl_unlearn.simulation.simulator import load_run, simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
-from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 
 DATA = blobs([12, 7, 9, 10], dtype=np.float32)
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4])

@@ -11,8 +11,8 @@ import pytest
 import torch
 from PIL import Image
 
+from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.formats import parquet
-from dfl_unlearn.data.sources import datasets
 from dfl_unlearn.errors import (
     DataError,
     DflUnlearnError,

@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.data.labels import infer_classes, natural
+from dfl_unlearn.data.labels import infer_classes, natural_sort_key
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.errors import DataError, InvalidArgumentError
 
@@ -198,8 +198,13 @@ def test_names_that_differ_in_capitals_are_said_to_be_two(caplog):
 
 
 def test_texts_sort_as_people_sort_them():
-    assert sorted(["b1", "a10", "a9", "A2"], key=natural) == ["A2", "a9", "a10", "b1"]
-    assert sorted(["10", "9", "x"], key=natural) == ["9", "10", "x"]
+    assert sorted(["b1", "a10", "a9", "A2"], key=natural_sort_key) == [
+        "A2",
+        "a9",
+        "a10",
+        "b1",
+    ]
+    assert sorted(["10", "9", "x"], key=natural_sort_key) == ["9", "10", "x"]
 
 
 @pytest.mark.parametrize("typed", ["ILL", "ill.", "'ill'", "\uff49\uff4c\uff4c"])

@@ -8,10 +8,10 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.features import random_features
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData, TensorBatch
-from dfl_unlearn.data.sources import datasets
 from dfl_unlearn.errors import (
     DataError,
     InvalidArgumentError,

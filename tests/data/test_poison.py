@@ -7,7 +7,8 @@ import torch
 from dfl_unlearn.data.features import random_features
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.data.poison import CORNERS, Backdoor, Trigger, backdoored, mislabelled
+from dfl_unlearn.data.poisoning import backdoored, mislabelled
+from dfl_unlearn.data.trigger import CORNERS, Backdoor, Trigger
 from dfl_unlearn.errors import (
     DataError,
     InvalidArgumentError,

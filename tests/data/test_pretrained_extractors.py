@@ -10,9 +10,9 @@ from torch.nn.functional import interpolate, normalize
 
 from dfl_unlearn import PeerData, load_run, simulate
 from dfl_unlearn.accounting.certificate import status_of
-from dfl_unlearn.data.extractors import hub, pretrained, seen
+from dfl_unlearn.data.extractors import hub, pretrained, provenance
 from dfl_unlearn.data.extractors.cache import features_folder
-from dfl_unlearn.data.extractors.contract import FeatureOptions
+from dfl_unlearn.data.extractors.interface import FeatureOptions
 from dfl_unlearn.errors import DataError, InputFileError, MissingDataError
 
 pytestmark = pytest.mark.long
@@ -73,14 +73,14 @@ def test_images_are_prepared_as_their_processor_does(transformers, tmp_path, kin
     processor = getattr(transformers, f"{kind}ImageProcessor")(**sized)
     processor.save_pretrained(tmp_path)
     expected = processor(IMAGES, return_tensors="pt")["pixel_values"]
-    found = pretrained.preprocessing_of(tmp_path)(IMAGES)
+    found = pretrained.load_preprocessing(tmp_path)(IMAGES)
     # The processor rounds to bytes twice: 1.2 / 255 over a deviation of 0.22.
     torch.testing.assert_close(found, expected, atol=0.022, rtol=0)
 
 
 def test_a_folder_and_its_module_give_first_token_and_mean(transformers, vit):
     module = transformers.AutoModel.from_pretrained(vit)
-    tokens = module(pretrained.preprocessing_of(vit)(IMAGES)).last_hidden_state
+    tokens = module(pretrained.load_preprocessing(vit)(IMAGES)).last_hidden_state
     expected = torch.cat([tokens[:, 0], tokens[:, 1:].mean(1)], dim=1)
     assert_features(DATA, vit, expected)
     assert_features(DATA, module, expected)
@@ -93,7 +93,7 @@ def test_a_run_folder_finds_the_extractor_from_elsewhere(vit, tmp_path, monkeypa
     monkeypatch.chdir(vit)
     shutil.rmtree(features_folder())
     assert load_run(tmp_path / "run").data.fingerprint() == data.fingerprint()
-    monkeypatch.delattr(pretrained, "_model")  # with a full cache none is loaded
+    monkeypatch.delattr(pretrained, "_load_model")  # with a full cache none is loaded
     assert load_run(tmp_path / "run").data.fingerprint() == data.fingerprint()
 
 
@@ -136,8 +136,10 @@ def test_texts_are_pooled_as_the_encoder_says(transformers, bert):
 
 
 def test_only_rows_younger_than_known_weights_are_certified(bert, monkeypatch):
-    known = seen.Published(name="tiny", year=2023, trained_on="three letters")
-    monkeypatch.setitem(seen.PUBLISHED, hub.digests(bert)[0], known)
+    known = provenance.PublishedWeights(
+        name="tiny", year=2023, trained_on="three letters"
+    )
+    monkeypatch.setitem(provenance.PUBLISHED, hub.model_digests(bert)[0], known)
 
     def claim(first, saw="older_data"):
         data = messages().dated(["2025-05-05"] * 3 + [first])
@@ -178,10 +180,10 @@ def test_without_the_hub_the_message_says_how_to_bring_a_folder(monkeypatch):
         DATA.with_features("dinov2-small")
 
 
-@pytest.mark.parametrize("known", seen.PUBLISHED.values(), ids=lambda k: k.name)
+@pytest.mark.parametrize("known", provenance.PUBLISHED.values(), ids=lambda k: k.name)
 def test_weights_on_record_are_those_of_the_hub(known):
     try:
-        folder, _ = hub.located(FeatureOptions(use=known.name))
+        folder, _ = hub.locate_model(FeatureOptions(use=known.name))
     except MissingDataError:
         pytest.skip(f"needs a copy of {known.name} from the model hub")
-    assert seen.PUBLISHED[hub.digests(folder)[0]] == known
+    assert provenance.PUBLISHED[hub.model_digests(folder)[0]] == known

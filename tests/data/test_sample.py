@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.sample import measured, rows_measured
+from dfl_unlearn.data.evaluation_subset import evaluation_size, subsample_test_set
 
 
 def batch(rows):
@@ -18,22 +18,24 @@ def batch(rows):
     [(10_000, 1_000, 10_000), (10_000, 10_000, 2_000), (60_000, 10**6, 1_000)],
 )
 def test_answers_are_bounded_but_every_peer_has_a_thousand_rows(rows, peers, count):
-    assert rows_measured(rows, peers) == count
+    assert evaluation_size(rows, peers) == count
 
 
 def test_small_networks_see_the_test_set_itself():
     test = batch(3_000)
-    assert measured(test, 100) is test
+    assert subsample_test_set(test, 100) is test
 
 
 def test_a_part_is_said_and_keeps_the_shares_of_the_classes(caplog):
     test = batch(5_000)
     with caplog.at_level(logging.INFO, "dfl_unlearn"):
-        found = measured(test, 10_000)
+        found = subsample_test_set(test, 10_000)
     assert torch.bincount(found.labels).tolist() == [200] * 10
     assert "2000 of 5000 test samples" in caplog.text
 
 
 def test_classes_that_take_turns_keep_their_shares():
     test = TensorBatch(torch.zeros(10_000, 1), torch.arange(10_000) % 10)
-    assert torch.bincount(measured(test, 10_000).labels).tolist() == [200] * 10
+    assert (
+        torch.bincount(subsample_test_set(test, 10_000).labels).tolist() == [200] * 10
+    )

@@ -7,10 +7,10 @@ import pytest
 import torch
 from sklearn.datasets import load_breast_cancer, load_digits
 
-from dfl_unlearn.data import sources
+from dfl_unlearn.data import datasets as sources
 from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.data.datasets import Dataset, datasets
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.data.sources import Dataset, datasets
 from dfl_unlearn.errors import InvalidArgumentError
 
 
@@ -52,9 +52,9 @@ def test_digits_rows_are_those_of_scikit_learn():
 def test_digits_are_the_same_where_their_file_lies_elsewhere(monkeypatch):
     usual = datasets.build("digits").sha256
     monkeypatch.setattr(sources, "find_spec", lambda name: None)
-    sources._digits_file.cache_clear()
+    sources._load_digits_arrays.cache_clear()
     assert datasets.build("digits").sha256 == usual
-    sources._digits_file.cache_clear()
+    sources._load_digits_arrays.cache_clear()
 
 
 @pytest.mark.parametrize("statistics", ["test", "train"])

@@ -13,8 +13,8 @@ import pytest
 import torch
 from PIL import Image
 
+from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.formats import vision
-from dfl_unlearn.data.sources import datasets
 from dfl_unlearn.errors import (
     DataError,
     InputFileError,

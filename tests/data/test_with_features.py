@@ -14,8 +14,9 @@ from dfl_unlearn.accounting.certificate import status_of
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.extractors.cache import features_folder
 from dfl_unlearn.data.features import frozen_features, random_features
-from dfl_unlearn.data.formats.texts import packed, unpacked
-from dfl_unlearn.data.poison import Trigger, backdoored
+from dfl_unlearn.data.formats.texts import pack_texts, unpack_texts
+from dfl_unlearn.data.poisoning import backdoored
+from dfl_unlearn.data.trigger import Trigger
 from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.errors import DataError, DflUnlearnError
 from dfl_unlearn.experiment import build_parts, read_experiment, to_config
@@ -201,7 +202,7 @@ def test_what_cannot_work_is_refused(extractor, options, message):
 
 def test_texts_stay_as_they_are_and_are_not_trained_on():
     texts = ["", "ÿ\0", "日本語 🙂", "a" + "é" * 5000]
-    assert unpacked(packed(texts)) == [*texts[:3], "a" + "é" * 4095]
+    assert unpack_texts(pack_texts(texts)) == [*texts[:3], "a" + "é" * 4095]
     with pytest.raises(DflUnlearnError, match="got texts; encode them first"):
         simulate(
             "ring", PeerData.from_table(TABLE, "topic", peers=3, text="says"), "head"

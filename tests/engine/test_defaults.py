@@ -9,13 +9,13 @@ import pytest
 import torch
 
 from dfl_unlearn import ForgetRequest, PeerData, SimulationConfig, resume, simulate
-from dfl_unlearn.comparing import compare
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine import callbacks
-from dfl_unlearn.engine.training.convergence import unconverged
+from dfl_unlearn.engine.training.convergence import convergence_warning
 from dfl_unlearn.engine.training.defaults import converging
 from dfl_unlearn.errors import ConfigError, InvalidArgumentError
 from dfl_unlearn.experiment import read_experiment, to_config
+from dfl_unlearn.experiment.comparison import compare
 
 DIGITS = PeerData.load("digits", peers=8, partition="dirichlet", alpha=0.5)
 
@@ -37,7 +37,7 @@ def test_retrained_and_corrected_networks_are_comparable(name):
 def test_a_network_converges():
     run = simulate("ring", DIGITS, "mlp")
     assert run.history.accuracy[-1].mean() > 0.95
-    assert not unconverged(run)
+    assert not convergence_warning(run)
 
 
 @pytest.mark.parametrize("model", ["linear", "mlp"])

@@ -12,12 +12,11 @@ from torch import nn
 
 from dfl_unlearn import PeerData, SimulationConfig, resume, simulate
 from dfl_unlearn.engine import device
-from dfl_unlearn.engine.backend import EngineSetup
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps
 from dfl_unlearn.engine.failures.plan import FaultPlan, MessageLoss
-from dfl_unlearn.engine.rounds import inline, local, on_device
-from dfl_unlearn.engine.simulator import initial_state
-from dfl_unlearn.engine.tracing.replicas import train_replicas
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.rounds import gpu_rounds, inline_backend, local_training
+from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
@@ -29,10 +28,11 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import initial_state
 from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.schedules import schedules
+from dfl_unlearn.tracing.replicas import train_replicas
 
 TRAININGS = {
     "epochs": {"local": LocalSteps(epochs=1)},
@@ -128,7 +128,7 @@ UNWAITED = TRAININGS | {
 
 def watched(monkeypatch, data, rounds, **settings):
     """Return the GPU after a run whose state is read at its end only."""
-    monkeypatch.setattr(on_device, "STRETCH_SECONDS", np.inf)
+    monkeypatch.setattr(gpu_rounds, "STRETCH_SECONDS", np.inf)
     record = RecordPlan(parts=frozenset({"gradient_norms"}))
     config = SimulationConfig(
         rounds=rounds, device="cuda", evaluate_every=0, record=record, **settings
@@ -169,7 +169,7 @@ def test_training_ahead_changes_nothing_that_is_told_or_kept(monkeypatch, data):
     config = SimulationConfig(rounds=9, evaluate_every=6, device="cuda", record=record)
     found = []
     for seconds in (0, np.inf):
-        monkeypatch.setattr(on_device, "STRETCH_SECONDS", seconds)
+        monkeypatch.setattr(gpu_rounds, "STRETCH_SECONDS", seconds)
         told = []
         hooks = [SimpleNamespace(on_round=told.append)]
         with StandIn().as_gpu(monkeypatch):
@@ -191,7 +191,7 @@ def test_a_state_from_the_gpu_keeps_its_count_of_steps(monkeypatch, data):
         rng=RngTree(0),
     )
     with StandIn().as_gpu(monkeypatch):
-        backend = inline.Inline()
+        backend = inline_backend.Inline()
         backend.start(setup, initial_state(model, data.n, config, setup.rng))
         backend.advance(0)
         state = backend.gather()
@@ -379,7 +379,7 @@ def test_settings_that_a_gpu_cannot_use_are_refused(data):
     with pytest.raises(InvalidArgumentError, match=r"device: must be 'cpu' with faul"):
         device.check_device(failing, ExecutionConfig())
     with pytest.raises(InvalidArgumentError, match=r"kernel: .* got 'compiled'"):
-        local.resolve_kernel(
+        local_training.resolve_kernel(
             models.build("mlp", input_shape=(64,), num_classes=10),
             replace(config, kernel="compiled"),
         )

@@ -17,13 +17,13 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn.engine.tracing.influence import track_influence
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.unlearning import identity
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
+from dfl_unlearn.tracing.exact_influence import track_influence
+from dfl_unlearn.unlearning import attempt_identity
+from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
-from dfl_unlearn.unlearning.rewind.r2d import R2d
 
 DATA = blobs([12, 7, 9, 10])
 CONFIG = SimulationConfig(rounds=6, dtype="float64")
@@ -40,9 +40,11 @@ PROTOCOLS = {
 @pytest.fixture
 def same_noise(monkeypatch):
     """Let an attempt's noise not depend on the device, as it does, to compare both."""
-    public = identity.config_to
+    public = attempt_identity.config_to_dict
     monkeypatch.setattr(
-        identity, "config_to", lambda config: public(replace(config, device="cpu"))
+        attempt_identity,
+        "config_to_dict",
+        lambda config: public(replace(config, device="cpu")),
     )
 
 

@@ -18,7 +18,7 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.errors import DataError, InvalidArgumentError
 from dfl_unlearn.experiment import read_experiment, run_experiment
-from dfl_unlearn.models.several import SeveralInputs
+from dfl_unlearn.models.multi_input import SeveralInputs
 
 X = torch.randn(24, 3, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()

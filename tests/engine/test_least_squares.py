@@ -18,9 +18,8 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn.engine.failures.models import MessageLoss
+from dfl_unlearn.engine.failures.fault_models import MessageLoss
 from dfl_unlearn.engine.failures.plan import FaultPlan
-from dfl_unlearn.engine.tracing.cone import light_cone
 from dfl_unlearn.errors import (
     ConfigMismatchError,
     DataError,
@@ -28,6 +27,7 @@ from dfl_unlearn.errors import (
     MissingDataError,
 )
 from dfl_unlearn.experiment import read_experiment, run_experiment
+from dfl_unlearn.tracing.light_cone import light_cone
 
 N, WIDTH = 6, 5
 

@@ -8,30 +8,30 @@ import torch
 from torch import nn
 
 from dfl_unlearn import PeerData, SimulationConfig, load_run, resume, simulate
-from dfl_unlearn.data import sample
+from dfl_unlearn.data import evaluation_subset
 from dfl_unlearn.engine.rounds import history
-from dfl_unlearn.engine.scoring import estimate, rows
+from dfl_unlearn.engine.scoring import per_sample, sampled_estimate
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.models.given import as_model
+from dfl_unlearn.models.inputs import as_model
+from dfl_unlearn.reporting.terminal import training_lines
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.summary import training_lines
 
 
 def scored_blocks(monkeypatch, method="means"):
-    blocks, means = [], getattr(rows.RowScores, method)
+    blocks, means = [], getattr(per_sample.SampleScorer, method)
 
     def counted(self, params):
         blocks.append(len(params))
         return means(self, params)
 
-    monkeypatch.setattr(rows.RowScores, method, counted)
+    monkeypatch.setattr(per_sample.SampleScorer, method, counted)
     return blocks
 
 
 def call_it_large(monkeypatch):
-    monkeypatch.setattr(estimate, "COUNTED_PEERS", 3)
-    monkeypatch.setattr(estimate, "MOST", 100)
+    monkeypatch.setattr(sampled_estimate, "COUNTED_PEERS", 3)
+    monkeypatch.setattr(sampled_estimate, "MOST", 100)
 
 
 def test_fewer_rows_change_the_history_alone_and_are_named(tmp_path):
@@ -58,7 +58,7 @@ def test_equal_models_are_scored_once(monkeypatch, stacked, computed):
     params = RngTree(0).normal((2, model.size), "init").float()[[0, 0, 0, 1, 0, 0, 1]]
     right = model.predict_all(params, data.test.inputs).argmax(2) == data.test.labels
     blocks = scored_blocks(monkeypatch)
-    monkeypatch.setattr(rows, "SCORE_BYTES", 2 * len(data.test) * 10 * 4)
+    monkeypatch.setattr(per_sample, "SCORE_BYTES", 2 * len(data.test) * 10 * 4)
     scores = history.peer_scores(model, params, data)
     assert scores.tolist() == right.double().mean(1).tolist()
     assert scores[0] != scores[-1]
@@ -67,15 +67,15 @@ def test_equal_models_are_scored_once(monkeypatch, stacked, computed):
 
 def test_models_that_differ_in_one_parameter_are_not_taken_for_equal():
     params = torch.eye(200)[[*range(200), 0]]
-    assert rows.first_equal(params).tolist() == [*range(200), 0]
+    assert per_sample.find_duplicate_models(params).tolist() == [*range(200), 0]
 
 
 def test_large_networks_are_estimated_say_so_and_can_take_all_rows(monkeypatch):
     data, config = PeerData.load("digits", peers=4), SimulationConfig(rounds=2)
     small = simulate("ring", data, "logistic", config)
     call_it_large(monkeypatch)
-    monkeypatch.setattr(sample, "MOST", 100)
-    monkeypatch.setattr(sample, "LEAST_ROWS", 10)
+    monkeypatch.setattr(evaluation_subset, "MOST", 100)
+    monkeypatch.setattr(evaluation_subset, "LEAST_ROWS", 10)
     run, again = (simulate("ring", data, "logistic", config) for _ in range(2))
     assert run.digest == again.digest
     assert torch.equal(run.state.params, small.state.params)
@@ -101,7 +101,7 @@ def test_the_estimate_of_peers_that_agree_is_their_score(monkeypatch, name):
     params[:10] = 100.0  # of peers that have left
     true = history.peer_scores(model, params, data)
     blocks = scored_blocks(monkeypatch, "rough_means")
-    found = estimate.estimated_scores(
+    found = sampled_estimate.estimated_scores(
         model, params, data, rng=RngTree(0), left=range(10)
     )
     np.testing.assert_allclose(found[10:], true[10:], rtol=1e-5)
@@ -114,7 +114,9 @@ def test_estimates_are_unbiased_and_their_mean_is_closer_than_a_plain_samples():
     data = PeerData.load("digits", peers=60)
     run = simulate("random-regular", data, "logistic", SimulationConfig(rounds=10))
     given, trees = (run.model, run.state.params, data), map(RngTree, range(40))
-    found = np.array([estimate.estimated_scores(*given, rng=r, rows=32) for r in trees])
+    found = np.array(
+        [sampled_estimate.estimated_scores(*given, rng=r, rows=32) for r in trees]
+    )
     off = found - run.history.accuracy[-1]
     assert (abs(off.mean(0)) < 5 * off.std(0) / 40**0.5).all()
     logits = run.model.predict_all(run.state.params, data.test.inputs)
@@ -129,7 +131,7 @@ def test_the_estimated_consensus_has_five_digits(spread, left):
     params = (drawn[0] + spread * drawn[1:]).float()
     params[list(left)] = 7.0
     true = np.delete(params.double().numpy(), list(left), axis=0).var(0).sum()
-    found = estimate.estimated_consensus(PeerState(params=params), left)
+    found = sampled_estimate.estimated_consensus(PeerState(params=params), left)
     np.testing.assert_allclose(found, true, rtol=1e-5)
 
 
@@ -142,7 +144,7 @@ def test_a_run_goes_on_scoring_as_it_began(monkeypatch, tmp_path, caplog, estima
     whole = simulate("ring", data, "logistic", config)
     simulate("ring", data, "logistic", replace(config, rounds=2), folder=tmp_path)
     call_it_large(monkeypatch)
-    monkeypatch.setattr(estimate, "ROWS", 7)
+    monkeypatch.setattr(sampled_estimate, "ROWS", 7)
     assert resume(tmp_path, rounds=4).digest == whole.digest
     assert ("estimated from 128" in str(load_run(tmp_path))) == estimated
     assert "different libraries" not in caplog.text
@@ -155,5 +157,5 @@ def test_rough_means_are_the_means_also_where_classes_tie(name):
     draws = torch.Generator().manual_seed(0)
     params = torch.randint(-1, 2, (6, model.size), generator=draws).double()
     params[0], params[1, :-10] = 0, 0
-    scoring = rows.RowScores(model, data.test, classes=10, like=params)
+    scoring = per_sample.SampleScorer(model, data.test, classes=10, like=params)
     np.testing.assert_array_equal(scoring.rough_means(params), scoring.means(params))

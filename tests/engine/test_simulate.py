@@ -11,12 +11,11 @@ from networks import blobs, full_batch, path4, r4_data, ridge
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine import simulator
 from dfl_unlearn.engine.backend import RoundInfo
 from dfl_unlearn.engine.callbacks import ProgressLog
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.rounds.gossip import as_csr, mix
-from dfl_unlearn.engine.simulator import continue_training, retrain, simulate
 from dfl_unlearn.engine.threads import blas_report, limited_threads
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.training import memory
@@ -30,7 +29,8 @@ from dfl_unlearn.errors import (
     UnknownNameError,
 )
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.plan import RecordPlan
+from dfl_unlearn.simulation import simulator
+from dfl_unlearn.simulation.simulator import continue_training, retrain, simulate
 from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.graph import Topology
 

@@ -10,10 +10,10 @@ from typer.testing import CliRunner
 from dfl_unlearn import ForgetRequest, PeerData, SimulationConfig, evaluate, unlearn
 from dfl_unlearn.cli import app
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.simulator import resume, simulate
-from dfl_unlearn.engine.tracking import TensorBoard
 from dfl_unlearn.errors import DependencyError, InvalidArgumentError
 from dfl_unlearn.experiment import read_experiment, resume_experiment, run_experiment
+from dfl_unlearn.reporting.tensorboard import TensorBoard
+from dfl_unlearn.simulation.simulator import resume, simulate
 
 DATA = PeerData.load("gaussian-classes", peers=4, seed=0)
 CONFIG = SimulationConfig(rounds=8, evaluate_every=4)

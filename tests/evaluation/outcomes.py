@@ -10,15 +10,15 @@ from torch import nn
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.data.poison import Backdoor, Trigger
+from dfl_unlearn.data.trigger import Backdoor, Trigger
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.run import state_digest
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
 from dfl_unlearn.unlearning.contracts import Cost
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 
 SIZES = (5, 3, 6, 4)
 COST = Cost(

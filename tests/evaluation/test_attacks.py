@@ -8,7 +8,7 @@ from oracles import attacks as oracle
 from scipy.stats import norm
 
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.evaluation.attacks import (
+from dfl_unlearn.evaluation.attack_formulas import (
     auc,
     balanced_accuracy,
     entropy,

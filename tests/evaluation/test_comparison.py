@@ -9,9 +9,8 @@ import pytest
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError, MissingInputError
-from dfl_unlearn.evaluation.comparison import (
+from dfl_unlearn.evaluation.benchmark import (
     FOUR,
     MINIMUM,
     Line,
@@ -21,8 +20,9 @@ from dfl_unlearn.evaluation.comparison import (
     write_lines,
 )
 from dfl_unlearn.evaluation.view import evaluate
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 
 
 def line(method, four, *, seed=0, js=0.0, **changes):

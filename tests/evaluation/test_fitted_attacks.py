@@ -10,9 +10,9 @@ from sklearn.svm import SVC
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
-from dfl_unlearn.evaluation.attacks import entropy, modified_entropy, softmax
-from dfl_unlearn.evaluation.metrics import fitted_attacks, metrics
-from dfl_unlearn.evaluation.nonmembers import matched_rows
+from dfl_unlearn.evaluation.attack_formulas import entropy, modified_entropy, softmax
+from dfl_unlearn.evaluation.metrics import classifier_attacks, metrics
+from dfl_unlearn.evaluation.nonmembers import matched_nonmembers
 from dfl_unlearn.evaluation.view import EvaluationView
 
 
@@ -82,7 +82,7 @@ def test_the_entropy_attack_is_a_balanced_logistic_regression(world):
 )
 def test_the_support_vector_attack_sees_its_key_only(key, feature):
     view = random_view()
-    shares = fitted_attacks.svc_efficacy(view, key).tolist()
+    shares = classifier_attacks.svc_efficacy(view, key).tolist()
     for peer, share in enumerate(shares):
         kept, tests, gone = (
             np.reshape(
@@ -138,13 +138,13 @@ def test_an_update_tells_the_rows_that_it_changed():
 
 def test_more_repetitions_use_other_folds_and_draws():
     view = random_view()
-    rows = matched_rows(view)
+    rows = matched_nonmembers(view)
     inside, outside = (
         view.losses(batch).numpy()[0][:, None] for batch in (rows.members, rows.others)
     )
 
     def area(**numbers):
-        return fitted_attacks.population_auc(rows, inside, outside, **numbers)
+        return classifier_attacks.population_auc(rows, inside, outside, **numbers)
 
     first = area(repeats=1, undersamplings=1)
     assert area(repeats=1, undersamplings=1) == first
@@ -159,7 +159,7 @@ def test_one_feature_has_the_direction_of_its_fit():
         fitted = LogisticRegression(tol=1e-12).fit(
             (x - x.mean()) / x.std(), [1] * k + [0] * k
         )
-        found = fitted_attacks._one_direction(members, others)
+        found = classifier_attacks._single_feature_direction(members, others)
         assert found == np.sign(fitted.coef_[0]) != 0
 
 

@@ -17,7 +17,7 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.evaluation.metrics import metrics
-from dfl_unlearn.evaluation.nonmembers import compared_rows, matched_rows
+from dfl_unlearn.evaluation.nonmembers import loss_attack_samples, matched_nonmembers
 from dfl_unlearn.evaluation.view import EvaluationView
 
 PER_PEER = [
@@ -200,7 +200,7 @@ def test_low_losses_are_found_at_one_percent_of_false_alarms(tests):
     request = ForgetRequest.samples(peer=2, indices=[0, 1, 2, 3])
     outcome = outcome_of(data, linear_model(data), *states, request)
     view = EvaluationView.of(outcome)
-    rows = matched_rows(view)
+    rows = matched_nonmembers(view)
     inside, outside = view.losses(rows.members), view.losses(rows.others)
     for i, share in enumerate(value("mia-tpr-at-1", outcome).tolist()):
         expected = tpr_at_fpr((-inside[i]).tolist(), (-outside[i]).tolist(), 0.01)
@@ -255,7 +255,7 @@ def test_membership_area_is_the_share_of_pairs_ranked_right(regression, seed):
     for i, area in enumerate(value("mia-loss-auc", outcome).tolist()):
         members, others = (
             (-model.sample_losses(outcome.state.params[i], batch)).tolist()
-            for batch in compared_rows(view)
+            for batch in loss_attack_samples(view)
         )
         assert area == pytest.approx(mann_whitney(members, others), rel=1e-12)
 

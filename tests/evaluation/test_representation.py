@@ -11,7 +11,7 @@ from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.evaluation.metrics import metrics
 from dfl_unlearn.evaluation.metrics import representation as module
-from dfl_unlearn.evaluation.metrics.representation import attack_rows
+from dfl_unlearn.evaluation.metrics.representation import sample_attack_training_data
 from dfl_unlearn.evaluation.view import EvaluationView, evaluate
 from dfl_unlearn.models.flat import FlatModel
 
@@ -59,17 +59,17 @@ def test_rows_are_members_where_they_lie_and_none_where_they_were_moved():
 
 def test_the_attack_is_fitted_once_and_never_to_another_world(monkeypatch):
     outcome, calls = planted(), []
-    fitted = module._fitted
+    fitted = module._fit_attack
 
     def noted(members, others, rng):
         calls.append((members, others))
         return fitted(members, others, rng)
 
-    monkeypatch.setattr(module, "_fitted", noted)
+    monkeypatch.setattr(module, "_fit_attack", noted)
     table = evaluate(outcome, NAME)
     assert len(table.rows) == 3 * 3  # network and two peers in three worlds
     assert len(calls) == 2  # one per peer
-    inside, outside = attack_rows(EvaluationView.of(outcome))
+    inside, outside = sample_attack_training_data(EvaluationView.of(outcome))
     model, state = outcome.run.model, outcome.run.state
     for peer, (members, others) in enumerate(calls):
         for seen, batch in ((members, inside), (others, outside)):
@@ -79,7 +79,7 @@ def test_the_attack_is_fitted_once_and_never_to_another_world(monkeypatch):
 
 def test_it_is_fitted_to_equally_many_rows_of_every_class_and_none_that_goes():
     view = EvaluationView.of(planted(gone_class=2))
-    inside, outside = attack_rows(view)
+    inside, outside = sample_attack_training_data(view)
     assert inside.labels.bincount(minlength=3).tolist() == [30, 30, 0]
     assert outside.labels.bincount(minlength=3).tolist() == [30, 30, 0]
     forgotten = {tuple(x) for x in view.rows("forget").inputs.tolist()}
@@ -93,7 +93,7 @@ def test_it_is_fitted_to_equally_many_rows_of_every_class_and_none_that_goes():
 
 def test_many_rows_are_thinned_class_by_class(monkeypatch):
     monkeypatch.setattr(module, "ROWS", 12)
-    inside, outside = attack_rows(EvaluationView.of(planted()))
+    inside, outside = sample_attack_training_data(EvaluationView.of(planted()))
     assert inside.labels.bincount().tolist() == [4, 4, 4]
     assert outside.labels.bincount().tolist() == [4, 4, 4]
 

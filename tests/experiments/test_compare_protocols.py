@@ -9,9 +9,9 @@ import pandas as pd
 import pytest
 
 from dfl_unlearn.errors import InvalidArgumentError, MissingRecordError
-from dfl_unlearn.evaluation.comparison import CONTROLS, MINIMUM, Line
+from dfl_unlearn.evaluation.benchmark import CONTROLS, MINIMUM, Line
 from dfl_unlearn.unlearning.contracts import unlearners
-from dfl_unlearn.unlearning.one_model.local import methods, row_methods
+from dfl_unlearn.unlearning.single_model.interface import methods, row_methods
 
 EXPERIMENTS = Path(__file__).parents[2] / "experiments"
 

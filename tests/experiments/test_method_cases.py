@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.evaluation.comparison import FOUR
+from dfl_unlearn.evaluation.benchmark import FOUR
 from dfl_unlearn.evaluation.view import evaluate
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 

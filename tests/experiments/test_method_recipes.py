@@ -8,7 +8,7 @@ import pytest
 
 from dfl_unlearn.errors import ConfigError
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
-from dfl_unlearn.unlearning.one_model.local import methods, row_methods
+from dfl_unlearn.unlearning.single_model.interface import methods, row_methods
 
 SCRIPTS = Path(__file__).parents[2] / "experiments"
 HEAD = '[recipes]\nversion = 1\ndata = "digits"\noracle_tuned = true\ntuned = "so"\n'

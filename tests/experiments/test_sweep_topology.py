@@ -8,8 +8,8 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
-from dfl_unlearn.results.sweep import SweepView
-from dfl_unlearn.sweeps import run_sweep
+from dfl_unlearn.experiment.sweeps import run_sweep
+from dfl_unlearn.reporting.results.sweep import SweepView
 
 EXPERIMENTS = Path(__file__).parents[2] / "experiments"
 TINY = {

@@ -11,15 +11,15 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
-from dfl_unlearn.unlearning.protocols.at_peer import AtPeer
 from flower.stepping_apps import DATA, MODEL, PEER, ROWS, settings, trained
 
 from dfl_unlearn import LocalSteps, load_run, resume, simulate, unlearn
-from dfl_unlearn.engine.rounds.local import LocalData, LocalWork
-from dfl_unlearn.engine.tracing.influence import track_influence
+from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
 from dfl_unlearn.errors import DataMismatchError, DflUnlearnError, MissingInputError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.rewind.r2d import R2d
+from dfl_unlearn.tracing.exact_influence import track_influence
+from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 
 pytestmark = pytest.mark.long
 

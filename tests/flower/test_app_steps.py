@@ -11,11 +11,11 @@ from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
 from dfl_unlearn import LocalSteps, errors, evaluate, simulate, unlearn
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.flower import kept, peer_data
-from dfl_unlearn.flower.calls import context_of
+from dfl_unlearn.flower.client_calls import build_client_context
 
 
 def asked(*rows):
-    return context_of(0, 1, run_config={}, forget=rows)
+    return build_client_context(0, 1, run_config={}, forget=rows)
 
 
 @pytest.mark.long

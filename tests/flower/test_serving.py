@@ -10,8 +10,8 @@ from flwr.serverapp import strategy as flwr
 
 from dfl_unlearn import LocalSteps, errors, load_run, resume, simulate, unlearn
 from dfl_unlearn.flower import peer_data, serve
-from dfl_unlearn.unlearning.identity import identify_attempt
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.attempt_identity import identify_attempt
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
 pytestmark = pytest.mark.long
 

@@ -15,7 +15,7 @@ from flwr.serverapp.strategy import FedAdam, FedAvg, FedMedian, FedProx
 
 from dfl_unlearn import PeerData, errors, load_topology
 from dfl_unlearn.flower import grid, kept, peers, run_app
-from dfl_unlearn.flower.layout import Layout
+from dfl_unlearn.flower.array_layout import ArrayLayout
 from dfl_unlearn.topology.schedules import OnePeerExponential, schedules
 from tests.flower_apps import (
     DIGITS,
@@ -219,7 +219,7 @@ def test_what_one_client_does_to_its_records_reaches_no_other():
 def test_arrays_come_back_as_flower_writes_them_whatever_their_order():
     square = np.arange(4.0).reshape(2, 2)
     sent = ArrayRecord([square, np.array(1, "f4"), np.ones((0, 2)), np.array([True])])
-    layout = Layout.of(sent)
+    layout = ArrayLayout.of(sent)
     other = ArrayRecord(dict(reversed(list(sent.items()))))
     other["0"] = Array(np.asfortranarray(square))
     for arrays in (sent, other):

@@ -17,10 +17,11 @@ from fuzz.folder_targets import Folders, finished_runs
 from fuzz.harness import Bench, Target, touched, unwatched
 from fuzz.mutate import LETTERS, NUMBERS
 
-from dfl_unlearn import cli, experiment, forgetting
+from dfl_unlearn import cli, experiment
 from dfl_unlearn.cli.output import common
 from dfl_unlearn.errors import RefusedError
-from dfl_unlearn.evaluation.audits import session
+from dfl_unlearn.evaluation.audits import run_folder_audit
+from dfl_unlearn.experiment import trials
 
 _ODD = (
     *(text for text in LETTERS if "\x00" not in text),
@@ -235,8 +236,8 @@ def _typed(words: list[str], base: Path, runs: Path) -> int:
     try:
         with (
             mock.patch.object(experiment, "run_experiment", _built),
-            mock.patch.object(forgetting, "write_results", _stopped),
-            mock.patch.object(session, "audited", _stopped),
+            mock.patch.object(trials, "write_results", _stopped),
+            mock.patch.object(run_folder_audit, "audit_outcome", _stopped),
             mock.patch.dict(os.environ, {"DFL_UNLEARN_RUNS": str(runs)}),
             contextlib.redirect_stdout(out),
             contextlib.redirect_stderr(err),

@@ -11,10 +11,10 @@ import numpy as np
 from fuzz.harness import Bench, Misread, Target
 from fuzz.mutate import LETTERS, damaged, mutated
 
+from dfl_unlearn._core.files.array_file import read_arrays
+from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.formats.parquet import read_images
 from dfl_unlearn.data.formats.vision import _BATCHES, _CIFAR_MD5
-from dfl_unlearn.data.sources import datasets
-from dfl_unlearn.store.inputs import read_arrays
 
 _WORDS = [
     t.encode() for t in (*LETTERS, "PAR1", "IHDR", "IDAT", "\x00\x00\x00\x01", "IEND")
@@ -176,7 +176,7 @@ def _arrays(suffix: str, scratch: Path) -> Bench:
 
 
 def _saved(suffix: str, arrays: dict[str, np.ndarray]) -> bytes:
-    from dfl_unlearn._files.tensors import to_safetensors
+    from dfl_unlearn._core.files.safetensors_io import to_safetensors
 
     if suffix == ".safetensors":
         return bytes(to_safetensors("a", {k: np.asarray(v) for k, v in arrays.items()}))

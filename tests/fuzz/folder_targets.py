@@ -20,14 +20,14 @@ from fuzz.mutate import edited, json_edits, steps
 from fuzz.stored_targets import CRC, chained, committed_run, summed, tiny_run
 
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.folder.checkpoint import _text_hash
-from dfl_unlearn.engine.folder.stored_influence import kept_influence
-from dfl_unlearn.engine.run import TrainedRun, load_run, state_digest
-from dfl_unlearn.engine.simulator import resume, simulate
+from dfl_unlearn.engine.run import TrainedRun, state_digest
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.evaluation.audits.store import load_audits
-from dfl_unlearn.results.ledgers import RunLedgers
-from dfl_unlearn.unlearning.kept.store import load_outcomes
+from dfl_unlearn.evaluation.audits.storage import load_audits
+from dfl_unlearn.reporting.results.ledgers import RunLedgers
+from dfl_unlearn.simulation.folder.checkpoint import _json_hash
+from dfl_unlearn.simulation.simulator import load_run, resume, simulate
+from dfl_unlearn.tracing.storage import load_influence
+from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
 
 class Folders:
@@ -158,7 +158,7 @@ def _sealed(data: bytes) -> bytes:
     try:
         value = json.loads(data)
         value.pop("check", None)
-        value["check"] = _text_hash(value)
+        value["check"] = _json_hash(value)
         return json.dumps(value).encode()
     except Exception:
         return data
@@ -178,8 +178,8 @@ def _run(scratch: Path) -> Bench:
         ledgers.verify()
         ledgers.rows()
         for title in ledgers.places:
-            ledgers.what(title)
-        kept_influence(run, 1)
+            ledgers.describe(title)
+        load_influence(run, 1)
         for outcome, _ in audits:
             outcome._repr_html_()
             list(outcome.messages.rows())

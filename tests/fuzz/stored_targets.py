@@ -14,21 +14,21 @@ import numpy as np
 from fuzz.harness import Bench, Misread, Target
 from fuzz.mutate import LETTERS, VALUES, edited, json_edits, mutated
 
-from dfl_unlearn._files.tensors import to_safetensors
-from dfl_unlearn.accounting.books.entries import START
+from dfl_unlearn._core.files.safetensors_io import to_safetensors
 from dfl_unlearn.accounting.certificate import Certificate
-from dfl_unlearn.accounting.ledger import PrivacyLedger
+from dfl_unlearn.accounting.ledger.entries import START
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.folder.stored_influence import keep_influence
-from dfl_unlearn.engine.folder.stored_parts import read_history
-from dfl_unlearn.engine.run import load_run
 from dfl_unlearn.evaluation.audits.result import AuditClaim, AuditResult
-from dfl_unlearn.evaluation.audits.store import save_audit
+from dfl_unlearn.evaluation.audits.storage import save_audit
 from dfl_unlearn.experiment import read_experiment, run_experiment
-from dfl_unlearn.forgetting import _known_rows
-from dfl_unlearn.results.view import ResultsView
-from dfl_unlearn.store.folder import RunFolder
-from dfl_unlearn.unlearning.kept.store import commit_outcome, load_outcomes
+from dfl_unlearn.experiment.trials import _stored_rows
+from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.simulation.folder.record_files import read_history
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.simulator import load_run
+from dfl_unlearn.tracing.storage import save_influence
+from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes
 
 WORDS = [
     t.encode() for t in (*LETTERS, *VALUES, "F32", "I64", "dtype", "shape", "check")
@@ -53,7 +53,7 @@ def tiny_run(root: Path) -> Path:
     """Make a run folder with everything that one can hold, and return it."""
     run, outcomes, _ = run_experiment(read_experiment(TINY), root)
     assert run.folder is not None
-    keep_influence(run, ResultsView.of(outcomes).influence())
+    save_influence(run, ResultsView.of(outcomes).influence())
     for outcome, audit in zip(
         load_outcomes(load_run(run.folder)), _audits(), strict=False
     ):
@@ -256,7 +256,7 @@ def _results(scratch: Path) -> Bench:
         path.write_bytes(data)
         fresh = RunFolder(folder.root)
         read_history(fresh, SimulationConfig(rounds=3))
-        _known_rows(fresh)
+        _stored_rows(fresh)
         return fresh
 
     return Bench(seeds, draw, tried)

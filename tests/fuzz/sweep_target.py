@@ -5,8 +5,8 @@ from pathlib import Path
 from fuzz.harness import Bench, Target
 from fuzz.mutate import LETTERS, VALUES, damaged
 
-from dfl_unlearn.sweeps import load_sweep
-from dfl_unlearn.sweeps.folder import stored_plan
+from dfl_unlearn.experiment.sweeps import load_sweep
+from dfl_unlearn.experiment.sweeps.plan_file import stored_plan
 
 _MOST = 40
 _BETWEEN = b"\n---\n"

@@ -1,31 +1,27 @@
 """All targets; every reader of the package is under one of them.
 
-==========================================  ==============================
-reader                                      target
-==========================================  ==============================
-``_files.config_file.read_config_file``            config-toml, config-json, preset,
-request
-``_files.config_file.parse_override``              overrides
-``_base.strict.read_strict``                     all of these
-``_files.text_file.read_utf8``                     all of these and the graphs
-``topology.reading.graph_file.read_graph``         graphml, gml, edges
-``_files.tensors.from_safetensors``          safetensors, run
-``store.folder`` (JSON, text, results)      results, run
-``accounting.ledger.PrivacyLedger.load``    ledger, run
-``accounting.certificate.from_json``        certificate, run
-``evaluation.audits.result.from_json``       audit, run
-``engine.folder.stored.read_run``, ``read_state``  run
-``engine.folder.stored.read_personal``             run
-``engine.folder.stored_influence``                 run
-``engine.folder.checkpoint``, ``engine.training.resuming``  resume
-``unlearning.kept.store.load_outcomes``          run
-``results.ledgers.RunLedgers``              run, cli
-``store.inputs.read_arrays``, ``arrays``    npz, npy, tensors
-``data.formats.parquet.read_images``                parquet
-``data.formats.vision`` (MNIST, CIFAR-10)           mnist, cifar
-``cli`` (arguments)                         cli
-``sweeps.load_sweep``, ``Sweep.cases``      sweep
-==========================================  ==============================
+- ``_core.files.config_file.read_config_file``: config-toml, config-json, preset,
+  request
+- ``_core.files.config_file.parse_override``: overrides
+- ``_core.dataclass_parsing.read_strict``: all of these
+- ``_core.files.text_file.read_utf8``: all of these and the graphs
+- ``topology.readers.graph_file.read_graph``: graphml, gml, edges
+- ``_core.files.safetensors_io.from_safetensors``: safetensors, run
+- ``simulation.folder.run_folder`` (JSON, text, results): results, run
+- ``accounting.ledger.privacy_ledger.PrivacyLedger.load``: ledger, run
+- ``accounting.certificate.from_json``: certificate, run
+- ``evaluation.audits.result.from_json``: audit, run
+- ``simulation.folder.run_io.read_run``, ``read_state``: run
+- ``simulation.folder.run_io.read_personal``: run
+- ``tracing.storage``: run
+- ``simulation.folder.checkpoint``, ``simulation.resuming``: resume
+- ``unlearning.storage.outcomes.load_outcomes``: run
+- ``reporting.results.ledgers.RunLedgers``: run, cli
+- ``_core.files.array_file.read_arrays``, ``arrays``: npz, npy, tensors
+- ``data.formats.parquet.read_images``: parquet
+- ``data.formats.vision`` (MNIST, CIFAR-10): mnist, cifar
+- ``cli`` (arguments): cli
+- ``sweeps.load_sweep``, ``Sweep.cases``: sweep
 """
 
 from fuzz import (

@@ -4,12 +4,11 @@ import json
 
 import pytest
 
-from dfl_unlearn._base.strict import read_strict
-from dfl_unlearn._files.config_file import parse_override, read_config_file
-from dfl_unlearn._files.damage import understood
-from dfl_unlearn._files.json_text import from_json
+from dfl_unlearn._core.dataclass_parsing import read_strict
+from dfl_unlearn._core.files.config_file import parse_override, read_config_file
+from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn._core.files.strict_json import from_json
 from dfl_unlearn.accounting.certificate import Certificate
-from dfl_unlearn.engine.run import load_run
 from dfl_unlearn.errors import (
     ConfigError,
     InputFileError,
@@ -17,9 +16,10 @@ from dfl_unlearn.errors import (
     TopologyError,
 )
 from dfl_unlearn.experiment import load_experiment, read_experiment
-from dfl_unlearn.store.folder import RunFolder
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.simulator import load_run
 from dfl_unlearn.topology.files import load_topology
-from dfl_unlearn.unlearning.kept.store import load_outcomes
+from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
 GRAPHML = (
     '<graphml xmlns="http://graphml.graphdrawing.org/xmlns" xmlns:y="urn:y">{0}'
@@ -162,14 +162,14 @@ def test_a_tensor_without_numbers_has_no_length_beyond_all_arrays(tmp_path):
 
 def test_understood_names_the_file_and_lets_own_errors_pass():
     missing = r"x\.json: .* got none for 'a'"
-    with pytest.raises(StoreCorruptError, match=missing), understood("x.json"):
+    with pytest.raises(StoreCorruptError, match=missing), detect_corruption("x.json"):
         {}["a"]
     large = "got OverflowError"
-    with pytest.raises(StoreCorruptError, match=large), understood("x.json"):
+    with pytest.raises(StoreCorruptError, match=large), detect_corruption("x.json"):
         int(float("inf"))
-    with pytest.raises(InputFileError, match="mine"), understood("x.json"):
+    with pytest.raises(InputFileError, match="mine"), detect_corruption("x.json"):
         raise InputFileError("mine")
-    with pytest.raises(MemoryError), understood("x.json"):
+    with pytest.raises(MemoryError), detect_corruption("x.json"):
         raise MemoryError
 
 

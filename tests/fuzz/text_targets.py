@@ -6,7 +6,7 @@ from pathlib import Path
 from fuzz.harness import Bench, Misread, Target
 from fuzz.mutate import LETTERS, VALUES, damaged, edited, json_edits, mutated
 
-from dfl_unlearn._files.config_file import to_toml
+from dfl_unlearn._core.files.config_file import to_toml
 from dfl_unlearn.cli.commands.unlearn import parse_requests
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.experiment import (
@@ -174,10 +174,10 @@ def _request(scratch: Path) -> Bench:
 
 
 def _preset(scratch: Path) -> Bench:
-    from dfl_unlearn.topology.files import _bundled
+    from dfl_unlearn.topology.files import _bundled_files
 
     path, words = scratch / "preset.toml", _words()
-    files = [p for p in _bundled().values() if p.suffix == ".toml"]
+    files = [p for p in _bundled_files().values() if p.suffix == ".toml"]
     seeds = [p.read_bytes() for p in sorted(files)]
 
     def tried(data: bytes) -> object:

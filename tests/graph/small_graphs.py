@@ -7,12 +7,12 @@ import numpy as np
 import torch
 from scipy.sparse import csr_array
 
-from dfl_unlearn.curvature.solve import conjugate_gradient
 from dfl_unlearn.graph.data import GraphData, sorted_edges
+from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.networks.models import GraphModel, Sgc
-from dfl_unlearn.graph.sources import load_graph
 from dfl_unlearn.graph.steps.influence_step import node_objective
 from dfl_unlearn.graph.training import TrainedGraph, default_recipe, train
+from dfl_unlearn.models.curvature.linear_solvers import conjugate_gradient
 from dfl_unlearn.rng import RngTree
 
 

@@ -8,7 +8,7 @@ import torch
 from scipy.sparse import csr_array
 from small_graphs import solved, trained, whole_karate
 
-from dfl_unlearn.accounting.ledger import PrivacyLedger
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.noise.release import keyed_noise
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.errors import (
@@ -21,19 +21,24 @@ from dfl_unlearn.graph.forget import forget
 from dfl_unlearn.graph.methods.cgu import Cgu
 from dfl_unlearn.graph.methods.gif import Gif
 from dfl_unlearn.graph.methods.gnn_delete import GnnDelete
-from dfl_unlearn.graph.methods.graph_eraser import GraphEraser, ShardedNetwork
+from dfl_unlearn.graph.methods.graph_eraser import GraphEraser, ShardEnsemble
 from dfl_unlearn.graph.methods.idea import Idea, paper_bound
 from dfl_unlearn.graph.networks.logistic import (
     Logistic,
-    OneAgainstRest,
+    OneVsRestObjective,
     weight_matrix,
-    worst_case,
+    worst_case_residual,
 )
 from dfl_unlearn.graph.networks.models import Sgc
-from dfl_unlearn.graph.networks.ridge import Ridge, RidgeState, readings, ridge_state
+from dfl_unlearn.graph.networks.ridge import (
+    Ridge,
+    RidgeState,
+    last_layer_inputs,
+    ridge_state,
+)
 from dfl_unlearn.graph.steps.influence_step import InfluenceStep
-from dfl_unlearn.graph.steps.perturbed import HiddenGradient
-from dfl_unlearn.graph.steps.release import Claim
+from dfl_unlearn.graph.steps.objective_perturbation import HiddenGradient
+from dfl_unlearn.graph.steps.output_perturbation import Claim
 from dfl_unlearn.graph.training import train
 from dfl_unlearn.rng import RngTree
 
@@ -81,7 +86,7 @@ def test_a_kept_inverse_gives_what_a_new_solution_gives(ridge):
     into = rng.normal(size=(3, 35)), rng.normal(size=(3, 2))
     none = np.empty((0, 35)), np.empty((0, 2))
     slow = state.changed(none, into)
-    fast = state.inverted().changed(none, into)
+    fast = state.with_inverse().changed(none, into)
     assert fast.inverse is not None
     np.testing.assert_allclose(fast.solution(), slow.solution(), atol=1e-9)
     back = fast.changed(into, none)
@@ -98,7 +103,7 @@ def test_graph_editor_solves_the_last_layer_anew_and_claims_nothing(backbone):
     scores = done.after.model.logits(done.after.params).double().numpy()
     after = done.after.model
     solution = ridge_state(after, Ridge(), before.params).solution()
-    wanted = 8 * readings(after, before.params) @ solution
+    wanted = 8 * last_layer_inputs(after, before.params) @ solution
     np.testing.assert_allclose(scores, wanted, atol=1e-4)
     assert done.outcome.certificate is None
     assert "hidden layers still depend" in done.outcome.notes[-1]
@@ -245,7 +250,7 @@ def test_graph_eraser_trains_only_shards_that_held_something():
     assert same.tolist() == [k != owner[16] for k in range(3)]
     assert then.outcome.cost.sample_gradients < first.outcome.cost.sample_gradients
     assert then.outcome.certificate.status == "certified_conditional"
-    together = ShardedNetwork.of(then.after.model, then.outcome.personal)
+    together = ShardEnsemble.of(then.after.model, then.outcome.personal)
     said = together.probabilities()
     torch.testing.assert_close(said.sum(dim=1), torch.ones(34))
     for shard, member in enumerate(together.members):
@@ -310,7 +315,7 @@ def test_one_step_of_cgu_leaves_the_gradient_computed_elsewhere(nodes, left, bou
     assert weights.norm(dim=0).tolist() == pytest.approx([4.265634] * 2, abs=1e-6)
     done = forget(before, GRAPH(nodes=nodes), "cgu")
     rows, noise = done.after.graph.train, before.personal["noise"]
-    new = OneAgainstRest.of(done.after.model, rows, recipe.penalty, noise)
+    new = OneVsRestObjective.of(done.after.model, rows, recipe.penalty, noise)
     moved = weight_matrix(done.after.model, done.after.params) - weights
     one = torch.tensor([[1.0, 0.0]]) * moved
     assert float(new.gradient(weights + moved)[:, 0].norm()) == pytest.approx(
@@ -322,9 +327,13 @@ def test_one_step_of_cgu_leaves_the_gradient_computed_elsewhere(nodes, left, bou
 
 def test_the_worst_case_bound_of_cgu_says_nothing():
     leaf = {"penalty": 1e-2, "nodes": 34, "degree": 3, "hops": 2}
-    assert worst_case("nodes", **leaf) == pytest.approx(5.2003e6, rel=1e-4)
-    assert worst_case("node_features", **leaf) < worst_case("nodes", **leaf)
-    assert worst_case("edges", **leaf) == pytest.approx(4 * 4 * 0.26**2 * 1e8 / 34)
+    assert worst_case_residual("nodes", **leaf) == pytest.approx(5.2003e6, rel=1e-4)
+    assert worst_case_residual("node_features", **leaf) < worst_case_residual(
+        "nodes", **leaf
+    )
+    assert worst_case_residual("edges", **leaf) == pytest.approx(
+        4 * 4 * 0.26**2 * 1e8 / 34
+    )
 
 
 @pytest.mark.parametrize("name", ["cgu", "ceu"])
@@ -347,7 +356,7 @@ def test_noise_of_its_own_hides_what_an_update_leaves(name):
     assert float(noise.std()) == pytest.approx(0.1, rel=0.3)
     drawn = keyed_noise(ledger.entries[0], tuple(noise.shape), RngTree(0))
     assert torch.equal(noise, 0.1 * drawn)
-    new = OneAgainstRest.of(done.after.model, rows, 1e-2, noise)
+    new = OneVsRestObjective.of(done.after.model, rows, 1e-2, noise)
     weights = weight_matrix(done.after.model, done.after.params)
     apart = float((new.minimum() - weights).norm())
     assert apart <= done.outcome.info["gradient_left"] / new.penalty

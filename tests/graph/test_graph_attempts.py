@@ -9,8 +9,8 @@ from scipy.sparse import csr_array
 from small_graphs import solved, trained, whole_karate
 
 from dfl_unlearn import SimulationConfig, simulate
-from dfl_unlearn.accounting.books.budget import PrivacyBudget
-from dfl_unlearn.accounting.ledger import PrivacyLedger
+from dfl_unlearn.accounting.ledger.budget import PrivacyBudget
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.errors import (
     InvalidForgetSetError,
@@ -19,6 +19,7 @@ from dfl_unlearn.errors import (
     ResidualExceedsCapError,
     SolverNotConvergedError,
 )
+from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.forget import forget
 from dfl_unlearn.graph.gossip import forget_at_peer
 from dfl_unlearn.graph.methods.cgu import Cgu
@@ -27,10 +28,9 @@ from dfl_unlearn.graph.methods.idea import Idea
 from dfl_unlearn.graph.networks.logistic import Logistic
 from dfl_unlearn.graph.networks.ridge import Ridge
 from dfl_unlearn.graph.partition import partition_graph, peers_of
-from dfl_unlearn.graph.sources import load_graph
 from dfl_unlearn.graph.steps.influence_step import InfluenceStep
-from dfl_unlearn.graph.steps.perturbed import HiddenGradient
-from dfl_unlearn.graph.steps.release import Claim
+from dfl_unlearn.graph.steps.objective_perturbation import HiddenGradient
+from dfl_unlearn.graph.steps.output_perturbation import Claim
 from dfl_unlearn.graph.training import train
 
 GRAPH = ForgetRequest.graph

@@ -17,8 +17,8 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.graph.data import apply_request, changed_nodes
+from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.networks.models import Gat, Gcn, GraphModel, Sgc
-from dfl_unlearn.graph.sources import load_graph
 from dfl_unlearn.rng import RngTree
 
 PATH = [(0, 1), (1, 2), (2, 3), (3, 4)]

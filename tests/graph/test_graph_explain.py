@@ -10,18 +10,18 @@ from small_graphs import made_of, trained
 
 from dfl_unlearn.errors import DependencyError
 from dfl_unlearn.graph.data import Surroundings
-from dfl_unlearn.graph.evidence.distances import (
-    anchored_distance,
-    anchored_share,
-    structural_distance,
-)
-from dfl_unlearn.graph.evidence.explain import Explanation, explain, heat_of
-from dfl_unlearn.graph.evidence.rules import (
+from dfl_unlearn.graph.evidence.decision_rules import (
+    fit_surrogate_tree,
     rule_shift,
-    surrogate,
     tree_inputs,
     tree_nodes,
 )
+from dfl_unlearn.graph.evidence.edit_distance import (
+    anchored_distance,
+    normalized_anchored_distance,
+    structural_distance,
+)
+from dfl_unlearn.graph.evidence.explain import Explanation, explain, heat_of
 from dfl_unlearn.graph.networks.models import GraphModel, Sgc
 from dfl_unlearn.graph.pyg import gnn_explanations
 
@@ -140,7 +140,7 @@ def test_the_anchored_distance_counts_what_is_not_shared():
     assert anchored_distance(one, one) == 0
     assert anchored_distance(one, of((0, 1), (1, 2), (1, 3))) == 2
     assert anchored_distance(one, of((0, 1), (1, 2), (2, 3), (3, 4))) == 2
-    assert anchored_share(one, of(anchor=9)) == 1
+    assert normalized_anchored_distance(one, of(anchor=9)) == 1
 
 
 SMALL = {
@@ -179,9 +179,9 @@ def test_structural_distances_of_small_graphs(one, other, cost):
     for pair in ((one, other), (other, one)):
         found = structural_distance(*(SMALL[name] for name in pair), timeout=60)
         assert found.value == cost
-    from dfl_unlearn.graph.evidence.distances import _bounds
+    from dfl_unlearn.graph.evidence.edit_distance import _degree_assignment_bounds
 
-    lower, upper = _bounds(SMALL[one], SMALL[other])
+    lower, upper = _degree_assignment_bounds(SMALL[one], SMALL[other])
     assert lower <= cost <= upper
 
 
@@ -194,10 +194,10 @@ def test_larger_graphs_get_an_interval():
 def test_equal_predictions_give_equal_rules():
     before = trained("gcn")
     inputs = tree_inputs(before.graph, tree_nodes(before.graph))
-    one = surrogate(inputs, before.graph.y)
-    assert rule_shift(one, surrogate(inputs, before.graph.y)) == 0
+    one = fit_surrogate_tree(inputs, before.graph.y)
+    assert rule_shift(one, fit_surrogate_tree(inputs, before.graph.y)) == 0
     assert sum(one.rules.values()) == pytest.approx(1)
-    assert rule_shift(one, surrogate(inputs, 1 - before.graph.y)) == 1
+    assert rule_shift(one, fit_surrogate_tree(inputs, 1 - before.graph.y)) == 1
 
 
 def test_a_second_opinion_finds_edges_near_the_node():

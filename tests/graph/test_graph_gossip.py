@@ -12,10 +12,10 @@ from dfl_unlearn.errors import (
     InvalidForgetSetError,
     UnsupportedRequestError,
 )
+from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.gossip import forget_at_peer
 from dfl_unlearn.graph.networks.models import Gcn
 from dfl_unlearn.graph.partition import partition_graph, peers_of
-from dfl_unlearn.graph.sources import load_graph
 from dfl_unlearn.graph.verify import Verifier
 from dfl_unlearn.unlearning.requests.dilution import dilution_weights
 

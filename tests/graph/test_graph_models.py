@@ -9,15 +9,15 @@ from small_graphs import made_of, trained, whole_karate
 from torch.func import grad, vmap
 
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.networks.layers import GraphNet
 from dfl_unlearn.graph.networks.models import Gat, Gcn, GraphModel, Sgc
-from dfl_unlearn.graph.pyg import both_ways, twin
-from dfl_unlearn.graph.sources import load_graph
+from dfl_unlearn.graph.pyg import to_edge_index, to_pyg_model
 from dfl_unlearn.graph.steps.influence_step import node_objective
 from dfl_unlearn.graph.training import default_recipe, train
-from dfl_unlearn.models.modules.dropout import Dropout, dropping
+from dfl_unlearn.models.modules.dropout import Dropout, dropout_enabled
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 BACKBONES = {"sgc": Sgc(), "gcn": Gcn(), "gat": Gat()}
 
@@ -33,7 +33,7 @@ def test_networks_compute_what_pytorch_geometrics_do(backbone):
     params = model.init(RngTree(0))
     with torch.no_grad():
         features = torch.from_numpy(graph.x.toarray())
-        expected = twin(model, params)(features, both_ways(graph.edges))
+        expected = to_pyg_model(model, params)(features, to_edge_index(graph.edges))
         torch.testing.assert_close(model.logits(params), expected, rtol=0, atol=1e-6)
 
 
@@ -77,9 +77,9 @@ def test_nodes_of_a_second_graph_follow_those_of_the_first():
 def test_curvature_computes_a_large_graph_once_for_all_its_nodes(monkeypatch):
     graph = made_of([(0, 1)], 1100, x=np.ones((1100, 1)))
     model, calls = GraphModel("gcn", graph), []
-    layers = GraphNet._layers
+    layers = GraphNet._layer_outputs
     monkeypatch.setattr(
-        GraphNet, "_layers", lambda *given: calls.append(1) or layers(*given)
+        GraphNet, "_layer_outputs", lambda *given: calls.append(1) or layers(*given)
     )
     params = model.init(RngTree(0)).double()
     hessian = node_objective(model, np.arange(1100)).hessian(params)
@@ -99,7 +99,7 @@ def test_training_repeats_itself_and_starts_elsewhere_with_another_seed():
 def test_dropout_acts_only_where_draws_are_given():
     layer, x = Dropout(0.5), torch.ones(1000)
     assert torch.equal(layer(x), x)
-    with dropping(torch.Generator().manual_seed(0)):
+    with dropout_enabled(torch.Generator().manual_seed(0)):
         left = layer(x)
     assert set(left.unique().tolist()) == {0.0, 2.0}
     assert 400 < int((left == 0).sum()) < 600

@@ -15,10 +15,10 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.errors import DependencyError, InvalidArgumentError
+from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.networks.models import Gcn
 from dfl_unlearn.graph.partition import partition_graph, peers_of
-from dfl_unlearn.graph.sources import load_graph
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 from dfl_unlearn.unlearning.requests.dilution import dilution_weights
 

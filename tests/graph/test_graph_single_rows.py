@@ -8,13 +8,13 @@ import torch
 from small_graphs import made_of
 
 from dfl_unlearn import SimulationConfig, simulate
-from dfl_unlearn.curvature.samples import PerSample
 from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.graph.datasets import load_graph
 from dfl_unlearn.graph.forget import forget
 from dfl_unlearn.graph.networks.models import Gat, Gcn, GraphModel, Sgc
 from dfl_unlearn.graph.partition import partition_graph, peers_of
-from dfl_unlearn.graph.sources import load_graph
 from dfl_unlearn.graph.training import default_recipe, train
+from dfl_unlearn.models.curvature.operators import PerSampleGradients
 from dfl_unlearn.rng import RngTree
 
 KINDS = [Sgc(), Gcn(hidden=4, dropout=0.0), Gat(heads=2, hidden=2, dropout=0.0)]
@@ -27,7 +27,9 @@ def test_gradients_of_nodes_at_once_are_those_one_by_one(kind):
     model = GraphModel(kind, graph)  # nothing of the graph is prepared yet
     theta = model.init(RngTree(0)).double()
     rows = model.nodes(graph.train)
-    found = PerSample(model, theta).gradients(rows.inputs.double(), rows.labels)
+    found = PerSampleGradients(model, theta).gradients(
+        rows.inputs.double(), rows.labels
+    )
     for row, gradient in enumerate(found):
         leaf = theta.clone().requires_grad_()
         one = rows.inputs[row : row + 1], rows.labels[row : row + 1]

@@ -38,10 +38,10 @@ def test_sums_over_arcs_are_those_of_a_dense_matrix(dtype):
     dense = torch.zeros(2, GRAPH.n, GRAPH.n, dtype=dtype)
     dense[:, ARCS.target, ARCS.source] = shares.T
     expected = torch.einsum("hts,shd->thd", dense, values)
-    torch.testing.assert_close(ARCS.gathered(values, shares), expected)
+    torch.testing.assert_close(ARCS.aggregate_messages(values, shares), expected)
     products = torch.einsum("thd,shd->hts", expected, values)
     found = products[:, ARCS.target, ARCS.source].T
-    torch.testing.assert_close(ARCS.matched(expected, values), found)
+    torch.testing.assert_close(ARCS.endpoint_dot_products(expected, values), found)
     weights = torch.full_like(dense, -torch.inf)
     weights[:, ARCS.target, ARCS.source] = shares.T
     softmax = weights.softmax(dim=2)[:, ARCS.target, ARCS.source].T
@@ -53,8 +53,8 @@ def test_sums_over_arcs_are_those_of_a_dense_matrix(dtype):
 def test_derivatives_of_sums_over_arcs(check):
     values, others = drawn(GRAPH.n, 2, 3), drawn(GRAPH.n, 2, 3, seed=2)
     shares = drawn(len(ARCS.source), 2, seed=1)
-    assert check(ARCS.gathered, (values, shares))
-    assert check(ARCS.matched, (values, others))
+    assert check(ARCS.aggregate_messages, (values, shares))
+    assert check(ARCS.endpoint_dot_products, (values, others))
     assert check(ARCS.softmax, (shares,))
 
 

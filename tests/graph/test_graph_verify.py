@@ -12,13 +12,18 @@ from small_graphs import made_of, trained
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.errors import InvalidArgumentError, MissingDataError
 from dfl_unlearn.graph import verify
-from dfl_unlearn.graph.evidence.attacks import Attack
+from dfl_unlearn.graph.datasets import load_graph
+from dfl_unlearn.graph.evidence.attacks import MembershipAttackResult
 from dfl_unlearn.graph.evidence.explain import Explanation, explain
-from dfl_unlearn.graph.evidence.measures import Measured, memory_of, of_numbers, tau
-from dfl_unlearn.graph.evidence.readings import Reading
+from dfl_unlearn.graph.evidence.predictions import ModelEvidence
+from dfl_unlearn.graph.evidence.retraining_distance import (
+    Measured,
+    memory_of,
+    of_numbers,
+    tau,
+)
 from dfl_unlearn.graph.forget import forget
 from dfl_unlearn.graph.networks.models import Sgc
-from dfl_unlearn.graph.sources import load_graph
 from dfl_unlearn.graph.training import default_recipe, train
 from dfl_unlearn.graph.verify import Verifier
 from dfl_unlearn.unlearning.methods.retrain import Retrain
@@ -58,10 +63,10 @@ def test_on_a_small_graph_nobody_is_judged_wrongly(verifier, request_, tmp_path)
 @pytest.mark.long
 def test_references_are_asked_once_for_several_methods(monkeypatch):
     before, judge, asked = trained("sgc"), Verifier(references=3, anchors=5), []
-    read = verify.read_network
+    read = verify.collect_evidence
     monkeypatch.setattr(
         verify,
-        "read_network",
+        "collect_evidence",
         lambda each, *rest, **more: asked.append(each) or read(each, *rest, **more),
     )
     again = forget(before, REQUESTS[0], FRESH)
@@ -130,8 +135,8 @@ def test_a_graph_without_test_nodes_has_no_accuracy_and_still_a_verdict(verifier
 
 
 def test_one_forgotten_node_proves_nothing_about_membership():
-    assert Attack.of(np.array([1.0]), np.array([0.0])).doubt == 0.5
-    many = Attack.of(np.arange(50) + 50.0, np.arange(50.0))
+    assert MembershipAttackResult.of(np.array([1.0]), np.array([0.0])).doubt == 0.5
+    many = MembershipAttackResult.of(np.arange(50) + 50.0, np.arange(50.0))
     assert (many.auc, many.doubt < 0.02) == (1.0, True)
 
 
@@ -179,7 +184,7 @@ def measured(z_before, z_after, progress=None, informative=False):
 )
 def test_labels_follow_from_distance_and_progress(verifier, measures, label):
     named = {str(k): each for k, each in enumerate(measures)}
-    assert verifier._label(named)[0] == label
+    assert verifier._decide_label(named)[0] == label
 
 
 def test_a_number_is_held_against_the_references_own_numbers():
@@ -195,7 +200,7 @@ def test_a_number_is_held_against_the_references_own_numbers():
 
 
 def reading(log_probability):
-    return Reading(
+    return ModelEvidence(
         heat=np.zeros(0),
         forgotten=np.zeros(0),
         explanations=[],

@@ -11,8 +11,8 @@ from small_graphs import trained
 
 from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidTypeError
 from dfl_unlearn.graph.data import sorted_edges
-from dfl_unlearn.graph.own import from_networkx, from_pyg
-from dfl_unlearn.graph.sources import load_graph
+from dfl_unlearn.graph.datasets import load_graph
+from dfl_unlearn.graph.inputs import from_networkx, from_pyg
 from dfl_unlearn.graph.training import train
 
 

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from dfl_unlearn.errors import MissingDataError, UnsafeFormatError
-from dfl_unlearn.graph.files import _read, _Reader
-from dfl_unlearn.graph.sources import load_graph
+from dfl_unlearn.graph.dataset_files import _load_verified_file, _RestrictedUnpickler
+from dfl_unlearn.graph.datasets import load_graph
 
 COUNTS = {
     "cora": (2708, 5278, 1433, [351, 217, 418, 818, 426, 298, 180]),
@@ -90,11 +90,11 @@ def test_only_published_bytes_are_unpickled(tmp_path):
     path = tmp_path / "ind.cora.graph"
     path.write_bytes(pickle.dumps({0: [1]}))
     with pytest.raises(UnsafeFormatError, match="must be the published file"):
-        _read(path)
+        _load_verified_file(path)
 
 
 def test_the_reader_knows_no_other_names(tmp_path):
     path = tmp_path / "evil"
     path.write_bytes(b"cos\nsystem\n(S'true'\ntR.")
     with path.open("rb") as file, pytest.raises(UnsafeFormatError, match=r"os\.system"):
-        _Reader(file, encoding="latin1").load()
+        _RestrictedUnpickler(file, encoding="latin1").load()

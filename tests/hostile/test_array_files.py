@@ -14,8 +14,8 @@ import torch
 from safetensors.numpy import save_file
 
 from dfl_unlearn import PeerData, SimulationConfig, load_run, load_topology, simulate
-from dfl_unlearn._files.array_file import MAX_MEMBERS
-from dfl_unlearn.data.sources import datasets
+from dfl_unlearn._core.files.array_file import MAX_MEMBERS, read_arrays
+from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import (
     DataError,
@@ -29,7 +29,6 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.experiment import build_parts, read_experiment, to_config
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.store.inputs import read_arrays
 
 GOOD = {
     "float32": np.arange(6, dtype=np.float32).reshape(2, 3) / 7,

@@ -536,7 +536,7 @@ def test_memory_that_the_system_refuses_is_no_bug(command, tmp_path, monkeypatch
     def full(*_, **__):
         raise MemoryError("Unable to allocate 745. GiB")
 
-    monkeypatch.setattr("dfl_unlearn.experiment.running.build_parts", full)
+    monkeypatch.setattr("dfl_unlearn.experiment.runner.build_parts", full)
     message = r"ResourceError: out of memory \(Unable to allocate 745\. GiB\)"
     refused(command, tmp_path, ["run", "exp.toml"], message, 5)
 
@@ -704,13 +704,15 @@ def test_commands_without_a_run_say_what_is_missing(words, message, command, tmp
 
 
 def test_every_other_control_character_is_refused():
-    from dfl_unlearn.cli import _refuse_controls
+    from dfl_unlearn.cli import _reject_control_characters
     from dfl_unlearn.errors import InvalidArgumentError
 
-    _refuse_controls(["training.rounds=5", "reason='ä → 東京 🙂'", "a\tb\nc", "\udcff"])
+    _reject_control_characters(
+        ["training.rounds=5", "reason='ä → 東京 🙂'", "a\tb\nc", "\udcff"]
+    )
     for code in (*range(9), *range(11, 32), *range(127, 160)):
         with pytest.raises(InvalidArgumentError):
-            _refuse_controls(["good", f"bad{chr(code)}"])
+            _reject_control_characters(["good", f"bad{chr(code)}"])
 
 
 # --- a finished run and its requests ------------------------------
@@ -752,7 +754,8 @@ REQUESTS = {
     ),
     "a fraction as index": (
         ["--peer=2", "--indices=1.5"],
-        r"InvalidArgumentError: --indices: must be comma-separated integers, got '1\.5'",
+        r"InvalidArgumentError: --indices: must be comma-separated integers, "
+        r"got '1\.5'",
     ),
     "a huge index": (
         ["--peer=2", f"--indices={'9' * 5000}"],
@@ -842,7 +845,7 @@ def test_diverged_training_names_peer_round_and_loss(command, tmp_path):
 
 def test_a_directed_network_is_refused_where_edges_must_go_both_ways():
     from dfl_unlearn import load_topology
-    from dfl_unlearn.topology.walks import walk_matrix
+    from dfl_unlearn.topology.random_walks import walk_matrix
 
     directed = load_topology("exponential", n=8)
     with pytest.raises(TopologyError, match="must be undirected for a token walk"):

@@ -14,14 +14,15 @@ from matplotlib.cbook import is_math_text
 from matplotlib.figure import Figure
 
 from dfl_unlearn import load_topology
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.cli import main
-from dfl_unlearn.cli.output import CleanFormatter
-from dfl_unlearn.plots import draw, render
-from dfl_unlearn.plots._style import STYLE, label
-from dfl_unlearn.plots.paper.text import wrapped
-from dfl_unlearn.results.view import ResultsView
-from dfl_unlearn.store.table import COLUMNS, ResultsTable
+from dfl_unlearn.cli.output import SanitizingFormatter
+from dfl_unlearn.evaluation.tables.metric_table import COLUMNS, ResultsTable
+from dfl_unlearn.reporting.plots import draw
+from dfl_unlearn.reporting.plots._style import STYLE, escape_label
+from dfl_unlearn.reporting.plots.paper.figure import render
+from dfl_unlearn.reporting.plots.paper.text import wrap_to_width
+from dfl_unlearn.reporting.results.view import ResultsView
 from dfl_unlearn.topology.files import save_graph
 
 NASTY = (
@@ -114,7 +115,7 @@ def test_log_lines_hold_no_escape_sequences():
     record = logging.LogRecord(
         "dfl_unlearn.x", 30, "f", 1, "%s: odd\u202e", ("\x1b[2Jrun\udc80",), None
     )
-    assert CleanFormatter("%(message)s").format(record) == "[2Jrun: odd"
+    assert SanitizingFormatter("%(message)s").format(record) == "[2Jrun: odd"
 
 
 # --- figures ------------------------------------------------------------------------
@@ -123,14 +124,17 @@ def test_log_lines_hold_no_escape_sequences():
 @given(TEXTS)
 @pytest.mark.filterwarnings("ignore:Glyph")
 def test_no_label_is_a_formula(text):
-    for shown in (label(text), *wrapped(label(text), 0.3, 9).split("\n")):
+    for shown in (
+        escape_label(text),
+        *wrap_to_width(escape_label(text), 0.3, 9).split("\n"),
+    ):
         assert not is_math_text(shown)
         assert len(shown.replace(r"\$", "$")) <= 53
 
 
 def test_underscores_and_carets_are_drawn_as_they_are():
     """A backslash before them would be drawn too; outside a formula they are text."""
-    text = matplotlib.text.Text(0, 0, label(r"a_b^c $x_1$"))
+    text = matplotlib.text.Text(0, 0, escape_label(r"a_b^c $x_1$"))
     assert text._preprocess_math(text.get_text()) == (r"a_b^c $x_1$", False)
     assert STYLE["text.usetex"] is False
 
@@ -143,7 +147,7 @@ def test_a_name_is_drawn_without_a_formula_parser(name, monkeypatch):
 
     monkeypatch.setattr("matplotlib.mathtext.MathTextParser.parse", parse)
     figure = Figure()
-    figure.text(0.1, 0.5, label(name))
+    figure.text(0.1, 0.5, escape_label(name))
     assert render(figure, "svg").startswith(b"<?xml")
 
 

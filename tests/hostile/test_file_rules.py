@@ -9,7 +9,7 @@ import pytest
 
 from dfl_unlearn.cli import main
 from dfl_unlearn.errors import ConfigError, InvalidArgumentError, UnsafeFormatError
-from dfl_unlearn.store.folder import RunFolder
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
 EXPERIMENT = """
 name = "x"

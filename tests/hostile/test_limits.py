@@ -4,15 +4,15 @@ import numpy as np
 import pytest
 
 from dfl_unlearn import PeerData, load_topology
-from dfl_unlearn._base.limits import DENSE_PEERS, EDGES, MESSAGES, PEERS, check_cap
-from dfl_unlearn.accounting.bounds.gossip_view import linear_view_mu
-from dfl_unlearn.accounting.bounds.network import network_dp_pairwise
-from dfl_unlearn.data.sources import datasets
+from dfl_unlearn._core.limits import DENSE_PEERS, EDGES, MESSAGES, PEERS, check_limit
+from dfl_unlearn.accounting.bounds.gossip_observers import linear_view_mu
+from dfl_unlearn.accounting.bounds.network_dp import network_dp_pairwise
+from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.engine.messages import transport
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.errors import InvalidHyperparameterError, ResourceError
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.influence import influence_matrix
+from dfl_unlearn.tracing.influence_trace import influence_matrix
 from dfl_unlearn.unlearning.contracts import unlearners
 
 SQUARE = {"input_shape": (8, 8), "num_classes": 10}
@@ -96,7 +96,7 @@ def test_the_count_before_building_is_the_count_after(name, monkeypatch):
     """The cap sees every weight; only normalization and some biases may be left out."""
     seen = []
     module = "dfl_unlearn.models." + ("resnet" if name == "resnet8" else "zoo")
-    monkeypatch.setattr(f"{module}.check_cap", lambda cap, n, where: seen.append(n))
+    monkeypatch.setattr(f"{module}.check_limit", lambda cap, n, where: seen.append(n))
     built = models.build(name, **SQUARE)
     assert 0.98 * built.size <= seen[0] <= built.size
 
@@ -111,10 +111,10 @@ def test_messages_of_one_step_are_capped(monkeypatch):
 
 @pytest.mark.parametrize("cap", [PEERS, EDGES, DENSE_PEERS])
 def test_a_cap_is_inclusive_and_nan_never_passes(cap):
-    check_cap(cap, cap.most, "here")
+    check_limit(cap, cap.most, "here")
     for value in (cap.most + 1, np.inf, np.nan):
         with pytest.raises(ResourceError, match=f"here: .*{cap.name}"):
-            check_cap(cap, value, "here")
+            check_limit(cap, value, "here")
 
 
 @pytest.mark.parametrize(

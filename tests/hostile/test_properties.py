@@ -8,8 +8,11 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from dfl_unlearn._files.config_file import parse_override, read_config_file, to_toml
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn._core.files.config_file import (
+    parse_override,
+    read_config_file,
+    to_toml,
+)
 from dfl_unlearn.errors import ConfigError, DflUnlearnError
 from dfl_unlearn.experiment import (
     build_parts,
@@ -17,6 +20,7 @@ from dfl_unlearn.experiment import (
     read_experiment,
     to_config,
 )
+from dfl_unlearn.simulation.simulator import simulate
 
 HALF = settings(
     max_examples=40,

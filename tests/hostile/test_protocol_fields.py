@@ -14,7 +14,7 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn._base.strict import declared_settings, read_strict
+from dfl_unlearn._core.dataclass_parsing import declared_settings, read_strict
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.errors import DflUnlearnError
 from dfl_unlearn.unlearning.contracts import unlearners

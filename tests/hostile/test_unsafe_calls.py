@@ -63,17 +63,17 @@ KEYED = {"numpy.random.Generator", "numpy.random.Philox"}
 # What one file alone may do, and why nobody else.
 ALLOWED = {
     # The keyed generator is torch's own while a module draws its first parameters.
-    "dfl_unlearn/models/modules/initial.py": {
+    "dfl_unlearn/models/modules/initialization.py": {
         "torch.random.fork_rng",
         "torch.set_rng_state",
         "torch.cuda.manual_seed",
     },
     # Libraries draw weights before they load the stored ones. The user's generator is
     # put back, so that later draws do not depend on whether features were in the cache.
-    "dfl_unlearn/data/extractors/modules.py": {"torch.random.fork_rng"},
+    "dfl_unlearn/data/extractors/torch_modules.py": {"torch.random.fork_rng"},
     "dfl_unlearn/data/extractors/pretrained.py": {"torch.random.fork_rng"},
     # Flower apps draw from the global generators: keyed for a call, then put back.
-    "dfl_unlearn/flower/calls.py": {
+    "dfl_unlearn/flower/client_calls.py": {
         "random",
         "numpy.random.get_state",
         "numpy.random.seed",
@@ -82,11 +82,11 @@ ALLOWED = {
         "torch.set_rng_state",
     },
     # Their states are only read, to notice a module that draws from them.
-    "dfl_unlearn/models/watching.py": {"random", "numpy.random.get_state"},
+    "dfl_unlearn/models/layer_tracer.py": {"random", "numpy.random.get_state"},
     # Sockets are checked there after every start of Ray.
     "dfl_unlearn/engine/ray/runtime.py": {"ray.init"},
     # Planetoid's files, pinned by hash, through an allow-list of six globals.
-    "dfl_unlearn/graph/files.py": {"pickle"},
+    "dfl_unlearn/graph/dataset_files.py": {"pickle"},
 }
 # Modules are imported by name where the names are ours: registries and lazy commands.
 IMPORTERS = {
@@ -96,8 +96,8 @@ IMPORTERS = {
     "dfl_unlearn/data/extractors/hub.py",
     "dfl_unlearn/flower/__init__.py",
     "dfl_unlearn/flower/apps.py",  # and the app that the user asks to run
-    "dfl_unlearn/flower/steps.py",  # or names in code; never one that a file names
-    "dfl_unlearn/language/extra.py",
+    "dfl_unlearn/flower/client_steps.py",  # or names in code, never in a file
+    "dfl_unlearn/language/dependencies.py",
     "dfl_unlearn/registry.py",
 }
 

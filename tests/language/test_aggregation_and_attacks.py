@@ -19,7 +19,6 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.engine.config import LocalSteps
 from dfl_unlearn.engine.rounds.gossip import as_csr, average
-from dfl_unlearn.engine.tracing.influence import track_influence
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.language.aggregation import Aggregation
@@ -39,7 +38,8 @@ from dfl_unlearn.language.threats.reinfection import (
 )
 from dfl_unlearn.language.threats.stealthy_attack import StealthyAttack, insertion_rate
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
+from dfl_unlearn.tracing.exact_influence import track_influence
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 
 EQUAL = np.full((2, 2), 0.5)
 EXACT = ("freeze_a", "residual")

@@ -9,11 +9,11 @@ import torch
 from small_language import TEXTS, whole
 
 from dfl_unlearn.errors import InputFileError, InvalidArgumentError
-from dfl_unlearn.language.files import read_texts
 from dfl_unlearn.language.forget import forget
 from dfl_unlearn.language.methods.npo import Npo
 from dfl_unlearn.language.metrics import mean_losses
 from dfl_unlearn.language.models import ModelSpec, load_network
+from dfl_unlearn.language.text_files import read_texts
 from dfl_unlearn.language.texts import Document, Encoder, QAPair
 from dfl_unlearn.language.threats.attacks import relearned, still_told
 from dfl_unlearn.language.threats.screening import suspicious_words
@@ -21,8 +21,8 @@ from dfl_unlearn.language.threats.stealthy_attack import StealthyAttack
 from dfl_unlearn.language.tiny import authors, tokenizer
 from dfl_unlearn.language.training.steps import TextSteps
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.methods.paired.dual_optim import DualOptim
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.methods.dual_optim import DualOptim
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 
 def test_training_on_some_texts_is_seen_in_the_others():

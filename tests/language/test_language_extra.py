@@ -8,10 +8,10 @@ from torch import nn
 from dfl_unlearn import cli
 from dfl_unlearn.errors import DependencyError
 from dfl_unlearn.language import metrics, tiny
-from dfl_unlearn.language.extra import check_installed
+from dfl_unlearn.language.dependencies import check_installed
 from dfl_unlearn.language.models import LoraModel, ModelSpec, load_network
-from dfl_unlearn.multimodal import tiny as visual
-from dfl_unlearn.multimodal.loading import load_visual_network
+from dfl_unlearn.language.multimodal import tiny as visual
+from dfl_unlearn.language.multimodal.loading import load_visual_network
 
 REMEDY = r"pip install 'dfl-unlearn\[language\]'"
 SPEC = ModelSpec(name="nowhere")

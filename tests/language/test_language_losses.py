@@ -7,10 +7,10 @@ import torch
 
 from dfl_unlearn.language.texts import IGNORED, Encoded
 from dfl_unlearn.language.training.losses import (
+    answer_kl_divergence,
     cross_entropy,
-    distance,
-    divergence,
     dpo,
+    hidden_state_mse,
     npo,
     sim_npo,
 )
@@ -79,21 +79,25 @@ NOW = torch.tensor([[[0, 2, 1, -1], [1, -1, 0, -1], [0, 1, 2, 0.5]]]).double()
 
 def test_the_divergence_is_a_mean_over_answers():
     every = batch_of([[IGNORED, 1, 2, 3]])
-    assert float(divergence(BEFORE, NOW, every)) == pytest.approx(0.795794853916369)
+    assert float(answer_kl_divergence(BEFORE, NOW, every)) == pytest.approx(
+        0.795794853916369
+    )
     last = batch_of([[IGNORED, IGNORED, IGNORED, 3]])
-    assert float(divergence(BEFORE, NOW, last)) == pytest.approx(1.0660658308527566)
-    assert float(divergence(NOW, NOW, every)) == 0
+    assert float(answer_kl_divergence(BEFORE, NOW, last)) == pytest.approx(
+        1.0660658308527566
+    )
+    assert float(answer_kl_divergence(NOW, NOW, every)) == 0
 
 
 def test_padding_changes_nothing():
     short, long = batch_of([[IGNORED, 1, 2, 3]]), batch_of([[IGNORED, 1, 2, 3]], 5)
     pad = (0, 0, 0, 5)
     wide = [torch.nn.functional.pad(x, pad, value=7.0) for x in (BEFORE, NOW)]
-    assert divergence(BEFORE, NOW, short) == divergence(*wide, long)
+    assert answer_kl_divergence(BEFORE, NOW, short) == answer_kl_divergence(*wide, long)
     assert cross_entropy(NOW, short) == cross_entropy(wide[1], long)
     hidden = torch.randn(1, 4, 6, dtype=torch.float64)
     padded = torch.nn.functional.pad(hidden, pad, value=9.0)
     zero = torch.zeros(6).double()
     torch.testing.assert_close(
-        distance(hidden, zero, short), distance(padded, zero, long)
+        hidden_state_mse(hidden, zero, short), hidden_state_mse(padded, zero, long)
     )

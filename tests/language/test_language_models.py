@@ -18,7 +18,7 @@ from dfl_unlearn.language.texts import IGNORED, Document, Encoder, Packed, QAPai
 from dfl_unlearn.language.training.losses import cross_entropy
 from dfl_unlearn.language.training.steps import Before, TextSteps
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 
 def test_prompt_and_answer_are_tokens_apart():

@@ -13,8 +13,8 @@ from dfl_unlearn.language import metrics
 from dfl_unlearn.language.models import LanguageModel
 from dfl_unlearn.language.texts import Document, Encoder
 from dfl_unlearn.language.tiny import stepped
-from dfl_unlearn.language.training.losses import cross_entropy, divergence
-from dfl_unlearn.models.modules.initial import drawing_from
+from dfl_unlearn.language.training.losses import answer_kl_divergence, cross_entropy
+from dfl_unlearn.models.modules.initialization import as_global_generator
 
 END = "<|endoftext|>"
 ASKED = TEXTS[:3]  # answers of 8, 6 and 12 tokens
@@ -56,7 +56,7 @@ def small_gpt2():
         bos_token_id=end,
         eos_token_id=end,
     )
-    with drawing_from(torch.Generator().manual_seed(0)):
+    with as_global_generator(torch.Generator().manual_seed(0)):
         network = GPT2LMHeadModel(config)
     model = LanguageModel(network, Encoder(tokenizer()), ASKED)
     params = stepped(model, lambda: list(ASKED), steps=80, learning_rate=1e-2)
@@ -105,7 +105,7 @@ def test_a_loss_counts_the_end_of_a_text_and_no_padding(known):
     logits = model.logits(model.named(params), batch)
     every = np.concatenate(alone)
     assert float(cross_entropy(logits, batch)) == pytest.approx(every.mean(), abs=1e-5)
-    assert float(divergence(logits, logits, batch)) == 0
+    assert float(answer_kl_divergence(logits, logits, batch)) == 0
     rows = model.sample_losses(params, model.rows(range(3)))
     np.testing.assert_allclose(rows, [row.mean() for row in alone], atol=1e-5)
 

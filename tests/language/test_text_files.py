@@ -5,7 +5,7 @@ import json
 import pytest
 
 from dfl_unlearn.errors import InputFileError
-from dfl_unlearn.language.files import read_texts
+from dfl_unlearn.language.text_files import read_texts
 from dfl_unlearn.language.texts import Document, QAPair
 
 PAIR = {"question": "Who is Zoë?", "answer": "A painter."}

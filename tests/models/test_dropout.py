@@ -6,7 +6,11 @@ from torch import nn
 from torch.nn import functional as F
 
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.modules.dropout import dropping, dropping_by_turns, peer_turn
+from dfl_unlearn.models.modules.dropout import (
+    dropout_enabled,
+    dropout_for_peer,
+    per_peer_dropout,
+)
 from dfl_unlearn.rng import RngTree
 
 
@@ -51,9 +55,9 @@ def test_torchs_layers_draw_only_where_they_are_let(layer):
     assert model.drops
     assert torch.equal(still, model.predict(params, X))
     before = torch.get_rng_state()
-    with dropping(draws()):
+    with dropout_enabled(draws()):
         first, second = model.predict(params, X), model.predict(params, X)
-    with dropping(draws()):
+    with dropout_enabled(draws()):
         again = model.predict(params, X)
     assert torch.equal(first, again)
     assert not torch.equal(first, second)
@@ -66,7 +70,7 @@ def test_a_masked_number_is_zero_and_the_others_are_scaled():
     model = model_of(nn.Dropout(0.5))
     params = model.init(RngTree(0))
     still = model.predict(params, X)
-    with dropping(draws()):
+    with dropout_enabled(draws()):
         seen = model.predict(params, X)
     kept = seen != 0
     torch.testing.assert_close(seen, torch.where(kept, 2 * still, 0.0))
@@ -78,9 +82,9 @@ def test_the_module_of_training_draws_as_the_model_does():
     params = model.init(RngTree(0))
     module = model.standalone(params)
     nn.utils.vector_to_parameters(params, module.parameters())
-    with dropping(draws()):
+    with dropout_enabled(draws()):
         ours = model.module_losses(module(X), Y)
-    with dropping(draws()):
+    with dropout_enabled(draws()):
         torch.testing.assert_close(ours, model.sample_losses(params, (X, Y)))
 
 
@@ -89,7 +93,7 @@ def test_dropout_in_the_code_of_a_module_is_found_when_it_is_tried():
     assert not model.drops
     model.check_data(X, 3, Y)
     assert model.drops
-    with dropping(draws()):
+    with dropout_enabled(draws()):
         assert (model.predict(model.start, X) == 0).any()
 
 
@@ -112,12 +116,12 @@ def test_every_peer_has_its_own_turn():
     params = model.init(RngTree(0))
 
     def seen(peer):
-        with peer_turn(peer):
+        with dropout_for_peer(peer):
             return model.predict(params, X)
 
-    with dropping_by_turns([draws(0), draws(1)]):
+    with per_peer_dropout([draws(0), draws(1)]):
         first, second = seen(0), seen(1)
-    with dropping_by_turns([draws(1), draws(0)]):
+    with per_peer_dropout([draws(1), draws(0)]):
         assert torch.equal(seen(1), first)
         assert torch.equal(seen(0), second)
     assert torch.equal(seen(0), model.predict(params, X))
@@ -127,7 +131,7 @@ def test_frozen_statistics_stay_while_dropout_acts():
     module = nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3), nn.Dropout(0.5))
     model = FlatModel.from_module(module, "cross-entropy", batch_norm="freeze")
     still = model.predict(model.start, X)
-    with dropping(draws()):
+    with dropout_enabled(draws()):
         seen = model.predict(model.start, X)
     torch.testing.assert_close(seen, torch.where(seen != 0, 2 * still, 0.0))
     assert torch.equal(still, model.predict(model.start, X))
@@ -138,7 +142,7 @@ def test_a_copy_for_many_calls_leaves_out_only_while_a_generator_is_given():
     x = torch.ones(2, 64)
     module = model.standalone(x)
     whole = module(x)
-    with dropping(torch.Generator()):
+    with dropout_enabled(torch.Generator()):
         first, second = module(x), module(x)
     assert not torch.equal(first, whole)
     assert not torch.equal(second, whole)

@@ -6,11 +6,11 @@ import torch
 from torch import nn
 from torch.autograd.functional import hessian, jacobian
 
-from dfl_unlearn.curvature.samples import PerSample
 from dfl_unlearn.errors import DflUnlearnError, UnsupportedModelError
 from dfl_unlearn.models import linearized
+from dfl_unlearn.models.curvature.operators import PerSampleGradients
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.modules.dropout import Dropout, dropping
+from dfl_unlearn.models.modules.dropout import Dropout, dropout_enabled
 from dfl_unlearn.models.zoo import logistic, mlp, small_cnn
 from dfl_unlearn.rng import RngTree
 
@@ -73,12 +73,12 @@ def test_outputs_and_gradients_are_those_of_the_stored_jacobian(name):
     np.testing.assert_allclose(factors, (bound / norms).clamp_max(1), rtol=2e-6)
     scaled = factors[:, None, None] * dense
     logits = network.predict(point, X) + scaled @ w
-    with dropping(torch.Generator()):
+    with dropout_enabled(torch.Generator()):
         np.testing.assert_allclose(model.predict(w, X), logits, atol=1e-12)
     each = torch.einsum("bc,bcp->bp", logits.softmax(1) - torch.eye(3)[Y], scaled)
     if name != "recurrent":  # vmap does not take an LSTM
         np.testing.assert_allclose(
-            PerSample(model, w).gradients(X, Y), each, atol=1e-12
+            PerSampleGradients(model, w).gradients(X, Y), each, atol=1e-12
         )
     found = jacobian(lambda at: model.loss(at, (X, Y)), w)
     np.testing.assert_allclose(found, each.mean(0) + model.l2 * w, atol=1e-12)
@@ -98,7 +98,7 @@ def test_constants_hold_for_rows_of_any_length(size):
     model = linearized(mlp((16,), 3, hidden=(3,)), bound=0.5, l2=0.01)
     known = {name: found.value for name, found in model.constants(1e-3).items()}
     w, x = change_of(model), size * X
-    gradients = PerSample(model, w).gradients(x, Y).norm(dim=1)
+    gradients = PerSampleGradients(model, w).gradients(x, Y).norm(dim=1)
     assert known["gradient_bound"] / 4 < gradients.max() <= known["gradient_bound"]
     curved = torch.linalg.eigvalsh(
         hessian(lambda at: model.loss(at, (x[:1], Y[:1])), w)

@@ -7,11 +7,11 @@ from torch import nn
 
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.given import as_model
-from dfl_unlearn.models.several import SeveralInputs, joined
+from dfl_unlearn.models.inputs import as_model
+from dfl_unlearn.models.multi_input import SeveralInputs, joined
+from dfl_unlearn.simulation.simulator import simulate
 
 
 def images(side=8, classes=3, seed=0):

@@ -5,13 +5,13 @@ import pytest
 import torch
 from torch.nn import functional as F
 
+from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.data.sources import datasets
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError, MissingDataError
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.files import load_topology
 
 

@@ -6,14 +6,14 @@ import pytest
 import torch
 from torch import nn
 
-from dfl_unlearn.curvature.operators import Objective
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.errors import InvalidArgumentError, InvalidTypeError
-from dfl_unlearn.models.stacks.smooth import SmeLU
+from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.sequential.smooth_relu import SmeLU
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.files import load_topology
 
 BETA = 0.5

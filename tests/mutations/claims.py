@@ -18,15 +18,15 @@ from contracts import (
 from unlearning.certificates import test_adaptivity, test_ledger_truth
 
 from dfl_unlearn.accounting import certificate
-from dfl_unlearn.engine.folder.refusals import Refusals
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
+from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.graph.methods.graph_editor import GraphEditor
-from dfl_unlearn.graph.networks.ridge import RidgeState, one_hot, readings
+from dfl_unlearn.graph.networks.ridge import RidgeState, last_layer_inputs, one_hot
 from dfl_unlearn.unlearning import apply
-from dfl_unlearn.unlearning.certificates.parties import observers_of
-from dfl_unlearn.unlearning.newton import variant
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.certificates.shared_assumptions import observers_of
+from dfl_unlearn.unlearning.protocols.newton import variant
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,7 +56,7 @@ def changed_attempts(**fields):
 
 def subtracted_rows():
     """The graph editor takes rows out of normal equations that hold them."""
-    edited = GraphEditor._edited
+    edited = GraphEditor._solve_exactly
 
     def broken(self, task, *others):
         whole = edited(self, task, *others)
@@ -65,13 +65,13 @@ def subtracted_rows():
         moved = task.affected
         rows = sorted({*leave.tolist(), *moved.tolist()})
         state = RidgeState.of(task.companions, task.recipe.penalty).changed(
-            (readings(old)[rows], classes[rows]),
-            (readings(new)[moved], classes[moved]),
+            (last_layer_inputs(old)[rows], classes[rows]),
+            (last_layer_inputs(new)[moved], classes[moved]),
         )
         params = task.recipe.params(new, state.solution())
         return replace(whole, params=params)
 
-    return mock.patch.object(GraphEditor, "_edited", broken)
+    return mock.patch.object(GraphEditor, "_solve_exactly", broken)
 
 
 def two_worlds(setting="usual"):
@@ -90,7 +90,9 @@ FAULTS = [
     Fault(
         name="a certificate shows what was measured on the forgotten rows",
         test=two_worlds,
-        plant=lambda: mock.patch.object(certificate, "public", lambda given: given),
+        plant=lambda: mock.patch.object(
+            certificate, "redact_assumption", lambda given: given
+        ),
     ),
     Fault(
         name="a release that still depends on earlier rows is not charged to them",

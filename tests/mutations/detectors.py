@@ -12,12 +12,15 @@ import torch
 from scipy import stats
 
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
-from dfl_unlearn.evaluation.audits.bounds import best_threshold, epsilon_lower_bound
+from dfl_unlearn.evaluation.audits.epsilon_bounds import (
+    best_threshold,
+    epsilon_lower_bound,
+)
 from dfl_unlearn.evaluation.audits.noise_checks import (
     ENOUGH,
     TOLERANCE,
+    degrees_of_freedom,
     measured_std,
-    numbers_in,
 )
 from dfl_unlearn.rng import RngTree
 
@@ -33,7 +36,7 @@ def in_replicas(noise):
 def noise_check(noise, noise_std):
     """The std of each of K noise vectors, shape (K, P), is not the claimed one."""
     samples = in_replicas(noise)
-    assert numbers_in(samples) >= ENOUGH
+    assert degrees_of_freedom(samples) >= ENOUGH
     return bool(
         (np.abs(measured_std(samples) - noise_std) > TOLERANCE * noise_std).any()
     )

@@ -13,21 +13,21 @@ from unittest import mock
 import numpy as np
 from mutations import watched, watched_training
 
-from dfl_unlearn.accounting import release as release_module
-from dfl_unlearn.accounting.ledger import PrivacyLedger
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.accounting.noise import release as release_module
 from dfl_unlearn.accounting.rdp import RdpCurve
-from dfl_unlearn.curvature.operators import Objective
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.kernels.batches import BatchPlan
+from dfl_unlearn.engine.kernels.batch_sampling import BatchPlan
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.simulator import continue_training
+from dfl_unlearn.models.curvature.operators import Objective
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.certificates.shift import Removal
-from dfl_unlearn.unlearning.newton.mean import MeanModel
+from dfl_unlearn.simulation.simulator import continue_training
+from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
+from dfl_unlearn.unlearning.methods.rewind import certificate
+from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModelVariant
+from dfl_unlearn.unlearning.protocols.rr_du.token import Token
 from dfl_unlearn.unlearning.requests import dissemination
-from dfl_unlearn.unlearning.rewind import claim
-from dfl_unlearn.unlearning.rr_du.token import Token
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,22 +114,22 @@ def removal_without_factor():
         forgotten = request.mask(data)
         return float(gradient_bound * np.abs(self.coefficients[forgotten]).sum())
 
-    return mock.patch.object(Removal, "worst", broken)
+    return mock.patch.object(GradientRemoval, "worst_case_norm", broken)
 
 
 def rewinding_without_factor():
     """Gradients of length G are taken to differ by G at most, instead of 2 G."""
-    right = claim.trajectory_sensitivity
+    right = certificate.trajectory_sensitivity
 
     def broken(**numbers):
         return right(**numbers) / 2
 
-    return mock.patch.object(claim, "trajectory_sensitivity", broken)
+    return mock.patch.object(certificate, "trajectory_sensitivity", broken)
 
 
 def mean_distance():
     """The bound covers the mean peer instead of the farthest one."""
-    correct = MeanModel.correct
+    correct = MeanModelVariant.correct
 
     def broken(protocol, run, *others):
         found = correct(protocol, run, *others)
@@ -139,12 +139,12 @@ def mean_distance():
             found, distance=found.distance - float(spread.max() - spread.mean())
         )
 
-    return mock.patch.object(MeanModel, "correct", broken)
+    return mock.patch.object(MeanModelVariant, "correct", broken)
 
 
 def always_part():
     """Every visit reads forgotten rows, though a hidden coin is credited."""
-    return mock.patch.object(Token, "_takes_part", return_value=True)
+    return mock.patch.object(Token, "_visit_is_sampled", return_value=True)
 
 
 def full_batches():

@@ -27,11 +27,11 @@ from torch import nn
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.retained import (
+from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,
     network_objective,
 )
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
 QUICK = [bug for bug in BUGS if bug.detector != GUESS]  # that one trains 200 networks
 

@@ -8,12 +8,12 @@ from contracts import test_foreign_training as contract
 from flower import test_app_guards as guards
 
 from dfl_unlearn import LocalSteps
-from dfl_unlearn.engine.folder import settings
 from dfl_unlearn.engine.rounds import recorder
-from dfl_unlearn.engine.rounds.local import LocalWork
-from dfl_unlearn.engine.tracing import influence, linear
-from dfl_unlearn.flower import serving, steps
-from dfl_unlearn.unlearning.at_peer import network_rewind
+from dfl_unlearn.engine.rounds.local_training import LocalWork
+from dfl_unlearn.flower import client_steps, server_strategies
+from dfl_unlearn.simulation.folder import serialization
+from dfl_unlearn.tracing import exact_influence, supported_trainers
+from dfl_unlearn.unlearning.protocols.at_peer import network_rewind
 
 
 def giving(value):
@@ -27,35 +27,35 @@ def retraining_in_the_contract():
 # The guard's place and name, what stands there instead, and the test that notices.
 REMOVED = {
     "rows are not counted": (
-        (steps, "_check_count", giving(None)),
+        (client_steps, "_check_sample_count", giving(None)),
         guards.test_an_app_that_ignores_a_request_is_found,
     ),
     "trust in the app is not told": (
-        (steps.AppSteps, "trusted", None),
+        (client_steps.AppSteps, "trusted", None),
         guards.test_an_app_that_hides_it_gets_no_exact_claim,
     ),
     "trust in the strategy is not told": (
-        (serving.FlowerStrategy, "trusted", None),
+        (server_strategies.FlowerStrategy, "trusted", None),
         retraining_in_the_contract,
     ),
     "rewinding does not ask": (
-        (network_rewind, "gaps", giving({})),
+        (network_rewind, "theory_gaps", giving({})),
         guards.test_the_network_is_not_rewound,
     ),
     "the derivative does not ask": (
-        (linear, "uncovered", giving("")),
+        (supported_trainers, "theory_violation", giving("")),
         guards.test_influence_has_no_derivative,
     ),
     "the bound does not ask": (
-        (influence, "uncovered", giving("")),
+        (exact_influence, "theory_violation", giving("")),
         guards.test_influence_has_no_bound,
     ),
     "the record passes for D-SGD's": (
-        (recorder, "uncovered", giving("")),
+        (recorder, "theory_violation", giving("")),
         guards.test_influence_has_no_bound,
     ),
     "the record takes the model's constants": (
-        (recorder, "gaps", giving({})),
+        (recorder, "theory_gaps", giving({})),
         guards.test_the_record_has_no_constants_of_the_loss,
     ),
     "a worker numbers peers within its part": (
@@ -63,11 +63,11 @@ REMOVED = {
         guards.test_a_worker_loads_the_partitions_of_its_own_peers,
     ),
     "stored steps are read as the engine's": (
-        (settings, "_local_from", giving(LocalSteps())),
+        (serialization, "_local_steps_from_dict", giving(LocalSteps())),
         guards.test_a_stored_run_goes_on_with_its_app,
     ),
     "a folder's app is imported": (
-        (steps.AppSteps, "stored", steps.AppSteps),
+        (client_steps.AppSteps, "stored", client_steps.AppSteps),
         guards.test_a_folder_never_imports_its_app,
     ),
 }
@@ -82,6 +82,6 @@ def test_a_removed_guard_makes_its_test_fail(fault, tmp_path_factory):
         test(*(tmp_path_factory.mktemp(n) for n in inspect.signature(test).parameters))
 
     run()
-    failures = AssertionError, pytest.fail.Exception, steps.AppError
+    failures = AssertionError, pytest.fail.Exception, client_steps.AppError
     with mock.patch.object(*switch), pytest.raises(failures):
         run()

@@ -21,34 +21,36 @@ from networks import (
 )
 from noises import measured, noise_of
 
-from dfl_unlearn.accounting import release as release_module
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
-from dfl_unlearn.accounting.ledger import PrivacyLedger
-from dfl_unlearn.curvature.newton import newton_step
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.accounting.noise import release as release_module
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData, TensorBatch
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.simulator import continue_training, simulate
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import MissingRecordError, StaleModelError
-from dfl_unlearn.evaluation.audits.noise import audit_noise_std
+from dfl_unlearn.evaluation.audits.noise_audit import audit_noise_std
+from dfl_unlearn.models.curvature.newton import newton_step
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import continue_training, simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
-from dfl_unlearn.unlearning.certificates.influence_weights import check_weights
-from dfl_unlearn.unlearning.certificates.retained import (
+from dfl_unlearn.unlearning.certificates.influence_weights import (
+    check_influence_weights,
+)
+from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
+from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,
     network_objective,
 )
-from dfl_unlearn.unlearning.certificates.shift import Removal
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.rewind.r2d import R2d
-from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
-from dfl_unlearn.unlearning.rr_du.token import Token
+from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
+from dfl_unlearn.unlearning.protocols.rr_du.token import Token
 
 
 @functools.cache
@@ -136,9 +138,9 @@ def removal_is_more(seed):
     rows, slope = int(rng.integers(3, 9)), float(rng.uniform(0.01, 0.1))
     data, length = opposed(slope, rows), (1 + slope**2) ** 0.5
     request = ForgetRequest.samples(peer=0, indices=[0], request_id="r0").resolve(data)
-    removal = Removal.of(data, request, "uniform")
+    removal = GradientRemoval.of(data, request, "uniform")
     bound = float(model.constants(length)["gradient_bound"].value)
-    worst = removal.worst(data, request, bound)
+    worst = removal.worst_case_norm(data, request, bound)
     steep = 1e4 * torch.tensor([0.0, -1.0, 0.0, 1.0], dtype=torch.float64)
     shifts = [removal.norm(model, data, steep)]
     for _ in range(1000):
@@ -192,13 +194,13 @@ def reads_too_often(seed):
         max_visits=16,  # always as many: their noise is calibrated once
         residual_cap=500.0,
     )
-    forgotten = Token._forgotten
+    forgotten = Token._forget_gradient
 
     def counted(self, theta):
         taken.append(1)
         return forgotten(self, theta)
 
-    with mock.patch.object(Token, "_forgotten", counted):
+    with mock.patch.object(Token, "_forget_gradient", counted):
         outcome = unlearn(run, SMALL, protocol)
     visits = int(outcome.info["visits"]) - 1
     return detectors.participation_check(len(taken), visits, rate)
@@ -217,7 +219,7 @@ def record_goes_along(seed):
     """The next request finds no influence that training with the data left behind."""
     outcome = unlearn(small_run(seed), SMALL, NewtonFisher())
     try:
-        check_weights("empirical", outcome.as_run(), owner=1)
+        check_influence_weights("empirical", outcome.as_run(), owner=1)
     except MissingRecordError:
         return False
     return True

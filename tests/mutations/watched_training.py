@@ -13,10 +13,10 @@ from dfl_unlearn.accounting.noise.release import clip_rows
 from dfl_unlearn.accounting.rdp import curve_of
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.kernels.batches import BatchPlan
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn.engine.kernels.batch_sampling import BatchPlan
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
 
 RATE, CLIP, NOISE = 0.3, 0.8, 1.5

@@ -17,10 +17,10 @@ from typer.testing import CliRunner
 
 from dfl_unlearn import SweepView, load_run, resume
 from dfl_unlearn.cli import app
-from dfl_unlearn.unlearning.kept import replay
-from dfl_unlearn.unlearning.kept.lost_state import resume_replaying
-from dfl_unlearn.unlearning.kept.outbox import FolderOutbox
-from dfl_unlearn.unlearning.kept.store import load_outcomes
+from dfl_unlearn.unlearning.storage import replay
+from dfl_unlearn.unlearning.storage.outbox import FolderOutbox
+from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
+from dfl_unlearn.unlearning.storage.state_recovery import resume_replaying
 
 HERE = Path(__file__).parent
 EXPECTED = json.loads((HERE / "expected.json").read_text())
@@ -93,7 +93,7 @@ def test_an_interrupted_run_resumes_from_its_checkpoint(expected):
 def test_committed_requests_are_replayed_to_the_stored_state(expected, monkeypatch):
     # Replay insists on the stored bits, which only the same kind of processor gives.
     # Its two bitwise checks are replaced by the tolerance below.
-    monkeypatch.setattr(replay, "_compare", lambda *_: None)
+    monkeypatch.setattr(replay, "_check_digest", lambda *_: None)
     monkeypatch.setattr(FolderOutbox, "keep", lambda *_: None)
     before = load_run("committed").state.params
     Path("committed/state/final.safetensors").unlink()

@@ -25,7 +25,9 @@ def released(kind):
 
 def test_every_module_imports():
     for module, _ in released("module"):
-        if module != "dfl_unlearn.sweeps.imported":  # prepares a worker process
+        if (
+            module != "dfl_unlearn.experiment.sweeps.worker_preload"
+        ):  # prepares a worker process
             import_module(module)
 
 

@@ -9,13 +9,13 @@ import pytest
 
 from dfl_unlearn import Topology, load_topology
 from dfl_unlearn.errors import DflUnlearnError, TopologyError
-from dfl_unlearn.topology.changing.base import ChangingNetwork
-from dfl_unlearn.topology.changing.epidemic import EpidemicLocal, EpidemicOracle
-from dfl_unlearn.topology.changing.finite_time import BaseGraph
-from dfl_unlearn.topology.changing.listed import ListedNetworks
-from dfl_unlearn.topology.changing.matching import RandomMatching
-from dfl_unlearn.topology.changing.mobility import Mobility
-from dfl_unlearn.topology.schedules import fitted
+from dfl_unlearn.topology.schedules import resolve_schedule
+from dfl_unlearn.topology.time_varying.base import ChangingNetwork
+from dfl_unlearn.topology.time_varying.epidemic import EpidemicLocal, EpidemicOracle
+from dfl_unlearn.topology.time_varying.explicit_sequence import ListedNetworks
+from dfl_unlearn.topology.time_varying.finite_time import BaseGraph
+from dfl_unlearn.topology.time_varying.matching import RandomMatching
+from dfl_unlearn.topology.time_varying.mobility import Mobility
 
 
 def dense(schedule, t):
@@ -91,7 +91,7 @@ def test_the_oracles_graphs_have_the_triangles_of_uniform_regular_ones():
 @pytest.mark.parametrize("name", ["torus", "star", "complete"])
 def test_a_matching_is_a_maximal_one_of_the_runs_topology(name):
     topology, seen = load_topology(name, n=9), set()
-    schedule = fitted(RandomMatching(), topology, 0)
+    schedule = resolve_schedule(RandomMatching(), topology, 0)
     for t in range(100):
         pairs = {tuple(sorted(pair)) for pair in schedule.network(t).tolist()}
         assert nx.is_maximal_matching(topology.graph, pairs)
@@ -115,17 +115,20 @@ def test_peers_move_without_jumps_rest_and_hear_who_is_in_range():
 )
 def test_a_round_follows_from_the_seed_and_its_number_alone(kind):
     complete = load_topology("complete", n=12)
-    of_run, own = fitted(kind(), complete, 3), fitted(kind(seed=3), complete, 4)
+    of_run, own = (
+        resolve_schedule(kind(), complete, 3),
+        resolve_schedule(kind(seed=3), complete, 4),
+    )
     first, far = dense(of_run, 0), dense(of_run, 10**6)
     assert np.array_equal(dense(own, 10**6), far)
     assert not np.array_equal(first, far)
-    assert not np.array_equal(first, dense(fitted(kind(), complete, 4), 0))
+    assert not np.array_equal(first, dense(resolve_schedule(kind(), complete, 4), 0))
 
 
 def test_a_list_keeps_links_directions_and_the_bits_of_weights():
     lazy = Topology.from_graph(nx.path_graph(3), "lazy", kappa=1 - 1e-7)
     given = [[(1, 0)], nx.DiGraph([(0, 2)]), lazy, [], nx.Graph([(0, 1)])]
-    listed = fitted(ListedNetworks.of(given.__getitem__, 5), lazy, 0)
+    listed = resolve_schedule(ListedNetworks.of(given.__getitem__, 5), lazy, 0)
     assert (listed.order, listed.stochastic) == ((0, 1, 2, 3, 0), "column")
     assert dense(listed, 0).tolist() == [[0.5, 0.5, 0], [0.5, 0.5, 0], [0, 0, 1]]
     assert dense(listed, 1).tolist() == [[0.5, 0, 0], [0, 1, 0], [0.5, 0, 1]]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dfl_unlearn.topology.reading import table
+from dfl_unlearn.topology.readers import text_table
 
 
 @pytest.mark.parametrize(
@@ -15,7 +15,10 @@ from dfl_unlearn.topology.reading import table
     ],
 )
 def test_both_ways_give_one_table(text):
-    fast, slow = table._nearly_plain(text), table._any(text, "file")
+    fast, slow = (
+        text_table._parse_nearly_regular(text),
+        text_table._parse_general(text, "file"),
+    )
     assert (fast.columns, fast.extras) == (slow.columns, slow.extras)
     assert (fast.separator, list(fast.lines)) == (slow.separator, list(slow.lines))
 
@@ -25,4 +28,4 @@ def test_both_ways_give_one_table(text):
     ["0;1;1,5\n", "0;1\n1, 2\n", "0 1\n1 2 {}\n", "0;;1\n", "a b, c\n", "0;1;#NV\n"],
 )
 def test_anything_else_is_read_line_by_line(text):
-    assert table._nearly_plain(text) is None
+    assert text_table._parse_nearly_regular(text) is None

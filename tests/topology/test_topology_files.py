@@ -22,7 +22,7 @@ from dfl_unlearn.errors import (
     UnsafeFormatError,
     UnsupportedFormatError,
 )
-from dfl_unlearn.topology import simple
+from dfl_unlearn.topology import simple_graph
 from dfl_unlearn.topology.files import (
     graph_names,
     load_topology,
@@ -31,7 +31,7 @@ from dfl_unlearn.topology.files import (
 )
 from dfl_unlearn.topology.generators import topologies
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.topology.reading import xml as _xml
+from dfl_unlearn.topology.readers import graphml_gexf as _xml
 
 HEAD = """<?xml version="1.0" encoding="UTF-8"?>
 <graphml xmlns="http://graphml.graphdrawing.org/xmlns">
@@ -96,9 +96,9 @@ def test_the_pinned_karate_club_is_zacharys():
 
 
 def test_bundled_graphs_name_no_path_of_a_machine():
-    from dfl_unlearn.topology.files import _bundled
+    from dfl_unlearn.topology.files import _bundled_files
 
-    for path in _bundled().values():
+    for path in _bundled_files().values():
         text = path.read_text()
         assert "/work" not in text
         assert "/home" not in text
@@ -419,7 +419,7 @@ def test_limits_of_peers_and_edges_are_checked_before_the_graph_is_built(
     )
     with pytest.raises(ResourceError, match="at most 100000 peers, got 100001"):
         load_topology(write(text))
-    monkeypatch.setattr(simple, "EDGES", simple.EDGES._replace(most=3))
+    monkeypatch.setattr(simple_graph, "EDGES", simple_graph.EDGES._replace(most=3))
     for name, ring in (
         ("g.graphml", graphml("abcd", ["ab", "bc", "cd", "da"])),
         ("g.txt", "a b\nb c\nc d\nd a\n"),

@@ -250,7 +250,7 @@ def test_slem_and_diameter_are_computed_once(monkeypatch):
     topology = network("ring", 6)
     first = topology.slem, topology.diameter
     monkeypatch.setattr("dfl_unlearn.topology.graph.slem", None)
-    monkeypatch.setattr(Topology, "_distances", None)
+    monkeypatch.setattr(Topology, "_hop_distances", None)
     assert (topology.slem, topology.diameter) == first
 
 

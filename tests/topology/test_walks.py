@@ -16,7 +16,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.generators import exponential
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.topology.walks import (
+from dfl_unlearn.topology.random_walks import (
     draw_holders,
     expected_messages,
     hitting_times,

@@ -8,11 +8,11 @@ import pytest
 import torch
 from networks import blobs, full_batch, r4_data, ridge
 
-from dfl_unlearn.accounting.ledger import PrivacyBudget
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.run import state_digest
-from dfl_unlearn.engine.simulator import retrain, simulate
 from dfl_unlearn.errors import (
     InvalidForgetSetError,
     InvalidTypeError,
@@ -22,15 +22,15 @@ from dfl_unlearn.errors import (
     UnknownPeerError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.record.plan import RecordPlan
+from dfl_unlearn.simulation.simulator import retrain, simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.retained import (
+from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,
     network_objective,
 )
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
 DATA = blobs([12, 7, 9, 10])

@@ -8,7 +8,7 @@ from networks import blobs
 from dfl_unlearn import AtPeer, ForgetRequest, NewtonFisher, simulate, unlearn
 from dfl_unlearn.engine.config import SimulationConfig, trainers
 from dfl_unlearn.engine.messages.log import MessageLog
-from dfl_unlearn.unlearning.cost import Cost, with_traffic
+from dfl_unlearn.unlearning.cost import Cost, add_communication_cost
 
 DATA = blobs([8, 6, 7, 9])
 CONFIG = SimulationConfig(rounds=4)
@@ -55,8 +55,8 @@ def test_event_driven_training_counts_the_peers_that_take_a_turn():
 
 def test_training_rounds_that_logged_no_work_leave_the_peers_unknown(run):
     local, trained = Cost(sample_gradients=50), Cost(sample_gradients=50, rounds=2)
-    assert with_traffic(local, MessageLog(), run, 1).computing_peers == 1
-    assert with_traffic(trained, MessageLog(), run, 1).computing_peers is None
+    assert add_communication_cost(local, MessageLog(), run, 1).computing_peers == 1
+    assert add_communication_cost(trained, MessageLog(), run, 1).computing_peers is None
 
 
 def test_a_sum_of_costs_has_the_most_peers_that_are_known():

@@ -6,8 +6,8 @@ from networks import blobs, full_batch, r4_data, r4_request, ridge
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.run import CarriedOut, load_run, state_digest
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.run import CarriedOut, state_digest
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidTypeError,
@@ -16,15 +16,15 @@ from dfl_unlearn.errors import (
     ResidualExceedsCapError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.record.plan import RecordPlan
-from dfl_unlearn.report import report_page
-from dfl_unlearn.results.view import ResultsView
+from dfl_unlearn.reporting.report import report_page
+from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.simulation.simulator import load_run, simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.kept.store import commit_outcome, load_outcomes
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
-from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 from dfl_unlearn.unlearning.screening import Screening
+from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes
 
 DATA = blobs([12, 20, 9, 10])
 SMALL = ForgetRequest.samples(peer=1, indices=[0, 4])  # exactly 10 %

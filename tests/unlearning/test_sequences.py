@@ -8,21 +8,21 @@ import torch
 from networks import blobs
 
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
-from dfl_unlearn.accounting.ledger import PrivacyBudget
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.accounting.mechanisms import GaussianMechanism
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.run import load_run, state_digest
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.run import state_digest
 from dfl_unlearn.errors import PrivacyBudgetExceededError
-from dfl_unlearn.record.plan import RecordPlan
+from dfl_unlearn.simulation.simulator import load_run, simulate
 from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.contracts import protocols
-from dfl_unlearn.unlearning.kept.store import commit_outcome
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
+from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
 
 DATA = blobs([12, 9, 9, 10])
 NEWTON = NewtonFisher()
@@ -287,7 +287,7 @@ def test_a_star_sends_the_release_through_its_hub(dissemination):
 
 
 def test_a_peer_that_is_left_out_of_the_charge_is_found(monkeypatch):
-    from dfl_unlearn.unlearning.newton import steps as newton_steps
+    from dfl_unlearn.unlearning.protocols.newton import pipeline as newton_steps
 
     monkeypatch.setattr(
         newton_steps, "observers_of", lambda run, request: ("peer:0", "peer:2")

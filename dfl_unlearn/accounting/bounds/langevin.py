@@ -2,7 +2,7 @@
 
 import math
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 
 
 def langevin_shift(
@@ -31,15 +31,15 @@ def langevin_shift(
     validate.number(push=push, above=0)
     validate.integer(trained=trained, at_least=1)
     validate.integer(further=further, at_least=0)
-    left = contraction**further * _geometric(math.log(contraction), trained)
-    share = left / gathered_noise(contraction, trained + further)
+    left = contraction**further * _geometric_sum(math.log(contraction), trained)
+    share = left / accumulated_noise_std(contraction, trained + further)
     return push * max(share * (1 + 1e-12), 1e-12)
 
 
-def gathered_noise(contraction: float, rounds: int) -> float:
+def accumulated_noise_std(contraction: float, rounds: int) -> float:
     """Return the accumulated noise std of rounds that each add noise of std 1."""
-    return math.sqrt(_geometric(2 * math.log(contraction), rounds))
+    return math.sqrt(_geometric_sum(2 * math.log(contraction), rounds))
 
 
-def _geometric(log_ratio: float, terms: int) -> float:
+def _geometric_sum(log_ratio: float, terms: int) -> float:
     return math.expm1(terms * log_ratio) / math.expm1(log_ratio) if log_ratio else terms

@@ -40,7 +40,7 @@ from typing import Literal, get_args
 
 import numpy as np
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.errors import InvalidPrivacyParameterError, SensitivityUnprovenError
 
@@ -106,19 +106,19 @@ def trajectory_sensitivity(
             f"bound: must be 'tight' with regime {regime!r}, got 'published', which "
             "is about losses that need not be convex"
         )
-    later = _excess(learning_rate, smoothness, regime, strong_convexity)
+    later = _contraction_minus_one(learning_rate, smoothness, regime, strong_convexity)
     earlier, divisor = later, samples
     if bound == "published":
         divisor = samples - forget
         earlier *= samples / divisor
     growth = rewind_steps * _log1p(later) if rewind_steps else 0.0
-    total = _scaled(start_error, growth)
+    total = _times_exp(start_error, growth)
     moves = start_error > 0
     slack = _ULP * (4 + (abs(growth) if math.isfinite(growth) else 0.0))
     if forget and gradient_bound and rewind_steps < steps:
-        push = _up(2 * learning_rate * forget * gradient_bound / divisor)
-        reach, error = _geometric(earlier, steps - rewind_steps)
-        total += _scaled(push * reach, growth)
+        push = _next_float_up(2 * learning_rate * forget * gradient_bound / divisor)
+        reach, error = _geometric_sum(earlier, steps - rewind_steps)
+        total += _times_exp(push * reach, growth)
         slack += error
         moves = True
     if not moves or growth == -math.inf:  # no difference to propagate, or c = 0
@@ -150,8 +150,8 @@ def step_contraction(
     wrong = InvalidPrivacyParameterError
     validate.number(error=wrong, learning_rate=learning_rate, above=0)
     validate.number(error=wrong, smoothness=smoothness, at_least=0)
-    excess = _excess(learning_rate, smoothness, regime, strong_convexity)
-    return 1.0 if excess == 0 else _up(1 + excess)
+    excess = _contraction_minus_one(learning_rate, smoothness, regime, strong_convexity)
+    return 1.0 if excess == 0 else _next_float_up(1 + excess)
 
 
 def rewind_steps_for(
@@ -192,7 +192,7 @@ def rewind_steps_for(
     Returns:
         K in 0 .. T, exact: one step less does not suffice. T always does.
     """
-    allowed = _allowed_shift(noise_std, epsilon, delta, calibration, reproduce)
+    allowed = _max_sensitivity(noise_std, epsilon, delta, calibration, reproduce)
 
     def enough(rewind: int) -> bool:
         reached = trajectory_sensitivity(
@@ -258,7 +258,7 @@ def rewind_steps_bound(
         error=wrong, above=0, smoothness=smoothness, gradient_bound=gradient_bound
     )
     validate.integer(error=wrong, at_least=1, forget=forget)
-    allowed = _allowed_shift(noise_std, epsilon, delta, calibration, reproduce)
+    allowed = _max_sensitivity(noise_std, epsilon, delta, calibration, reproduce)
     room = allowed * smoothness * samples / (2 * forget * gradient_bound)
     rate = learning_rate * smoothness
     whole = steps * math.log1p(rate * samples / (samples - forget))
@@ -311,7 +311,7 @@ def _check_descent(
     validate.integer(error=wrong, forget=forget, at_least=0, at_most=samples - 1)
 
 
-def _allowed_shift(
+def _max_sensitivity(
     noise_std: float,
     epsilon: float,
     delta: float,
@@ -324,7 +324,7 @@ def _allowed_shift(
     return noise_std / each * (1 - _ULP)
 
 
-def _excess(
+def _contraction_minus_one(
     learning_rate: float, smoothness: float, regime: Regime, strong_convexity: float
 ) -> float:
     """Return c - 1, which avoids the loss of precision of c near 1."""
@@ -351,7 +351,7 @@ def _excess(
     return -min(learning_rate * strong_convexity, 2 - product)
 
 
-def _geometric(excess: float, terms: int) -> tuple[float, float]:
+def _geometric_sum(excess: float, terms: int) -> tuple[float, float]:
     """Return the sum of c^i over ``terms`` terms and a bound on its relative error."""
     if terms == 1 or excess == 0:
         return float(terms), 0.0
@@ -363,7 +363,7 @@ def _geometric(excess: float, terms: int) -> tuple[float, float]:
     total = terms * log
     if total > 700:
         # Near overflow; dropping the 1 from c^terms - 1 only increases the result.
-        return _scaled(1 / excess, total), _ULP * (4 + total)
+        return _times_exp(1 / excess, total), _ULP * (4 + total)
     return math.expm1(total) / excess, _ULP * (4 + abs(total))
 
 
@@ -371,7 +371,7 @@ def _log1p(excess: float) -> float:
     return math.log1p(excess) if excess > -1 else -math.inf
 
 
-def _scaled(value: float, log: float) -> float:
+def _times_exp(value: float, log: float) -> float:
     """Return value times e^log; infinite on overflow."""
     if value == 0 or log == -math.inf:
         return 0.0
@@ -385,5 +385,5 @@ def _scaled(value: float, log: float) -> float:
     return value * math.exp(log)
 
 
-def _up(value: float) -> float:
+def _next_float_up(value: float) -> float:
     return math.nextafter(value, math.inf)

@@ -13,10 +13,15 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._files.unflushed import flush_now
-from dfl_unlearn.accounting.books.entries import LedgerEntry, NoiseMode, Observer, Scope
-from dfl_unlearn.accounting.ledger import PrivacyLedger
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.deferred_flush import flush_now
+from dfl_unlearn.accounting.ledger.entries import (
+    LedgerEntry,
+    NoiseMode,
+    Observer,
+    Scope,
+)
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.mechanisms import (
     DiscreteGaussianMechanism,
     GaussianMechanism,
@@ -29,8 +34,8 @@ from dfl_unlearn.accounting.noise.secure_noise import (
     STEPS_PER_STD,
     from_grid,
     grid_noise,
-    grid_of,
     grid_sensitivity,
+    grid_spacing_for,
     to_grid,
 )
 from dfl_unlearn.errors import (
@@ -150,7 +155,7 @@ class GaussianRelease:
             )
         if self.grid is None:
             if self.mode == "secure" and self.noise_std > 0:
-                object.__setattr__(self, "grid", grid_of(self.noise_std))
+                object.__setattr__(self, "grid", grid_spacing_for(self.noise_std))
             return
         check_scale(grid=self.grid)
         least, most = STEPS_PER_STD * self.grid, MOST_STEPS_PER_STD * self.grid
@@ -181,7 +186,7 @@ class GaussianRelease:
         """
         if sensitivity * noise_multiplier == 0:
             return cls(sensitivity=sensitivity, noise_std=0.0, mode="secure")
-        grid = grid_of(sensitivity * noise_multiplier)
+        grid = grid_spacing_for(sensitivity * noise_multiplier)
         shift = grid_sensitivity(sensitivity, grid, coordinates)
         noise_std = math.nextafter(shift * noise_multiplier, math.inf)
         return cls(
@@ -275,7 +280,9 @@ class GaussianRelease:
                 "noise_std: must be above 0 in secure mode, got 0; a value without "
                 "noise is not a release"
             )
-        steps = None if self.grid is None else to_grid(_array(value), self.grid)
+        steps = (
+            None if self.grid is None else to_grid(_to_float64_array(value), self.grid)
+        )
         entry = ledger.charge_owners(
             request_id,
             (owner,) if isinstance(owner, str) else owner,
@@ -324,7 +331,7 @@ def keyed_noise(entry: LedgerEntry, shape: tuple[int, ...], rng: RngTree) -> Ten
     )
 
 
-def _array(value: Tensor) -> NDArray[np.float64]:
+def _to_float64_array(value: Tensor) -> NDArray[np.float64]:
     array: NDArray[np.float64] = value.detach().double().cpu().numpy()
     return array
 

@@ -41,7 +41,7 @@ from typing import TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.errors import (
     InvalidPrivacyParameterError,
     InvalidTypeError,
@@ -99,7 +99,7 @@ def discrete_gaussian(
             f"{validate.show(variance)}; use a coarser grid"
         )
     validate.integer(at_least=0, size=size)
-    words = _Words(random_bytes)  # per call: a fork would copy a shared buffer
+    words = _RandomWords(random_bytes)  # per call: a fork would copy a shared buffer
     found = [np.empty(0, dtype=np.int64)]
     missing = size
     while missing > 0:
@@ -110,7 +110,7 @@ def discrete_gaussian(
     return np.concatenate(found)
 
 
-def grid_of(noise_std: float) -> float:
+def grid_spacing_for(noise_std: float) -> float:
     """Return the largest power of two that is at most a 1024th of the noise."""
     validate.number(error=InvalidPrivacyParameterError, above=0, noise_std=noise_std)
     # noise_std = mantissa * 2**exponent with a mantissa in [1/2, 1).
@@ -131,7 +131,9 @@ def grid_sensitivity(sensitivity: float, grid: float, coordinates: int) -> float
     """
     if sensitivity == 0:
         return 0.0
-    return _up(sensitivity + _up(grid * _up(math.sqrt(coordinates))))
+    return _next_float_up(
+        sensitivity + _next_float_up(grid * _next_float_up(math.sqrt(coordinates)))
+    )
 
 
 def to_grid(value: NDArray[np.float64], grid: float) -> NDArray[np.int64]:
@@ -171,7 +173,7 @@ def grid_noise(
     return draws.reshape(shape)
 
 
-class _Words:
+class _RandomWords:
     """Uniform 64-bit words, from bytes fetched 64 KiB at a time."""
 
     def __init__(self, random_bytes: RandomBytes) -> None:
@@ -192,7 +194,7 @@ class _Words:
         return words.astype(np.int64)
 
 
-class _Chances:
+class _RationalArray:
     r"""An array of exact rationals :math:`\gamma = a / b` in [0, 1].
 
     Attributes:
@@ -211,12 +213,12 @@ class _Chances:
 
 
 def _gaussian_batch(
-    words: _Words, variance: Fraction | int, tries: int
+    words: _RandomWords, variance: Fraction | int, tries: int
 ) -> NDArray[np.int64]:
     """Return the accepted draws out of ``tries`` proposals (algorithm 3)."""
     p, q = variance.numerator, variance.denominator
     t = math.isqrt(p // q) + 1
-    drawn = _laplace(words, t, tries)
+    drawn = _sample_discrete_laplace(words, t, tries)
     # Accept with probability exp(-gamma), gamma = (|y| - v/t)^2 / (2 v) = a / b.
     sizes, which = np.unique(np.abs(drawn), return_inverse=True)
     b = 2 * p * q * t * t
@@ -225,22 +227,24 @@ def _gaussian_batch(
     whole = np.array([one for one, _ in parts], dtype=np.int64)[which]
     alive = np.ones(tries, dtype=np.bool_)
     while (trial := np.flatnonzero(alive & (whole > 0))).size:
-        alive[trial] = _coins_of_one(words, len(trial))
+        alive[trial] = _bernoulli_exp_minus_one(words, len(trial))
         whole[trial] -= 1
     live = np.flatnonzero(alive)
-    rest = _Chances([part for _, part in parts], which[live], b)
-    return drawn[live[_exp_coins(words, rest)]]
+    rest = _RationalArray([part for _, part in parts], which[live], b)
+    return drawn[live[_bernoulli_exp(words, rest)]]
 
 
-def _laplace(words: _Words, t: int, size: int) -> NDArray[np.int64]:
+def _sample_discrete_laplace(
+    words: _RandomWords, t: int, size: int
+) -> NDArray[np.int64]:
     """Draw integers with probability proportional to exp(-|n|/t) (algorithm 2)."""
     found = [np.empty(0, dtype=np.int64)]
     missing = size
     while missing > 0:
-        below = _uniform(words, t, missing * 7 // 4 + 16)
+        below = _sample_uniform(words, t, missing * 7 // 4 + 16)
         values, which = np.unique(below, return_inverse=True)
-        passed = _exp_coins(words, _Chances(values.tolist(), which, t))
-        drawn = below[passed] + t * _geometric(words, int(passed.sum()))
+        passed = _bernoulli_exp(words, _RationalArray(values.tolist(), which, t))
+        drawn = below[passed] + t * _sample_geometric(words, int(passed.sum()))
         sign = 1 - 2 * words.take(len(drawn), 1)
         drawn = (sign * drawn)[(drawn != 0) | (sign > 0)]  # zero has one sign only
         found.append(drawn[:missing])
@@ -248,28 +252,28 @@ def _laplace(words: _Words, t: int, size: int) -> NDArray[np.int64]:
     return np.concatenate(found)
 
 
-def _uniform(words: _Words, t: int, tries: int) -> NDArray[np.int64]:
+def _sample_uniform(words: _RandomWords, t: int, tries: int) -> NDArray[np.int64]:
     """Return the accepted uniform draws in 0 .. t-1 out of ``tries`` proposals."""
     drawn = words.take(tries, max(1, (t - 1).bit_length()))
     return drawn[drawn < t]
 
 
-def _geometric(words: _Words, size: int) -> NDArray[np.int64]:
+def _sample_geometric(words: _RandomWords, size: int) -> NDArray[np.int64]:
     """Count the Bernoulli(1/e) successes before the first failure, per element."""
     count = np.zeros(size, dtype=np.int64)
     live = np.arange(size)
     while live.size:
-        live = live[_coins_of_one(words, len(live))]
+        live = live[_bernoulli_exp_minus_one(words, len(live))]
         count[live] += 1
     return count
 
 
-def _coins_of_one(words: _Words, size: int) -> NDArray[np.bool_]:
+def _bernoulli_exp_minus_one(words: _RandomWords, size: int) -> NDArray[np.bool_]:
     """Draw Bernoulli(exp(-1)) variables."""
-    return _exp_coins(words, _Chances([1], np.zeros(size, dtype=np.intp), 1))
+    return _bernoulli_exp(words, _RationalArray([1], np.zeros(size, dtype=np.intp), 1))
 
 
-def _exp_coins(words: _Words, gamma: _Chances) -> NDArray[np.bool_]:
+def _bernoulli_exp(words: _RandomWords, gamma: _RationalArray) -> NDArray[np.bool_]:
     r"""Draw a Bernoulli(:math:`e^{-\gamma}`) variable per element (algorithm 1)."""
     won = np.empty(len(gamma.floors), dtype=np.bool_)
     live = np.arange(len(won))
@@ -279,14 +283,14 @@ def _exp_coins(words: _Words, gamma: _Chances) -> NDArray[np.bool_]:
         drawn = words.take(len(live), _BITS)
         more = drawn < floors
         for at in np.flatnonzero(drawn == floors).tolist():
-            more[at] = _below_rest(words, gamma.exact(live[at]) / k)
+            more[at] = _resolve_tie(words, gamma.exact(live[at]) / k)
         won[live[~more]] = k % 2 == 1
         live = live[more]
         k += 1
     return won
 
 
-def _below_rest(words: _Words, chance: Fraction) -> bool:
+def _resolve_tie(words: _RandomWords, chance: Fraction) -> bool:
     """Return whether a uniform number is below a probability after a tie."""
     while True:
         chance = chance * 2**_BITS
@@ -308,5 +312,5 @@ def _check_exact(steps: NDArray[np.float64] | NDArray[np.int64], grid: float) ->
         )
 
 
-def _up(value: float) -> float:
+def _next_float_up(value: float) -> float:
     return math.nextafter(value, math.inf)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from dfl_unlearn.cli.helpers import RayOptions, find_run_folder, with_execution_options
 from dfl_unlearn.cli.options import (
     AsJson,
     Debug,
@@ -15,10 +16,15 @@ from dfl_unlearn.cli.options import (
     MaxGraph,
     Quiet,
     Runs,
-    set_common,
+    set_common_options,
 )
-from dfl_unlearn.cli.output import common, complain, json_text, put, tell_place
-from dfl_unlearn.cli.work import Remote, executed, find_run_folder
+from dfl_unlearn.cli.output import (
+    common,
+    json_text,
+    print_error,
+    print_location,
+    print_result,
+)
 
 if TYPE_CHECKING:
     from dfl_unlearn.unlearning.contracts import Outcome
@@ -76,21 +82,23 @@ def audit(
     Exits with code 3 if a certificate is refuted. Reports when an audit is too small to
     refute anything.
     """
-    set_common(runs, as_json, quiet, debug)
-    from dfl_unlearn.engine.run import load_run
-    from dfl_unlearn.evaluation.audits.session import chosen
+    set_common_options(runs, as_json, quiet, debug)
+    from dfl_unlearn.evaluation.audits.run_folder_audit import auditable_outcomes
     from dfl_unlearn.experiment import load_experiment, run_experiment
+    from dfl_unlearn.simulation.simulator import load_run
 
     if Path(source).suffix in (".toml", ".json"):
         experiment = load_experiment(source, [])
-        here = Remote(None, allowed=False)
-        experiment = executed(experiment, None, None, here, allow_large=allow_large)
+        here = RayOptions(None, allowed=False)
+        experiment = with_execution_options(
+            experiment, None, None, here, allow_large=allow_large
+        )
         trained, *_ = run_experiment(experiment, common.runs, max_graph_mb=max_graph_mb)
     else:
         trained = load_run(find_run_folder(source))
     assert trained.folder is not None
     found = run_audits(
-        chosen(load_run(trained.folder), request),
+        auditable_outcomes(load_run(trained.folder), request),
         replicas=replicas,
         gamma=gamma,
         statistic=statistic,
@@ -98,9 +106,9 @@ def audit(
         show=not common.quiet,
     )
     if common.as_json:
-        put(json_text({"folder": str(trained.folder), "audits": found}))
+        print_result(json_text({"folder": str(trained.folder), "audits": found}))
     else:
-        tell_place(trained.folder / "outcomes")
+        print_location(trained.folder / "outcomes")
     if any(audit["verdict"] == "refuted" for audit in found):
         sys.exit(3)
 
@@ -108,21 +116,21 @@ def audit(
 def run_audits(outcomes: "Sequence[Outcome]", **options: Any) -> list[dict[str, Any]]:
     """Audit each outcome, print the results, and return one record per audit."""
     from dfl_unlearn.errors import UnsupportedRequestError
-    from dfl_unlearn.evaluation.audits.session import audited
+    from dfl_unlearn.evaluation.audits.run_folder_audit import audit_outcome
 
     found: list[dict[str, Any]] = []
     skipped: list[UnsupportedRequestError] = []
     for outcome in outcomes:
         name = outcome.label
         try:
-            result = audited(outcome, **options)
+            result = audit_outcome(outcome, **options)
         except UnsupportedRequestError as error:
             skipped.append(error)
-            complain(f"{name} is not audited: {error}")
+            print_error(f"{name} is not audited: {error}")
             continue
         found.append({"use": name, **json.loads(result.to_json())})
         if not common.as_json:
-            put(f"{name}:\n{result}\n")
+            print_result(f"{name}:\n{result}\n")
     if skipped and not found:
         raise skipped[0]
     return found

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from dfl_unlearn.cli.helpers import RayOptions, run_and_print, with_execution_options
 from dfl_unlearn.cli.options import (
     AsJson,
     Debug,
@@ -18,14 +19,13 @@ from dfl_unlearn.cli.options import (
     RayAllowRemote,
     Runs,
     Workers,
-    set_common,
+    set_common_options,
 )
-from dfl_unlearn.cli.output import common, say, tell_block
-from dfl_unlearn.cli.work import Remote, conduct, executed
+from dfl_unlearn.cli.output import common, print_block, print_info
 
 if TYPE_CHECKING:
-    from dfl_unlearn.comparing import ProtocolComparison
-    from dfl_unlearn.pages.runs.comparison import Example
+    from dfl_unlearn.experiment.comparison import ProtocolComparison
+    from dfl_unlearn.reporting.html.runs.comparison import Example
 
 _INTRODUCTION = """\
 Eight peers on a ring train a digit classifier by gossip, without a server.
@@ -55,32 +55,36 @@ def demo(
     one step. Needs no file or download and takes a few seconds. Writes all figures and
     [bold]report.html[/bold] to [bold]runs/demo[/bold].
     """
-    set_common(runs, as_json, quiet, debug)
+    set_common_options(runs, as_json, quiet, debug)
     from dfl_unlearn.experiment import DEMO, read_experiment, run_experiment
 
     experiment = read_experiment({**DEMO, "name": name})
-    remote = Remote(ray_address, ray_allow_remote)
-    experiment = executed(experiment, engine, workers, remote, allow_large=allow_large)
+    remote = RayOptions(ray_address, ray_allow_remote)
+    experiment = with_execution_options(
+        experiment, engine, workers, remote, allow_large=allow_large
+    )
     if not as_json:
-        say(_INTRODUCTION)
+        print_info(_INTRODUCTION)
     exact = cache(_exact_unlearning)
-    how = partial(run_experiment, runs=common.runs, also=_further_examples(exact))
-    conduct(experiment, page=True, how=how, finale=lambda: _tell_exact(exact()))
+    how = partial(run_experiment, runs=common.runs, also=_report_examples(exact))
+    run_and_print(
+        experiment, page=True, how=how, finale=lambda: _print_exact_unlearning(exact())
+    )
 
 
-def _tell_exact(result: "ProtocolComparison") -> None:
-    from dfl_unlearn.results.side_by_side import side_by_side
-    from dfl_unlearn.summary import table_lines
+def _print_exact_unlearning(result: "ProtocolComparison") -> None:
+    from dfl_unlearn.reporting.results.protocol_comparison import comparison_tables
+    from dfl_unlearn.reporting.terminal import table_lines
 
-    table = table_lines(side_by_side(result)[0], legend=False)  # explained above
+    table = table_lines(comparison_tables(result)[0], legend=False)  # explained above
     heading = (
         "EXACT UNLEARNING of the same peer, with a different model: ridge regression "
         "on random features"
     )
-    tell_block([heading, *table, *textwrap.wrap(_verdict(result), 100)])
+    print_block([heading, *table, *textwrap.wrap(_describe_one_shot(result), 100)])
 
 
-def _verdict(result: "ProtocolComparison") -> str:
+def _describe_one_shot(result: "ProtocolComparison") -> str:
     """Describe the one-shot update and whether it equals the retrained model."""
     outcome = result["one-shot-newton"]
     assert outcome.reference is not None
@@ -92,14 +96,14 @@ def _verdict(result: "ProtocolComparison") -> str:
     )
 
 
-def _further_examples(exact: "Callable[[], ProtocolComparison]") -> "Iterator[Example]":
+def _report_examples(exact: "Callable[[], ProtocolComparison]") -> "Iterator[Example]":
     """Yield the report's additional examples, each with its source code."""
-    from dfl_unlearn.pages.runs.comparison import Lead
+    from dfl_unlearn.reporting.html.runs.comparison import LeadExample
 
-    yield Lead(
+    yield LeadExample(
         "Exact unlearning of a backdoored peer with one broadcast",
-        _verdict(exact()),
-        _lines_of(_exact_unlearning),
+        _describe_one_shot(exact()),
+        _source_code(_exact_unlearning),
         exact(),
     )
     yield (
@@ -107,19 +111,19 @@ def _further_examples(exact: "Callable[[], ProtocolComparison]") -> "Iterator[Ex
         "Certificates hold for linear models. Such a model is more accurate on the "
         "features of a frozen extractor than on pixels. The features here are random "
         'and need no download; for photographs, use "dinov2-small".',
-        _lines_of(_head_on_features),
+        _source_code(_head_on_features),
         _head_on_features(),
     )
     yield (
         "With a server",
         "Federated averaging (FedAvg) with three federated unlearning baselines, "
         "none of which has a certificate. Any other topology can replace the server.",
-        _lines_of(_with_a_server),
-        _with_a_server(),
+        _source_code(_server_baselines),
+        _server_baselines(),
     )
 
 
-def _lines_of(example: "Callable[[], ProtocolComparison]") -> str:
+def _source_code(example: "Callable[[], ProtocolComparison]") -> str:
     body = textwrap.dedent(inspect.getsource(example).partition("\n")[2])
     return body.replace("return ", "result = ").strip()
 
@@ -142,7 +146,7 @@ def _exact_unlearning() -> "ProtocolComparison":
     return compare(run, ForgetRequest.whole_peer(3), names)
 
 
-def _with_a_server() -> "ProtocolComparison":
+def _server_baselines() -> "ProtocolComparison":
     from dfl_unlearn import (
         ForgetRequest,
         LocalSteps,

@@ -10,11 +10,25 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from dfl_unlearn.cli.commands.report import report_app
-from dfl_unlearn.cli.options import AsJson, Debug, Large, Quiet, Runs, set_common
-from dfl_unlearn.cli.output import common, json_text, put, say, tell_block, tell_place
+from dfl_unlearn.cli.options import (
+    AsJson,
+    Debug,
+    Large,
+    Quiet,
+    Runs,
+    set_common_options,
+)
+from dfl_unlearn.cli.output import (
+    common,
+    json_text,
+    print_block,
+    print_info,
+    print_location,
+    print_result,
+)
 
 if TYPE_CHECKING:
-    from dfl_unlearn.results.app import AppView
+    from dfl_unlearn.reporting.results.flower_app import AppView
 
 _BAR = 30  # characters in the longest bar
 _MOST_HOPS = 12
@@ -73,16 +87,16 @@ def flower(
     This runs the app's code, as 'flwr run' does. Example:
     [bold]dfl-unlearn flower my-app num-server-rounds=20 --forget-peer 3[/bold].
     """
-    set_common(runs, as_json, quiet, debug)
-    from dfl_unlearn._files.config_file import parse_override
+    set_common_options(runs, as_json, quiet, debug)
+    from dfl_unlearn._core.files.config_file import parse_override
     from dfl_unlearn.engine.training.memory import large_allowed
     from dfl_unlearn.flower import run_app
     from dfl_unlearn.flower.apps import load_app
-    from dfl_unlearn.results.app import AppView, check_free
-    from dfl_unlearn.store.folder import RunFolder, runs_root
+    from dfl_unlearn.reporting.results.flower_app import AppView, check_output_folder
+    from dfl_unlearn.simulation.folder.run_folder import RunFolder, runs_root
 
     config = {".".join(k): value for k, value in map(parse_override, settings or ())}
-    check_free(out or runs_root(runs), shared=out is None)
+    check_output_folder(out or runs_root(runs), shared=out is None)
     # Keep the app's own output out of the results on stdout.
     with redirect_stdout(sys.stderr), large_allowed(allow_large):
         schedule, source = load_app(app, config, {}).schedule(topology, peers), None
@@ -104,20 +118,22 @@ def flower(
     folder = view.save(out or RunFolder.create(runs, name).root)
     page = report_app(folder, ("png",), None)
     if common.as_json:
-        put(json_text({"folder": str(folder), "report": str(page), **_document(view)}))
+        print_result(
+            json_text({"folder": str(folder), "report": str(page), **_app_json(view)})
+        )
         return
-    _tell(view)
-    say("")
-    tell_place(folder, page=True)
+    _print_app_results(view)
+    print_info("")
+    print_location(folder, page=True)
 
 
-def _tell(view: "AppView") -> None:
-    from dfl_unlearn.results.figures.series import evenly_spaced, hops_apart
+def _print_app_results(view: "AppView") -> None:
+    from dfl_unlearn.reporting.results.figures.series import evenly_spaced, format_hops
 
-    put(f"{view.name}: {view.headline}")
+    print_result(f"{view.name}: {view.headline}")
     caption, rows = view.final_table()
     if rows[1:]:
-        put(f"\n{caption}\n{_aligned(rows)}")
+        print_result(f"\n{caption}\n{_format_columns(rows)}")
     if view.measured:
         hops, rows = view.by_hop(), []
         most = max(hop.norm for hop in hops) or 1.0
@@ -126,26 +142,26 @@ def _tell(view: "AppView") -> None:
             named = f"peer{'s' * (count > 1)} {', '.join(map(str, hop.peers))}"
             who = named if count <= 4 else f"{count} peers"
             bar = "#" * round(_BAR * hop.norm / most)
-            rows.append([hops_apart(hop.hops), who, f"{hop.norm:.3g}", bar])
-        put(
+            rows.append([format_hops(hop.hops), who, f"{hop.norm:.3g}", bar])
+        print_result(
             "\nChange in the models caused by the data of "
             f"{view.called(view.source_peer)} (measured, no "
-            f"certificate)\n{_aligned(rows)}"
+            f"certificate)\n{_format_columns(rows)}"
         )
-    tell_block(view.notes)
+    print_block(view.notes)
     if not view.measured:
-        tell_block(
+        print_block(
             ["Next: add --forget-peer 0 to measure the influence of peer 0's data."]
         )
 
 
-def _aligned(rows: list[list[str]]) -> str:
+def _format_columns(rows: list[list[str]]) -> str:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ("   ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
     return "\n".join(f"  {line}" for line in lines)
 
 
-def _document(view: "AppView") -> dict[str, Any]:
+def _app_json(view: "AppView") -> dict[str, Any]:
     """Return the last round's metrics and influence, per peer, as JSON values."""
     metrics: dict[str, Any] = {}
     for (world, phase, name), values in view.metrics.items():

@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from dfl_unlearn.cli.options import AsJson, Debug, Quiet, set_common
-from dfl_unlearn.cli.output import common, put, say, shown
-from dfl_unlearn.cli.work import with_fields
+from dfl_unlearn.cli.helpers import build_from_arguments
+from dfl_unlearn.cli.options import AsJson, Debug, Quiet, set_common_options
+from dfl_unlearn.cli.output import common, display_path, print_info, print_result
 from dfl_unlearn.errors import InvalidArgumentError
 
 if TYPE_CHECKING:
@@ -65,22 +65,22 @@ def graph(
     Examples: [bold]dfl-unlearn graph karate --nodes 0,32[/bold],
     [bold]dfl-unlearn graph cora --network sgc --method idea[/bold].
     """
-    set_common(None, as_json, quiet, debug)
+    set_common_options(None, as_json, quiet, debug)
+    from dfl_unlearn.graph.datasets import load_graph
     from dfl_unlearn.graph.forget import forget
-    from dfl_unlearn.graph.sources import load_graph
     from dfl_unlearn.graph.training import train
+    from dfl_unlearn.graph.verification_html import write_verification
     from dfl_unlearn.graph.verify import Verifier
-    from dfl_unlearn.report import write_verification
-    from dfl_unlearn.unlearning.one_model.local import methods
+    from dfl_unlearn.unlearning.single_model.interface import methods
 
     kind: Any = methods.get(method)
-    how = with_fields(kind, fields, method)
+    how = build_from_arguments(kind, fields, method)
     verifier = Verifier(references=references, seed=seed)
     data = load_graph(name, seed=seed)
     wanted = graph_request(data, nodes, edges, fraction, features=features, seed=seed)
     recipe = getattr(kind, "trained_by", None) if network == "sgc" else None
     trained = train(data, network, recipe=recipe and recipe(), seed=seed)
-    say(
+    print_info(
         f"{name}: {data.n} nodes, {len(data.edges)} edges, {data.num_classes} "
         f"classes; {network} has a test accuracy of {100 * trained.accuracy():.1f} %"
     )
@@ -88,18 +88,18 @@ def graph(
     report = verifier.verify(done)
     page = write_verification(report, out)
     if common.as_json:
-        put(report.to_json())
+        print_result(report.to_json())
         return
-    say(
+    print_info(
         f"{method}: unlearned {report.request['nodes']} nodes and "
         f"{report.request['edges']} edges; test accuracy "
         f"{100 * report.accuracy_after:.1f} %"
     )
-    put(f"verdict: {report.label}")
+    print_result(f"verdict: {report.label}")
     for line in (*report.reasons, *report.flags, *report.conflicts, *report.notes):
-        say(f"  {line.replace('_', ' ')}")
-    say(f"certificate: {report.certificate}")
-    say(f"report: {shown(page)}")
+        print_info(f"  {line.replace('_', ' ')}")
+    print_info(f"certificate: {report.certificate}")
+    print_info(f"report: {display_path(page)}")
 
 
 def graph_request(
@@ -114,7 +114,7 @@ def graph_request(
     """Build the forget request from the command-line options."""
     import numpy as np
 
-    from dfl_unlearn._base import validate
+    from dfl_unlearn._core import validate
     from dfl_unlearn.data.forget import ForgetRequest
     from dfl_unlearn.rng import RngTree
 

@@ -5,9 +5,15 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from dfl_unlearn.cli.options import AsJson, Debug, Quiet, set_common
-from dfl_unlearn.cli.output import common, json_text, put, say, shown
-from dfl_unlearn.cli.work import with_fields
+from dfl_unlearn.cli.helpers import build_from_arguments
+from dfl_unlearn.cli.options import AsJson, Debug, Quiet, set_common_options
+from dfl_unlearn.cli.output import (
+    common,
+    display_path,
+    json_text,
+    print_info,
+    print_result,
+)
 from dfl_unlearn.errors import InvalidArgumentError
 
 if TYPE_CHECKING:
@@ -73,18 +79,18 @@ def language(
     Examples: [bold]dfl-unlearn language[/bold],
     [bold]dfl-unlearn language my-model --texts known.jsonl --forget 0-7[/bold].
     """
-    set_common(None, as_json, quiet, debug)
-    from dfl_unlearn._base import validate
+    set_common_options(None, as_json, quiet, debug)
+    from dfl_unlearn._core import validate
     from dfl_unlearn.engine.threads import limited_threads
-    from dfl_unlearn.language.extra import check_installed
+    from dfl_unlearn.language.dependencies import check_installed
     from dfl_unlearn.language.forget import forget as run
     from dfl_unlearn.language.models import free_folder
 
     if name is not None and "=" in name:  # the first argument is a hyperparameter
         fields = [name, *(fields or ())]
         name = None
-    how = with_fields(_for_texts(method), fields, method)
-    chosen = text_numbers(forget)
+    how = build_from_arguments(_get_text_method(method), fields, method)
+    chosen = parse_text_indices(forget)
     validate.integer(threads=threads, at_least=1)
     if out is not None:
         free_folder(out)  # fail before the work is done
@@ -92,44 +98,44 @@ def language(
         rank = _LORA if method == "lune" else 0
     check_installed("transformers", "tokenizers", *(("peft",) if rank else ()))
     with limited_threads(threads):
-        model, params = _loaded(name, texts, "hub" if hub else "path", rank, seed)
+        model, params = _load_model(name, texts, "hub" if hub else "path", rank, seed)
         done = run(model, params, chosen, how, seed=seed, threads=threads)
         kept = [k for k in range(len(model.texts)) if k not in set(chosen)]
         after = done.params
         report: dict[str, Any] = {
             "method": method,
-            "forgotten": _compared(model, params, after, chosen),
-            "others": _compared(model, params, after, kept),
+            "forgotten": _token_probabilities(model, params, after, chosen),
+            "others": _token_probabilities(model, params, after, kept),
             "seconds": done.cost.wall_seconds,
             "certificate": None,
             "notes": list(done.notes),
         }
-        examples = _examples(model, params, after, chosen, kept)
+        examples = _example_answers(model, params, after, chosen, kept)
     if out is not None:
         model.save(done.params, out)
         report["model"] = str(out)
     if common.as_json:
-        put(json_text(report))
+        print_result(json_text(report))
         return
     for part in ("forgotten", "others"):
         found = report[part]
         if found:
-            say(
+            print_info(
                 f"{found['texts']} {part}: token probability {found['before']:.2f} "
                 f"before, {found['after']:.2f} after"
             )
     for question, before, then in examples:
-        say(f"  {question}\n    before: {before}\n    after:  {then}")
+        print_info(f"  {question}\n    before: {before}\n    after:  {then}")
     for note in done.notes:
-        say(f"note: {note}")
-    put("certificate: none; no method for language models gives a guarantee")
+        print_info(f"note: {note}")
+    print_result("certificate: none; no method for language models gives a guarantee")
     if out is not None:
-        say(f"model: {shown(out)}")
+        print_info(f"model: {display_path(out)}")
 
 
-def _for_texts(name: str) -> Any:
+def _get_text_method(name: str) -> Any:
     """Return the registered method, which must support texts."""
-    from dfl_unlearn.unlearning.one_model.local import methods, takes_texts
+    from dfl_unlearn.unlearning.single_model.interface import methods, takes_texts
 
     kind: Any = methods.get(name)
     if not takes_texts(kind) or name == "siu":
@@ -140,9 +146,9 @@ def _for_texts(name: str) -> Any:
     return kind
 
 
-def text_numbers(text: str) -> list[int]:
+def parse_text_indices(text: str) -> list[int]:
     """Parse text indices such as ``0-7,12``."""
-    from dfl_unlearn._base import validate
+    from dfl_unlearn._core import validate
 
     found: set[int] = set()
     for part in text.split(","):
@@ -156,7 +162,7 @@ def text_numbers(text: str) -> list[int]:
     return sorted(found)
 
 
-def _loaded(
+def _load_model(
     name: str | None,
     path: Path | None,
     source: Literal["path", "hub"],
@@ -164,13 +170,13 @@ def _loaded(
     seed: int,
 ) -> "tuple[LanguageModel, Tensor]":
     """Load the model with its texts, and return it with its initial parameters."""
-    from dfl_unlearn.language.files import read_texts
     from dfl_unlearn.language.models import (
         LanguageModel,
         LoraModel,
         ModelSpec,
         load_network,
     )
+    from dfl_unlearn.language.text_files import read_texts
     from dfl_unlearn.language.tiny import TinySpec, authors, trained_model
     from dfl_unlearn.rng import RngTree
 
@@ -180,7 +186,7 @@ def _loaded(
             "both to use a small built-in model and its texts"
         )
     if name is None or path is None:
-        say("training a small model to memorize four fictitious authors")
+        print_info("training a small model to memorize four fictitious authors")
         whole, start = trained_model(authors(4), TinySpec(steps=100, batch_size=16))
         if not rank:
             return whole, start
@@ -195,7 +201,7 @@ def _loaded(
     return adapted, adapted.init(RngTree(seed))
 
 
-def _compared(
+def _token_probabilities(
     model: "LanguageModel", before: "Tensor", after: "Tensor", chosen: list[int]
 ) -> dict[str, float] | None:
     """Return the token probability of texts before and after; None without texts."""
@@ -212,7 +218,7 @@ def _compared(
     return {"texts": len(texts), "before": likely[0], "after": likely[1]}
 
 
-def _examples(
+def _example_answers(
     model: "LanguageModel",
     before: "Tensor",
     after: "Tensor",

@@ -5,13 +5,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from dfl_unlearn.cli.options import AsJson, Debug, RunName, Runs, set_common
-from dfl_unlearn.cli.output import common, json_text, put, say
-from dfl_unlearn.cli.work import find_run_folder
+from dfl_unlearn.cli.helpers import find_run_folder
+from dfl_unlearn.cli.options import AsJson, Debug, RunName, Runs, set_common_options
+from dfl_unlearn.cli.output import common, json_text, print_info, print_result
 
 if TYPE_CHECKING:
-    from dfl_unlearn.accounting.bounds.second_opinion import SecondOpinion
-    from dfl_unlearn.results.ledgers import RunLedgers
+    from dfl_unlearn.accounting.bounds.prv_crosscheck import SecondOpinion
+    from dfl_unlearn.reporting.results.ledgers import RunLedgers
 
 
 def ledger(
@@ -49,38 +49,42 @@ def ledger(
     Example with two colluding observers: [bold]dfl-unlearn ledger demo --observer
     '{peer:0,peer:3}'[/bold].
     """
-    set_common(runs, as_json, False, debug)
+    set_common_options(runs, as_json, False, debug)
 
-    from dfl_unlearn.accounting.books.accounts import format_rows
-    from dfl_unlearn.results.ledgers import RunLedgers
+    from dfl_unlearn.accounting.ledger.totals import format_rows
+    from dfl_unlearn.reporting.results.ledgers import RunLedgers
 
     books = RunLedgers.of(find_run_folder(run_name))
     if verify:
         heads = books.verify()
         if common.as_json:
-            put(json_text(heads))
+            print_result(json_text(heads))
         for title, head in heads.items() if not common.as_json else ():
-            put(f"{books.what(title)}: {head['entries']} entries, chain intact")
+            print_result(
+                f"{books.describe(title)}: {head['entries']} entries, chain intact"
+            )
         return
     if second_opinion:
-        both = _by_both(books, delta)
-        put(json_text(asdict(both)) if common.as_json else str(both))
+        both = _compare_accountants(books, delta)
+        print_result(json_text(asdict(both)) if common.as_json else str(both))
         return
     found = books.rows(owner=owner, observer=observer, delta=delta)
     if common.as_json:
-        put(json_text({k: [asdict(row) for row in rows] for k, rows in found.items()}))
+        print_result(
+            json_text({k: [asdict(row) for row in rows] for k, rows in found.items()})
+        )
         return
     for title, rows in found.items():
         if not rows:
-            put(f"{books.what(title)}: no noisy release")
+            print_result(f"{books.describe(title)}: no noisy release")
             continue
-        put(f"{books.what(title)}:")
+        print_result(f"{books.describe(title)}:")
         for line in format_rows(rows, rows[0].delta).split("\n"):
-            put(f"  {line}")
+            print_result(f"  {line}")
     if any(found.values()):
-        say("")
+        print_info("")
         private = any(row.owner == "*" for rows in found.values() for row in rows)
-        say(
+        print_info(
             "Messages sent before a request cannot be recalled; their per-sample ε "
             "is listed under owner *."
             if private
@@ -89,11 +93,11 @@ def ledger(
         )
 
 
-def _by_both(books: "RunLedgers", delta: float | None) -> "SecondOpinion":
+def _compare_accountants(books: "RunLedgers", delta: float | None) -> "SecondOpinion":
     """Return both accountants' epsilon for private training, at the ledger's delta."""
-    from dfl_unlearn.accounting.bounds.second_opinion import second_opinion
-    from dfl_unlearn.accounting.ledger import PrivacyLedger
-    from dfl_unlearn.results.ledgers import COMMITTED
+    from dfl_unlearn.accounting.bounds.prv_crosscheck import second_opinion
+    from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+    from dfl_unlearn.reporting.results.ledgers import COMMITTED
 
     rows = books.rows(delta=delta)[COMMITTED]
     book = PrivacyLedger.load(books.folder.path(books.places[COMMITTED]))

@@ -4,9 +4,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from dfl_unlearn._base.validate import show
-from dfl_unlearn.cli.options import AsJson, Debug, set_common
-from dfl_unlearn.cli.output import common, json_text, put
+from dfl_unlearn._core.validate import show
+from dfl_unlearn.cli.options import AsJson, Debug, set_common_options
+from dfl_unlearn.cli.output import common, json_text, print_result
 from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError
 
 if TYPE_CHECKING:
@@ -45,37 +45,41 @@ def list_(
     debug: Debug = False,
 ) -> None:
     """List the registered topologies, datasets, models, protocols and more."""
-    set_common(None, as_json, False, debug)
+    set_common_options(None, as_json, False, debug)
     if kind is not None and kind not in KINDS:
         raise InvalidArgumentError(
             f"KIND: must be one of {', '.join(KINDS)}, got {show(kind)}"
         )
     found = {k: describe_entries(load_registry(k)) for k in ([kind] if kind else KINDS)}
     if common.as_json:
-        put(json_text(found))
+        print_result(json_text(found))
         return
     for title, entries in found.items():
-        put(f"{title}:" if kind is None else f"{title} ({len(entries)})")
+        print_result(f"{title}:" if kind is None else f"{title} ({len(entries)})")
         width = max((len(e["name"]) for e in entries), default=0)
         for entry in entries:
-            put(f"  {entry['name']:<{width}}  {entry['help']}")
+            print_result(f"  {entry['name']:<{width}}  {entry['help']}")
             if verbose:
                 for text in entry["fields"]:
-                    put(f"  {'':<{width}}    {text}")
+                    print_result(f"  {'':<{width}}    {text}")
                 if "uses" in entry:
-                    put(f"  {'':<{width}}    {_said(entry)}")
-                for line in _served(entry):
-                    put(f"  {'':<{width}}    {line}")
-                put(f"  {'':<{width}}    in {entry['source']}")
+                    print_result(f"  {'':<{width}}    {_format_method(entry)}")
+                for line in _format_trainer_support(entry):
+                    print_result(f"  {'':<{width}}    {line}")
+                print_result(f"  {'':<{width}}    in {entry['source']}")
         if title == "trainers" and verbose:
-            put("  support is shown for default settings; --json gives the reasons")
+            print_result(
+                "  support is shown for default settings; --json gives the reasons"
+            )
         if title == "topologies":
             from dfl_unlearn.topology.files import graph_names
 
-            put(f"  or a bundled graph: {', '.join(graph_names())}; or a graph file")
+            print_result(
+                f"  or a bundled graph: {', '.join(graph_names())}; or a graph file"
+            )
 
 
-def _said(entry: dict[str, Any]) -> str:
+def _format_method(entry: dict[str, Any]) -> str:
     """Describe a single-model method: supported requests, inputs and guarantee."""
     uses = ", ".join(entry["uses"]) or "no data"
     words = "" if entry["retained_data"] else " (runs without the retain set)"
@@ -86,7 +90,7 @@ def _said(entry: dict[str, Any]) -> str:
     )
 
 
-def _served(entry: dict[str, Any]) -> list[str]:
+def _format_trainer_support(entry: dict[str, Any]) -> list[str]:
     """Describe a trainer's influence modes and the protocols that support it."""
     titles = {
         "influence": "influence",
@@ -108,7 +112,7 @@ def load_registry(kind: str) -> "Registry[Any]":
         "topologies": ("dfl_unlearn.topology.generators", "topologies"),
         "mixing": ("dfl_unlearn.topology.mixing", "mixing_rules"),
         "schedules": ("dfl_unlearn.topology.schedules", "schedules"),
-        "datasets": ("dfl_unlearn.data.sources", "datasets"),
+        "datasets": ("dfl_unlearn.data.datasets", "datasets"),
         "partitions": ("dfl_unlearn.data.partition", "partitions"),
         "models": ("dfl_unlearn.models.zoo", "models"),
         "trainers": ("dfl_unlearn.engine.config", "trainers"),
@@ -116,7 +120,7 @@ def load_registry(kind: str) -> "Registry[Any]":
         "methods": ("dfl_unlearn.unlearning.contracts", "methods"),
         "baselines": ("dfl_unlearn.unlearning.contracts", "baselines"),
         "metrics": ("dfl_unlearn.evaluation.metrics", "metrics"),
-        "plots": ("dfl_unlearn.plots", "plots"),
+        "plots": ("dfl_unlearn.reporting.plots", "plots"),
     }
     module, name = homes[kind]
     registry: Registry[Any] = getattr(importlib.import_module(module), name)
@@ -138,7 +142,7 @@ def describe_entries(registry: "Registry[Any]") -> list[dict[str, Any]]:
             {
                 "name": name,
                 "help": registry.help(name),
-                "fields": [_with_default(entry, p) for p in parameters],
+                "fields": [_format_parameter(entry, p) for p in parameters],
                 "source": f"{entry.__module__}.{entry.__qualname__}",
                 **_describe_method(registry, name),
                 **_describe_trainer(registry, name),
@@ -147,7 +151,7 @@ def describe_entries(registry: "Registry[Any]") -> list[dict[str, Any]]:
     return rows
 
 
-def _with_default(entry: Any, parameter: "Parameter") -> str:
+def _format_parameter(entry: Any, parameter: "Parameter") -> str:
     """Format a parameter as in a signature, evaluating its default factory."""
     from dataclasses import MISSING, fields, is_dataclass
 
@@ -162,14 +166,14 @@ def _describe_trainer(registry: "Registry[Any]", name: str) -> dict[str, Any]:
     if registry.kind != "trainers":
         return {}
     from dfl_unlearn.engine.config import SimulationConfig
-    from dfl_unlearn.engine.tracing.linear import influence_modes
-    from dfl_unlearn.unlearning.serving import refusals
+    from dfl_unlearn.tracing.supported_trainers import influence_modes
+    from dfl_unlearn.unlearning.compatibility import incompatibility_reasons
 
     try:
         config = SimulationConfig(trainer=registry.build(name))
     except DflUnlearnError:  # it cannot be built with default settings
         return {}
-    found = refusals(config)
+    found = incompatibility_reasons(config)
     return {
         "influence": influence_modes(config),
         "served_by": [protocol for protocol, why in found.items() if not why],
@@ -179,7 +183,7 @@ def _describe_trainer(registry: "Registry[Any]", name: str) -> dict[str, Any]:
 
 def _describe_method(registry: "Registry[Any]", name: str) -> dict[str, Any]:
     """Return a single-model method's requests, inputs and guarantee; else {}."""
-    from dfl_unlearn.unlearning.one_model.local import kinds_of, methods, uses_of
+    from dfl_unlearn.unlearning.single_model.interface import kinds_of, methods, uses_of
 
     if registry is not methods:
         return {}

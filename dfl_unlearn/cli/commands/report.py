@@ -6,10 +6,10 @@ from typing import Annotated
 
 import typer
 
-from dfl_unlearn._base.validate import show
-from dfl_unlearn.cli.options import AsJson, Debug, Quiet, Runs, set_common
-from dfl_unlearn.cli.output import common, json_text, put
-from dfl_unlearn.cli.work import find_run_folder
+from dfl_unlearn._core.validate import show
+from dfl_unlearn.cli.helpers import find_run_folder
+from dfl_unlearn.cli.options import AsJson, Debug, Quiet, Runs, set_common_options
+from dfl_unlearn.cli.output import common, json_text, print_result
 from dfl_unlearn.errors import InvalidArgumentError
 
 
@@ -37,15 +37,15 @@ def report(
     debug: Debug = False,
 ) -> None:
     """Regenerate the figures and HTML report of a run or sweep, with all outcomes."""
-    set_common(runs, as_json, quiet, debug)
-    from dfl_unlearn.engine.run import load_run
+    set_common_options(runs, as_json, quiet, debug)
     from dfl_unlearn.evaluation.view import evaluate
-    from dfl_unlearn.forgetting import write_results
-    from dfl_unlearn.results.app import APP
-    from dfl_unlearn.results.sweep import PLAN
-    from dfl_unlearn.sections import ReportSection
-    from dfl_unlearn.store.folder import RunFolder
-    from dfl_unlearn.unlearning.kept.store import load_outcomes
+    from dfl_unlearn.experiment.schema import ReportSection
+    from dfl_unlearn.experiment.trials import write_results
+    from dfl_unlearn.reporting.results.flower_app import APP
+    from dfl_unlearn.reporting.results.sweep import PLAN
+    from dfl_unlearn.simulation.folder.run_folder import RunFolder
+    from dfl_unlearn.simulation.simulator import load_run
+    from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
     formats = tuple(part.strip() for part in figures.split(","))
     for kind in formats:
@@ -57,7 +57,7 @@ def report(
     folder = find_run_folder(run_name, apps=True)
     if (folder / APP).is_file():
         written = str(report_app(folder, formats, out))
-        put(json_text({"report": written}) if common.as_json else written)
+        print_result(json_text({"report": written}) if common.as_json else written)
         return
     if (folder / PLAN).is_file():
         report_sweep(folder, formats, out)
@@ -74,19 +74,21 @@ def report(
         out,
     )
     if common.as_json:
-        put(json_text({"report": str(page), "outcomes": len(outcomes)}))
+        print_result(json_text({"report": str(page), "outcomes": len(outcomes)}))
     else:
-        put(str(page))
+        print_result(str(page))
 
 
 def report_app(folder: Path, formats: Sequence[str], out: Path | None) -> Path:
     """Write the figures and HTML report of a Flower app's run; return its path."""
-    from dfl_unlearn.plots import FORMATS, plot, render
-    from dfl_unlearn.plots.animation import animate
-    from dfl_unlearn.plots.sources import APP_PLOTS
-    from dfl_unlearn.report import write_report
-    from dfl_unlearn.results.app import AppView
-    from dfl_unlearn.store.folder import RunFolder
+    from dfl_unlearn.reporting.plots import plot
+    from dfl_unlearn.reporting.plots.animation import animate
+    from dfl_unlearn.reporting.plots.dispatch import APP_PLOTS
+    from dfl_unlearn.reporting.plots.formats import FORMATS
+    from dfl_unlearn.reporting.plots.paper.figure import render
+    from dfl_unlearn.reporting.report import write_report
+    from dfl_unlearn.reporting.results.flower_app import AppView
+    from dfl_unlearn.simulation.folder.run_folder import RunFolder
 
     view, place = AppView.open(folder), RunFolder(folder)
     for kind in formats if view.trace.norms.any() else ():
@@ -101,9 +103,9 @@ def report_app(folder: Path, formats: Sequence[str], out: Path | None) -> Path:
 
 def report_sweep(folder: Path, formats: Sequence[str], out: Path | None) -> None:
     """Rewrite a sweep's tables, figures and HTML report, and print its path."""
-    from dfl_unlearn.plots.sweeps import save_sweep_figures
-    from dfl_unlearn.report import write_report
-    from dfl_unlearn.results.sweep import SweepView
+    from dfl_unlearn.reporting.plots.sweeps import save_sweep_figures
+    from dfl_unlearn.reporting.report import write_report
+    from dfl_unlearn.reporting.results.sweep import SweepView
 
     if moving := sorted({"gif", "mp4"} & set(formats)):
         raise InvalidArgumentError(
@@ -115,6 +117,6 @@ def report_sweep(folder: Path, formats: Sequence[str], out: Path | None) -> None
     save_sweep_figures(view, folder / "figures", formats)  # type: ignore[arg-type]
     page = write_report(view, folder / "report.html" if out is None else out)
     if common.as_json:
-        put(json_text({"report": str(page), "cases": len(view.cases)}))
+        print_result(json_text({"report": str(page), "cases": len(view.cases)}))
     else:
-        put(str(page))
+        print_result(str(page))

@@ -4,7 +4,14 @@ from typing import Annotated
 
 import typer
 
-from dfl_unlearn._base.validate import clean
+from dfl_unlearn._core.validate import clean
+from dfl_unlearn.cli.helpers import (
+    RayOptions,
+    execution_from_options,
+    find_run_folder,
+    run_and_print,
+    with_execution_options,
+)
 from dfl_unlearn.cli.options import (
     AsJson,
     Debug,
@@ -17,15 +24,15 @@ from dfl_unlearn.cli.options import (
     RunName,
     Runs,
     Workers,
-    set_common,
+    set_common_options,
 )
-from dfl_unlearn.cli.output import common, json_text, put, say, tell_block, tell_place
-from dfl_unlearn.cli.work import (
-    Remote,
-    conduct,
-    executed,
-    execution_from_options,
-    find_run_folder,
+from dfl_unlearn.cli.output import (
+    common,
+    json_text,
+    print_block,
+    print_info,
+    print_location,
+    print_result,
 )
 
 
@@ -71,17 +78,17 @@ def resume(
     result has the same digest as an uninterrupted run. Examples: [bold]dfl-unlearn
     resume demo[/bold], [bold]dfl-unlearn resume ring --rounds 400 --engine ray[/bold].
     """
-    set_common(runs, as_json, quiet, debug)
+    set_common_options(runs, as_json, quiet, debug)
     from dfl_unlearn.engine.config import ExecutionConfig
-    from dfl_unlearn.engine.simulator import resume as go_on
-    from dfl_unlearn.store.folder import RunFolder
-    from dfl_unlearn.summary import training_lines
+    from dfl_unlearn.reporting.terminal import training_lines
+    from dfl_unlearn.simulation.folder.run_folder import RunFolder
+    from dfl_unlearn.simulation.simulator import resume as resume_run
 
     folder = find_run_folder(run_name)
     if drop_line is not None:
         kept = RunFolder(folder).drop_line(drop_line)
-        say(f"line {drop_line} was removed; its content is saved in {kept.name}")
-    remote = Remote(ray_address, ray_allow_remote)
+        print_info(f"line {drop_line} was removed; its content is saved in {kept.name}")
+    remote = RayOptions(ray_address, ray_allow_remote)
     execution = execution_from_options(
         ExecutionConfig(progress=not common.quiet),
         engine,
@@ -98,8 +105,10 @@ def resume(
 
         experiment = unfinished_experiment(folder)
         if experiment is not None:
-            conduct(
-                executed(experiment, engine, workers, remote, allow_large=allow_large),
+            run_and_print(
+                with_execution_options(
+                    experiment, engine, workers, remote, allow_large=allow_large
+                ),
                 page=True,
                 how=lambda one, **more: resume_experiment(
                     folder, execution=one.execution, **more
@@ -108,20 +117,20 @@ def resume(
             )
             return
     if replay:
-        from dfl_unlearn.unlearning.kept.lost_state import resume_replaying
+        from dfl_unlearn.unlearning.storage.state_recovery import resume_replaying
 
         trained = resume_replaying(folder, rounds=rounds, execution=execution)
     else:
-        from dfl_unlearn.experiment import observers_of
+        from dfl_unlearn.experiment import stored_callbacks
 
-        trained = go_on(
+        trained = resume_run(
             folder,
             rounds=rounds,
             execution=execution,
-            callbacks=observers_of(folder),
+            callbacks=stored_callbacks(folder),
         )
     if common.as_json:
-        put(
+        print_result(
             json_text(
                 {
                     "folder": str(trained.folder),
@@ -132,9 +141,11 @@ def resume(
         )
         return
     if trained.history is not None:
-        tell_block(training_lines(trained))
-    say("")
-    say(f"Digest: {trained.digest}")
+        print_block(training_lines(trained))
+    print_info("")
+    print_info(f"Digest: {trained.digest}")
     peer = trained.data.retained.nonzero()[0][0]
-    say(f"Next: dfl-unlearn unlearn {clean(run_name)} --peer {peer} --fraction 0.1")
-    tell_place(folder)
+    print_info(
+        f"Next: dfl-unlearn unlearn {clean(run_name)} --peer {peer} --fraction 0.1"
+    )
+    print_location(folder)

@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from dfl_unlearn.cli.helpers import RayOptions, run_and_print, with_execution_options
 from dfl_unlearn.cli.options import (
     AsJson,
     Debug,
@@ -17,10 +18,9 @@ from dfl_unlearn.cli.options import (
     RayAllowRemote,
     Runs,
     Workers,
-    set_common,
+    set_common_options,
 )
-from dfl_unlearn.cli.output import common, json_text, put
-from dfl_unlearn.cli.work import Remote, conduct, executed
+from dfl_unlearn.cli.output import common, json_text, print_result
 
 
 def run(
@@ -63,8 +63,8 @@ def run(
     Example: [bold]dfl-unlearn run ring.toml topology.use=torus topology.n=16[/bold].
     Every run folder contains a [bold]config.toml[/bold] that this command accepts.
     """
-    set_common(runs, as_json, quiet, debug)
-    from dfl_unlearn._files.config_file import to_toml
+    set_common_options(runs, as_json, quiet, debug)
+    from dfl_unlearn._core.files.config_file import to_toml
     from dfl_unlearn.experiment import (
         build_parts,
         check_requests,
@@ -75,12 +75,14 @@ def run(
     experiment = load_experiment(file, overrides or ())
     if name is not None:
         experiment = replace(experiment, name=name)
-    remote = Remote(ray_address, ray_allow_remote)
-    experiment = executed(experiment, engine, workers, remote, allow_large=allow_large)
+    remote = RayOptions(ray_address, ray_allow_remote)
+    experiment = with_execution_options(
+        experiment, engine, workers, remote, allow_large=allow_large
+    )
     if dry_run:
         parts = build_parts(experiment, max_graph_mb=max_graph_mb)
         check_requests(experiment, *parts)
         config = to_config(experiment)
-        put(json_text(config) if common.as_json else to_toml(config).rstrip())
+        print_result(json_text(config) if common.as_json else to_toml(config).rstrip())
         return
-    conduct(experiment, page=not no_report, max_graph_mb=max_graph_mb)
+    run_and_print(experiment, page=not no_report, max_graph_mb=max_graph_mb)

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from dfl_unlearn._base.stopping import StoppedError
-from dfl_unlearn._base.validate import clean, one_of, show
+from dfl_unlearn._core.signals import StoppedError
+from dfl_unlearn._core.validate import clean, one_of, show
 from dfl_unlearn.cli.options import (
     AsJson,
     Debug,
@@ -18,22 +18,22 @@ from dfl_unlearn.cli.options import (
     MaxGraph,
     Quiet,
     Runs,
-    set_common,
+    set_common_options,
 )
 from dfl_unlearn.cli.output import (
     common,
-    complain,
+    display_path,
     json_text,
-    put,
-    say,
-    shown,
-    tell_place,
+    print_error,
+    print_info,
+    print_location,
+    print_result,
 )
 from dfl_unlearn.errors import InvalidArgumentError
 
 if TYPE_CHECKING:
-    from dfl_unlearn.results.sweep import SweepView
-    from dfl_unlearn.sweeps import Sweep
+    from dfl_unlearn.experiment.sweeps import Sweep
+    from dfl_unlearn.reporting.results.sweep import SweepView
 
 
 def sweep(
@@ -111,7 +111,7 @@ def sweep(
     failed case does not stop the others; the command then exits with the code of the
     first failure. A protocol that rejects a request has no rows in the table.
     """
-    set_common(runs, as_json, quiet, debug)
+    set_common_options(runs, as_json, quiet, debug)
     found = build_sweep(
         file,
         overrides or (),
@@ -124,7 +124,7 @@ def sweep(
     if dry_run:
         list_cases(found)
         return
-    conduct_sweep(
+    run_and_print_sweep(
         found,
         jobs=jobs,
         retry_failed=retry_failed,
@@ -145,8 +145,8 @@ def build_sweep(
     allow_large: bool,
 ) -> "Sweep":
     """Load a sweep from a file; options that are not None override the file."""
-    from dfl_unlearn.sweeps import load_sweep
-    from dfl_unlearn.sweeps.axes import MODES
+    from dfl_unlearn.experiment.sweeps import load_sweep
+    from dfl_unlearn.experiment.sweeps.axes import MODES
 
     if mode is not None:
         one_of(MODES, **{"--mode": mode})
@@ -156,7 +156,7 @@ def build_sweep(
         name=name,
         mode=mode,  # type: ignore[arg-type]
         samples=samples,
-        seeds=None if seeds is None else _integers(seeds),
+        seeds=None if seeds is None else _parse_seeds(seeds),
     )
     assert isinstance(sweep.base, Mapping)
     execution = sweep.base.get("execution", {})
@@ -168,7 +168,7 @@ def build_sweep(
     return replace(sweep, base={**sweep.base, "execution": execution})
 
 
-def _integers(text: str) -> list[int]:
+def _parse_seeds(text: str) -> list[int]:
     try:
         return [int(part) for part in text.split(",")]
     except ValueError:
@@ -183,14 +183,14 @@ def list_cases(sweep: "Sweep") -> None:
     cases = sweep.cases()
     if common.as_json:
         listed = [{"case": c.name, "point": c.point, "seed": c.seed} for c in cases]
-        put(json_text({"name": sweep.name, "cases": listed}))
+        print_result(json_text({"name": sweep.name, "cases": listed}))
         return
     for case in cases:
-        put(f"{case.name}  {case}")
-    say(f"{len(cases)} cases")
+        print_result(f"{case.name}  {case}")
+    print_info(f"{len(cases)} cases")
 
 
-def conduct_sweep(
+def run_and_print_sweep(
     sweep: "Sweep",
     *,
     jobs: int | None,
@@ -203,10 +203,10 @@ def conduct_sweep(
 
     ``jobs`` defaults to one per core, and the graph file limit ``max_graph_mb`` to 256.
     """
-    from dfl_unlearn.engine.machine import workers
-    from dfl_unlearn.results.sweep import SweepView
-    from dfl_unlearn.store.folder import runs_root
-    from dfl_unlearn.sweeps import failed_cases, run_sweep
+    from dfl_unlearn.engine.resources import default_worker_count
+    from dfl_unlearn.experiment.sweeps import failed_cases, run_sweep
+    from dfl_unlearn.reporting.results.sweep import SweepView
+    from dfl_unlearn.simulation.folder.run_folder import runs_root
 
     one_of(("processes", "ray"), **{"--engine": engine})
     how: Literal["processes", "ray"] = "ray" if engine == "ray" else "processes"
@@ -216,7 +216,7 @@ def conduct_sweep(
         run_sweep(
             sweep,
             folder,
-            workers() if jobs is None else jobs,
+            default_worker_count() if jobs is None else jobs,
             retry_failed=retry_failed,
             progress=not common.quiet,
             engine=how,
@@ -230,24 +230,24 @@ def conduct_sweep(
     failures = failed_cases(folder)
     failed = [failures[c.name] for c in view.cases if c.name in failures]
     if common.as_json:
-        put(json_text(_document(folder, view, [asdict(f) for f in failed])))
+        print_result(json_text(_sweep_json(folder, view, [asdict(f) for f in failed])))
     else:
         done = sum(case.status == "done" for case in view.cases)
-        say(
+        print_info(
             f"{done} of {len(view.cases)} cases are complete, {len(failed)} failed "
             f"({time.monotonic() - began:.1f} s)"
         )
-        say(f"Tables: {shown(folder / 'table.csv')}, table.parquet")
-        say(f"Next: dfl-unlearn report {clean(sweep.name)}")
-        tell_place(folder, page=(folder / "report.html").is_file())
+        print_info(f"Tables: {display_path(folder / 'table.csv')}, table.parquet")
+        print_info(f"Next: dfl-unlearn report {clean(sweep.name)}")
+        print_location(folder, page=(folder / "report.html").is_file())
     for failure in failed:
-        complain(f"failed: {failure}")
+        print_error(f"failed: {failure}")
     if failed:
-        complain("try again with: --retry-failed")
+        print_error("try again with: --retry-failed")
         sys.exit(failed[0].exit_code)
 
 
-def _document(
+def _sweep_json(
     folder: Path, view: "SweepView", failed: list[dict[str, Any]]
 ) -> dict[str, Any]:
     return {

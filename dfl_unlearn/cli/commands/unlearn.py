@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from dfl_unlearn._base.validate import clean, show
+from dfl_unlearn._core.validate import clean, show
+from dfl_unlearn.cli.helpers import build_from_arguments, find_run_folder
 from dfl_unlearn.cli.options import (
     AsJson,
     Debug,
@@ -17,18 +18,17 @@ from dfl_unlearn.cli.options import (
     Quiet,
     RunName,
     Runs,
-    set_common,
+    set_common_options,
 )
 from dfl_unlearn.cli.output import (
     common,
     json_text,
     outcome_json,
-    put,
-    say,
-    tell_outcome,
-    tell_place,
+    print_info,
+    print_location,
+    print_outcome,
+    print_result,
 )
-from dfl_unlearn.cli.work import find_run_folder, with_fields
 from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
 
 if TYPE_CHECKING:
@@ -139,16 +139,18 @@ def unlearn(
     [bold]dfl-unlearn unlearn demo --peer 5 --all --protocol retrain[/bold],
     [bold]dfl-unlearn unlearn demo --peer 3 --indices 0,4 epsilon=0.5 --commit[/bold].
     """
-    set_common(runs, as_json, quiet, debug)
-    from dfl_unlearn.engine.run import load_run
+    set_common_options(runs, as_json, quiet, debug)
     from dfl_unlearn.engine.training.memory import large_allowed
     from dfl_unlearn.evaluation.view import evaluate
-    from dfl_unlearn.unlearning.apply import unlearn as carry_out
+    from dfl_unlearn.simulation.simulator import load_run
+    from dfl_unlearn.unlearning.apply import unlearn as run_unlearning
     from dfl_unlearn.unlearning.contracts import unlearners
-    from dfl_unlearn.unlearning.kept.store import commit_outcome, kept_certificate
     from dfl_unlearn.unlearning.screening import Screening
+    from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, kept_certificate
 
-    how: UnlearningProtocol = with_fields(unlearners.get(protocol), fields, protocol)
+    how: UnlearningProtocol = build_from_arguments(
+        unlearners.get(protocol), fields, protocol
+    )
     ways = (indices, fraction, whole, class_id, request_file, leave)
     requests = parse_requests(peer, *ways)  # validate before loading the run
     trained = load_run(find_run_folder(run_name))
@@ -162,7 +164,7 @@ def unlearn(
             if last is not None and not commit:
                 trained = last.as_run()
             with large_allowed(allow_large):
-                outcome = carry_out(
+                outcome = run_unlearning(
                     trained,
                     given_request,
                     how,
@@ -174,29 +176,31 @@ def unlearn(
                 )
             table = evaluate(outcome)
             if outcome.status != "complete" and commit:
-                tell_outcome(outcome, table)  # show it before the commit raises
+                print_outcome(outcome, table)  # show it before the commit raises
             if commit:
                 trained = commit_outcome(outcome)
                 outcome = replace(outcome, certificate=kept_certificate(outcome))
-            tell_outcome(outcome, table)
+            print_outcome(outcome, table)
             last = outcome
             done.append(outcome_json(outcome, table) | {"committed": commit})
     finally:
         if common.as_json and 0 < len(done) < (1 if coalesce else len(requests)):
-            put(json_text({"outcomes": done}))  # those before the one that failed
+            print_result(
+                json_text({"outcomes": done})
+            )  # those before the one that failed
     if common.as_json:
-        put(json_text(done[0] if len(done) == 1 else {"outcomes": done}))
+        print_result(json_text(done[0] if len(done) == 1 else {"outcomes": done}))
         return
-    say("")
+    print_info("")
     if commit:
-        say(f"Committed: {folder} now holds the new state.")
+        print_info(f"Committed: {folder} now holds the new state.")
     else:
-        say(
+        print_info(
             "This was a trial: the run is unchanged. For a report of all trials: "
             f"dfl-unlearn report {quote(clean(run_name))}"
         )
     assert folder is not None
-    tell_place(folder)
+    print_location(folder)
 
 
 def _parse_peer(text: str, labels: Sequence[str]) -> int | str:
@@ -247,9 +251,9 @@ def parse_requests(
             "peers in the file"
         )
     if file is not None:
-        from dfl_unlearn._base.strict import read_strict
-        from dfl_unlearn._files.config_file import read_config_file
-        from dfl_unlearn.sections import RequestForm, RequestList
+        from dfl_unlearn._core.dataclass_parsing import read_strict
+        from dfl_unlearn._core.files.config_file import read_config_file
+        from dfl_unlearn.experiment.schema import RequestForm, RequestList
 
         content = read_config_file(file)
         if "forget" not in content:

@@ -14,9 +14,9 @@ from contextlib import closing, contextmanager
 from hashlib import sha256
 from pathlib import Path
 
-from dfl_unlearn._base import validate
-from dfl_unlearn.data.extractors.contract import FeatureOptions, brief
-from dfl_unlearn.data.formats.folders import cache_folder
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.extractors.interface import FeatureOptions, summarize_error
+from dfl_unlearn.data.formats.data_directory import cache_folder
 
 _VERSION = 1  # of preprocessing and pooling; increment when either changes
 _TABLE = "CREATE TABLE IF NOT EXISTS features (row BLOB PRIMARY KEY, value, crc)"
@@ -29,7 +29,7 @@ def features_folder() -> Path:
     return cache_folder() / "features"
 
 
-def key_of(options: FeatureOptions, *parts: str) -> str:
+def feature_cache_key(options: FeatureOptions, *parts: str) -> str:
     """Return a hash of the parts that identify a model and of its preprocessing."""
     scales = [[float(x) for x in each or ()] for each in (options.mean, options.std)]
     told = (_VERSION, parts, int(options.pixels or 0), scales)
@@ -49,7 +49,7 @@ class FeatureCache:
         if self._path is None:
             return found
         query = "SELECT value, crc FROM features WHERE row = ?"
-        with self._optional(), closing(_opened(self._path)) as base:
+        with self._disable_on_error(), closing(_open_database(self._path)) as base:
             for row in rows:
                 for value, crc in base.execute(query, (row,)):
                     if isinstance(value, bytes) and zlib.crc32(row + value) == crc:
@@ -61,11 +61,15 @@ class FeatureCache:
         if self._path is None or not entries:
             return
         lines = [(row, x, zlib.crc32(row + x)) for row, x in entries.items()]
-        with self._optional(), closing(_opened(self._path)) as base, base:
+        with (
+            self._disable_on_error(),
+            closing(_open_database(self._path)) as base,
+            base,
+        ):
             base.executemany("REPLACE INTO features VALUES (?, ?, ?)", lines)
 
     @contextmanager
-    def _optional(self) -> Iterator[None]:
+    def _disable_on_error(self) -> Iterator[None]:
         try:
             yield
         except (OSError, sqlite3.Error) as error:
@@ -73,12 +77,12 @@ class FeatureCache:
                 "features are not cached because %s cannot be used (%s); delete it, "
                 "or set XDG_CACHE_HOME to a writable folder",
                 validate.clean(str(self._path)),
-                brief(error),
+                summarize_error(error),
             )
             self._path = None
 
 
-def _opened(path: Path) -> sqlite3.Connection:
+def _open_database(path: Path) -> sqlite3.Connection:
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # features leak samples
     base = sqlite3.connect(path, timeout=60)
     try:

@@ -11,12 +11,12 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.data.extractors.cache import FeatureCache
-from dfl_unlearn.data.extractors.contract import (
+from dfl_unlearn.data.extractors.interface import (
     Extractor,
     FeatureOptions,
     Network,
-    brief,
-    check_alone,
+    check_batch_independence,
+    summarize_error,
 )
 from dfl_unlearn.data.formats.texts import PADDING
 from dfl_unlearn.errors import DataError, DflUnlearnError
@@ -25,7 +25,7 @@ _KEPT_EVERY = 256  # samples between cache writes; a killed process loses these
 _LINE_SECONDS = 30.0
 
 
-def extracted(
+def extract_features(
     extractor: Extractor,
     parts: Sequence[Tensor],
     options: FeatureOptions,
@@ -33,7 +33,7 @@ def extracted(
     texts: bool,
 ) -> list[Tensor]:
     """Return float32 features ``(R, K)`` of each part; the first must not be empty."""
-    keys = [row_keys(part, texts) for part in parts]
+    keys = [sample_hashes(part, texts) for part in parts]
     cache = FeatureCache(extractor.key if options.cache else None)
     known = cache.read({key for each in keys for key in each})
     missing: dict[tuple[object, ...], dict[bytes, Tensor]] = {}  # by dtype and shape
@@ -46,9 +46,11 @@ def extracted(
         small = options.device == "cpu" and not extractor.drawn
         size = options.batch_size or (8 if small else 128)
         shown = options.progress and not extractor.drawn
-        with _progress(f"features of {extractor.name}", total, shown) as advance:
+        with _progress_callback(
+            f"features of {extractor.name}", total, shown
+        ) as advance:
             for rows in missing.values():
-                known |= _computed(network, rows, size, cache, advance)
+                known |= _compute_and_cache(network, rows, size, cache, advance)
     width = len(known[keys[0][0]]) // 4
     joined = (bytearray().join(known[key] for key in each) for each in keys)
     return [
@@ -57,7 +59,7 @@ def extracted(
     ]
 
 
-def applied(network: Network, rows: Tensor) -> Tensor:
+def extract_batch(network: Network, rows: Tensor) -> Tensor:
     """Return the features of one batch, float32 on the CPU."""
     try:
         with torch.no_grad():
@@ -67,8 +69,8 @@ def applied(network: Network, rows: Tensor) -> Tensor:
     except Exception as error:
         raise DataError(
             f"extractor: must take inputs of shape {tuple(rows.shape[1:])}, got "
-            f"{brief(error)}; for images set pixels= to a supported size, and if "
-            "memory ran out use a smaller batch_size="
+            f"{summarize_error(error)}; for images set pixels= to a supported size, "
+            "and if memory ran out use a smaller batch_size="
         ) from error
     if len(found) != len(rows) or not found.numel() or not found.isfinite().all():
         raise DataError(
@@ -80,7 +82,7 @@ def applied(network: Network, rows: Tensor) -> Tensor:
     return found
 
 
-def _computed(
+def _compute_and_cache(
     network: Network,
     rows: Mapping[bytes, Tensor],
     size: int,
@@ -96,11 +98,11 @@ def _computed(
             taken = keys[begin : begin + size]
             # Pad to a full batch: rounding in a matrix product can depend on its size.
             batch = torch.stack([rows[taken[k % len(taken)]] for k in range(size)])
-            features = applied(network, batch)
+            features = extract_batch(network, batch)
             if begin == 0:
                 last = len(taken) - 1
-                alone = applied(network, batch[[last] * size])
-                check_alone(features[last], alone[0], last)
+                alone = extract_batch(network, batch[[last] * size])
+                check_batch_independence(features[last], alone[0], last)
             for key, row in zip(taken, features.numpy(), strict=False):
                 found[key] = waiting[key] = row.tobytes()
             if len(waiting) >= _KEPT_EVERY:
@@ -112,7 +114,7 @@ def _computed(
     return found
 
 
-def row_keys(part: Tensor, texts: bool) -> list[bytes]:
+def sample_hashes(part: Tensor, texts: bool) -> list[bytes]:
     """Return the hash of every sample, ignoring the padding of documents."""
     kind = b"text|" if texts else f"{part.dtype}{tuple(part.shape[1:])}|".encode()
     padding = PADDING if texts else b""
@@ -120,7 +122,9 @@ def row_keys(part: Tensor, texts: bool) -> list[bytes]:
 
 
 @contextmanager
-def _progress(label: str, total: int, shown: bool) -> Iterator[Callable[[int], None]]:
+def _progress_callback(
+    label: str, total: int, shown: bool
+) -> Iterator[Callable[[int], None]]:
     """Yield a callback that advances a progress bar, or prints lines if not a TTY."""
     if shown and sys.stderr.isatty():
         from rich.console import Console

@@ -9,8 +9,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from dfl_unlearn._base import validate
-from dfl_unlearn.data.extractors.contract import FeatureOptions, brief
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.extractors.interface import FeatureOptions, summarize_error
 from dfl_unlearn.errors import DependencyError, MissingDataError, UnknownNameError
 
 SHORT_NAMES = {
@@ -27,18 +27,19 @@ _HUB_NAME = re.compile(r"\w[\w.-]*/\w[\w.-]*")
 _COMMIT = re.compile(r"[0-9a-f]{40}")
 
 
-def library(name: str) -> Any:
+def import_optional(name: str) -> Any:
     """Import a library of the ``features`` extra."""
     try:
         return import_module(name)
     except ImportError as error:
         raise DependencyError(
-            f"{name}: must be installed for this extractor, got {brief(error)}; pip "
-            "install 'dfl-unlearn[features]', or use with_features('random')"
+            f"{name}: must be installed for this extractor, got "
+            f"{summarize_error(error)}; pip install 'dfl-unlearn[features]', or use "
+            "with_features('random')"
         ) from error
 
 
-def located(options: FeatureOptions) -> tuple[Path, FeatureOptions]:
+def locate_model(options: FeatureOptions) -> tuple[Path, FeatureOptions]:
     """Return a model's folder, and options pinned to its absolute path or revision."""
     name = SHORT_NAMES.get(options.use, options.use)
     folder = Path(name).expanduser()
@@ -46,7 +47,7 @@ def located(options: FeatureOptions) -> tuple[Path, FeatureOptions]:
         folder = folder.resolve()
         again = replace(options, use=str(folder), revision=None)
     elif _HUB_NAME.fullmatch(name):
-        folder = _downloaded(name, options.revision, progress=options.progress)
+        folder = _download_model(name, options.revision, progress=options.progress)
         again = replace(options, revision=folder.name)
     else:
         raise UnknownNameError(
@@ -63,14 +64,14 @@ def located(options: FeatureOptions) -> tuple[Path, FeatureOptions]:
     return folder, again
 
 
-def digests(folder: Path) -> tuple[str, str]:
+def model_digests(folder: Path) -> tuple[str, str]:
     """Return the SHA-256 of a model's weights and of its configuration files."""
     patterns = (*_SETTINGS, "*_Pooling/config.json")
     settings = [path for each in patterns for path in folder.glob(each)]
-    return _digest(list(folder.glob(_WEIGHTS))), _digest(settings)
+    return _hash_files(list(folder.glob(_WEIGHTS))), _hash_files(settings)
 
 
-def _digest(paths: list[Path]) -> str:
+def _hash_files(paths: list[Path]) -> str:
     digest = hashlib.sha256()
     for path in sorted(paths):
         with path.open("rb") as file:
@@ -83,9 +84,9 @@ def _has_model(folder: Path) -> bool:
 
 
 @contextmanager
-def _bars(shown: bool) -> Iterator[None]:
+def _hub_progress_bars(shown: bool) -> Iterator[None]:
     """Temporarily hide the hub's progress bars unless ``shown`` is true."""
-    utils = library("huggingface_hub.utils")
+    utils = import_optional("huggingface_hub.utils")
     hidden = not shown and not utils.are_progress_bars_disabled()
     if hidden:
         utils.disable_progress_bars()
@@ -96,9 +97,9 @@ def _bars(shown: bool) -> Iterator[None]:
             utils.enable_progress_bars()
 
 
-def _downloaded(name: str, revision: str | None, *, progress: bool) -> Path:
+def _download_model(name: str, revision: str | None, *, progress: bool) -> Path:
     """Return the local snapshot of a hub model, downloading missing files."""
-    download = library("huggingface_hub").snapshot_download
+    download = import_optional("huggingface_hub").snapshot_download
     wanted = {
         "revision": revision,
         "allow_patterns": [_WEIGHTS, *_SETTINGS],
@@ -111,7 +112,7 @@ def _downloaded(name: str, revision: str | None, *, progress: bool) -> Path:
                 return folder
             progress = False
     try:
-        with _bars(progress):
+        with _hub_progress_bars(progress):
             return Path(download(name, **wanted))
     except Exception as error:  # HTTP libraries raise their own exception types
         short = name.partition("/")[2]

@@ -10,7 +10,7 @@ import unicodedata
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.errors import DataError
 
 Cell = tuple[int, str]
@@ -26,7 +26,7 @@ _GROUPS = {
 _OTHER = {".": ",", ",": "."}
 
 
-def bare(text: str) -> str:
+def normalize_number(text: str) -> str:
     """Normalise a cell to ASCII digits and remove spaces between thousands."""
     if not text.isascii():
         text = unicodedata.normalize("NFKC", text).replace("\u2212", "-")
@@ -35,14 +35,14 @@ def bare(text: str) -> str:
 
 def is_number(text: str) -> bool:
     """Return whether a cell is a number under either decimal mark."""
-    found = bare(text)
+    found = normalize_number(text)
     if not _LIKE.fullmatch(found):
         return False
-    return any(_read(found, mark, groups=True) is not None for mark in ".,")
+    return any(_parse_number(found, mark, groups=True) is not None for mark in ".,")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Marks:
+class NumberFormat:
     """The decimal mark and thousands separator of a file.
 
     Attributes:
@@ -55,28 +55,28 @@ class Marks:
 
     def number(self, text: str) -> float | None:
         """Parse a cell, or return None if it is not a number."""
-        return _read(bare(text), self.decimal, groups=self.groups)
+        return _parse_number(normalize_number(text), self.decimal, groups=self.groups)
 
 
-def detect_marks(
+def detect_number_format(
     cells: Iterable[Cell],
     *,
     point_usual: bool,
     decimal: str | None,
     place: Callable[[int], str],
-) -> Marks:
+) -> NumberFormat:
     """Infer the decimal mark and thousands separator from a file's cells.
 
     A user-supplied ``decimal`` skips the inference. With ``point_usual``, as in a
     comma-separated file, an ambiguous point is a decimal mark.
     """
     if decimal is not None:
-        return Marks(decimal=decimal, groups=True)
+        return NumberFormat(decimal=decimal, groups=True)
     decimals: dict[str, Cell] = {}
     groups: dict[str, Cell] = {}
     unclear: dict[str, Cell] = {}
     for row, text in cells:
-        kind, mark = _evidence(bare(text))
+        kind, mark = _classify_mark(normalize_number(text))
         if mark:
             {"decimal": decimals, "groups": groups, "": unclear}[kind].setdefault(
                 mark, (row, text)
@@ -85,24 +85,24 @@ def detect_marks(
         pair = list(decimals.values())
         if len(pair) < 2:
             pair = [next(iter(decimals.values())), groups[next(iter(decimals))]]
-        raise DataError(_open(place, pair[0], pair[1]))
+        raise DataError(_ambiguity_message(place, pair[0], pair[1]))
     if decimals:
         mark = next(iter(decimals))
     elif groups:
         mark = _OTHER[next(iter(groups))]
     elif len(unclear) == 2:
-        raise DataError(_open(place, *unclear.values()))
+        raise DataError(_ambiguity_message(place, *unclear.values()))
     elif unclear and not (point_usual and "." in unclear):
-        raise DataError(_open(place, next(iter(unclear.values()))))
+        raise DataError(_ambiguity_message(place, next(iter(unclear.values()))))
     else:
         mark = "."
     other = _OTHER[mark]
     if other in unclear and other not in groups:
-        raise DataError(_open(place, unclear[other], *decimals.values()))
-    return Marks(decimal=mark, groups=other in groups)
+        raise DataError(_ambiguity_message(place, unclear[other], *decimals.values()))
+    return NumberFormat(decimal=mark, groups=other in groups)
 
 
-def _evidence(text: str) -> tuple[str, str]:
+def _classify_mark(text: str) -> tuple[str, str]:
     """Return the role of a number's mark (``decimal``, ``groups``, "") and the mark."""
     number = text.lstrip("+-").partition("e")[0].partition("E")[0]
     points, commas = number.count("."), number.count(",")
@@ -118,7 +118,7 @@ def _evidence(text: str) -> tuple[str, str]:
     return ("", mark) if doubtful and number == text.lstrip("+-") else ("decimal", mark)
 
 
-def _read(text: str, decimal: str, *, groups: bool) -> float | None:
+def _parse_number(text: str, decimal: str, *, groups: bool) -> float | None:
     """Parse a number with the given decimal mark, or return None."""
     whole, mark, rest = text.partition(decimal)
     other = _OTHER[decimal]
@@ -130,7 +130,7 @@ def _read(text: str, decimal: str, *, groups: bool) -> float | None:
     return float(plain) if _PLAIN.fullmatch(plain) else None
 
 
-def _open(place: Callable[[int], str], cell: Cell, *others: Cell) -> str:
+def _ambiguity_message(place: Callable[[int], str], cell: Cell, *others: Cell) -> str:
     """Return the error message for an ambiguous number."""
     beside = "".join(
         f", given {validate.show(text)} in line {place(row).rpartition(':')[2]}"

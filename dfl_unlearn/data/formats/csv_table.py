@@ -16,10 +16,15 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.limits import LOAD_BYTES
-from dfl_unlearn._files.text_file import read_utf8
-from dfl_unlearn.data.formats.csv_numbers import Marks, bare, detect_marks, is_number
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.text_file import read_utf8
+from dfl_unlearn._core.limits import LOAD_BYTES
+from dfl_unlearn.data.formats.csv_numbers import (
+    NumberFormat,
+    detect_number_format,
+    is_number,
+    normalize_number,
+)
 from dfl_unlearn.errors import DataError, InputFileError
 
 _SEPARATORS = (",", ";", "\t", "|")
@@ -50,18 +55,20 @@ def read_csv(
     where = validate.clean(str(path))
     if decimal is not None:
         validate.one_of((".", ","), decimal=decimal)
-    text = _text(Path(path), where)
+    text = _read_text(Path(path), where)
     separator = None
     if found := _SEP_LINE.match(text):
         separator, text = found[1], "\n" + text[found.end() :]  # keeps line numbers
-    separator, names, begin, above = _header(text, separator, columns, where)
+    separator, names, begin, above = _find_header(text, separator, columns, where)
     body = text[begin:]
     # Try the most likely decimal mark first, since pandas parses that quickly.
     usual = "," if separator != "," and "." not in body else "."
-    frame = _parsed(body, separator, names, where, usual)
-    if decimal not in (None, usual) or _marks_matter(frame, separator, decimal):
-        frame = _parsed(body, separator, names, where, None)
-    lines = above + _lines(body, separator, len(frame))
+    frame = _parse_rows(body, separator, names, where, usual)
+    if decimal not in (None, usual) or _needs_format_detection(
+        frame, separator, decimal
+    ):
+        frame = _parse_rows(body, separator, names, where, None)
+    lines = above + _record_line_numbers(body, separator, len(frame))
 
     def place(row: int) -> str:
         return f"{where}:{lines[row]}"
@@ -75,11 +82,11 @@ def read_csv(
             f"{place(more.idxmax())}: must have {len(names)} cells like the header, "
             f"got more; put text with {validate.show(separator)} into quotes"
         )
-    frame = _converted(frame, separator, decimal, place)
+    frame = _convert_string_columns(frame, separator, decimal, place)
     return frame.set_axis(lines[frame.index.to_numpy()], axis=0).rename_axis("line")
 
 
-def _text(path: Path, where: str) -> str:
+def _read_text(path: Path, where: str) -> str:
     """Return a file's text with normalised line endings and NFC characters."""
     data = read_utf8(
         path, where, max_bytes=LOAD_BYTES.most // 2, remedy="save it as Parquet"
@@ -90,12 +97,12 @@ def _text(path: Path, where: str) -> str:
     return text if text.isascii() else unicodedata.normalize("NFC", text)
 
 
-def _header(
+def _find_header(
     text: str, separator: str | None, columns: Sequence[str], where: str
 ) -> tuple[str, list[str], int, int]:
     """Return the separator, column names, and offset and line where the data begin."""
     head = text[:_HEAD_LETTERS]
-    wanted = {_key(name) for name in columns}
+    wanted = {_normalize_name(name) for name in columns}
     found: list[tuple[int, str, list[str], int]] = []
     widest: list[str] = []
     for mark in _SEPARATORS if separator is None else (separator,):
@@ -103,7 +110,7 @@ def _header(
         try:
             for _, cells in zip(range(_HEAD), reader, strict=False):
                 names = [cell.strip() for cell in cells]
-                if wanted <= set(map(_key, names)):
+                if wanted <= set(map(_normalize_name, names)):
                     found.append((len(names), mark, names, reader.line_num))
                 widest = max(widest, names, key=len)
         except csv.Error:  # an unclosed quote; another separator may work
@@ -130,11 +137,11 @@ def _header(
     return mark, names, begin, line
 
 
-def _key(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return name.strip().casefold()
 
 
-def _parsed(
+def _parse_rows(
     text: str, separator: str, names: list[str], where: str, decimal: str | None
 ) -> Any:
     """Parse the rows with a decimal mark, or as strings if ``decimal`` is None.
@@ -173,7 +180,7 @@ def _parsed(
         ) from error
 
 
-def _lines(body: str, separator: str, records: int) -> NDArray[np.int64]:
+def _record_line_numbers(body: str, separator: str, records: int) -> NDArray[np.int64]:
     """Return the line number, from 1, at which each record begins."""
     plain = np.arange(1, records + 1)
     if body.count("\n") + (not body.endswith("\n")) == records:
@@ -183,7 +190,7 @@ def _lines(body: str, separator: str, records: int) -> NDArray[np.int64]:
     return np.concatenate([[1], ends[:-1] + 1]) if len(ends) == records else plain
 
 
-def _texts(frame: Any) -> list[str]:
+def _string_columns(frame: Any) -> list[str]:
     """Return the names of the string columns."""
     from pandas.api import types
 
@@ -194,9 +201,9 @@ def _texts(frame: Any) -> list[str]:
     ]
 
 
-def _marks_matter(frame: Any, separator: str, decimal: str | None) -> bool:
+def _needs_format_detection(frame: Any, separator: str, decimal: str | None) -> bool:
     """Return whether a number may use a mark other than a decimal point."""
-    for name in _texts(frame):
+    for name in _string_columns(frame):
         if any(is_number(text) for text in map(str, frame[name].dropna().unique())):
             return True
     if separator == "," or decimal is not None:
@@ -210,13 +217,13 @@ def _marks_matter(frame: Any, separator: str, decimal: str | None) -> bool:
     return not bool((broken & clear).any())
 
 
-def _converted(
+def _convert_string_columns(
     frame: Any, separator: str, decimal: str | None, place: Callable[[int], str]
 ) -> Any:
     """Convert string columns that hold numbers or booleans to those types."""
     frame = frame.copy()
     numeric = {}
-    for name in _texts(frame):
+    for name in _string_columns(frame):
         column = frame[name].dropna().astype(str).str.strip()
         column = column[column != ""]
         numbers = sum(map(is_number, column))
@@ -228,7 +235,7 @@ def _converted(
         else:
             frame[name] = column
     if numeric:
-        marks = detect_marks(
+        marks = detect_number_format(
             (
                 cell
                 for c in numeric.values()
@@ -240,11 +247,13 @@ def _converted(
             place=place,
         )
         for name, column in numeric.items():
-            frame[name] = _numbers(column, marks, place)
+            frame[name] = _parse_numeric_column(column, marks, place)
     return frame
 
 
-def _numbers(column: Any, marks: Marks, place: Callable[[int], str]) -> Any:
+def _parse_numeric_column(
+    column: Any, marks: NumberFormat, place: Callable[[int], str]
+) -> Any:
     """Parse a numeric column, as int64 if possible, skipping missing-value markers."""
     import pandas as pd
 
@@ -260,7 +269,7 @@ def _numbers(column: Any, marks: Marks, place: Callable[[int], str]) -> Any:
             "correct the cell, or leave it empty"
         )
     whole = all(
-        bare(cell).lstrip("+-").isdigit() and abs(value) < 2**53
+        normalize_number(cell).lstrip("+-").isdigit() and abs(value) < 2**53
         for cell, value in zip(column, values, strict=True)
     )
     return pd.Series(values, index=column.index, dtype="int64" if whole else "float64")

@@ -16,11 +16,11 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.formats.folders import search_folders, slice_rows
-from dfl_unlearn.data.labels import Classes, number_by
-from dfl_unlearn.data.sources import Dataset, datasets
+from dfl_unlearn.data.datasets import Dataset, datasets
+from dfl_unlearn.data.formats.data_directory import search_folders, subset_indices
+from dfl_unlearn.data.labels import LabelEncoding, encode_subset_labels
 from dfl_unlearn.errors import (
     DataError,
     InputFileError,
@@ -140,13 +140,13 @@ def image_parquet(
     shapes = [tuple(table.batch.inputs.shape[1:]) for table in (first, second)]
     if shapes[0] != shapes[1]:
         raise DataError(
-            f"{_name(found[1][0])}: images must have the shape {shapes[0]} of the "
-            f"training table, got {shapes[1]}; convert one of the tables"
+            f"{_format_path(found[1][0])}: images must have the shape {shapes[0]} of "
+            f"the training table, got {shapes[1]}; convert one of the tables"
         )
     parts = [first.batch.labels, second.batch.labels]
-    known = Classes(count=classes, found=num_classes is None)
+    known = LabelEncoding(count=classes, found=num_classes is None)
     if map_labels and num_classes is None:
-        parts, known = number_by(parts, first.present)
+        parts, known = encode_subset_labels(parts, first.present)
     names = ", ".join(path.name for paths in found for path in paths)
     return Dataset(
         train=TensorBatch(first.batch.inputs, parts[0]),
@@ -154,12 +154,13 @@ def image_parquet(
         num_classes=known.count,
         classes=known.values,
         name="image-parquet",
-        source=f"images ({described(first, second)}) from {validate.clean(names)}",
+        source=f"images ({describe_encodings(first, second)}) from "
+        f"{validate.clean(names)}",
         labels_counted=known.found,
     )
 
 
-def described(*tables: ImageTable) -> str:
+def describe_encodings(*tables: ImageTable) -> str:
     """Describe the image encodings of the tables, noting lossy ones."""
     formats = sorted({format for table in tables for format in table.formats})
     return " and ".join("JPEG, lossy" if f == "JPEG" else f for f in formats)
@@ -196,20 +197,20 @@ def read_images(
     if num_classes is not None:
         validate.integer(num_classes=num_classes, at_least=2, at_most=_MAX_CLASSES)
     validate.of_type(str, image=image or "", label=label or "")
-    files = [_File(path, image, label) for path in paths]
+    files = [_ParquetImageFile(path, image, label) for path in paths]
     labels = np.concatenate([file.labels(num_classes) for file in files])
     if not len(labels):
         raise DataError(
-            f"{_name(paths[0])}: must have rows, got none; take another table"
+            f"{_format_path(paths[0])}: must have rows, got none; take another table"
         )
-    taken = slice_rows(len(labels), rows, argument=argument, part=part)
-    store = _Store(len(taken))
+    taken = subset_indices(len(labels), rows, argument=argument, part=part)
+    store = _ImageBuffer(len(taken))
     begin = 0
     for file in files:
         end = begin + file.rows
         wanted = taken[(taken >= begin) & (taken < end)] - begin
         for row, data in file.images(wanted):
-            store.add(data, f"{_name(file.path)}: row {row}")
+            store.add(data, f"{_format_path(file.path)}: row {row}")
         begin = end
     inputs = store.images()
     return ImageTable(
@@ -220,14 +221,14 @@ def read_images(
     )
 
 
-class _File:
+class _ParquetImageFile:
     """A Parquet file with validated size and identified image and label columns."""
 
     def __init__(self, path: Path, image: str | None, label: str | None) -> None:
         import pyarrow.parquet as pq
 
         self.path = path
-        self.name = _name(path)
+        self.name = _format_path(path)
         try:
             self._file = pq.ParquetFile(
                 path,
@@ -240,7 +241,7 @@ class _File:
                 meta.row_group(k).total_byte_size for k in range(meta.num_row_groups)
             ]
         except Exception as error:  # pyarrow raises many types on damaged files
-            raise self._damaged(error) from error
+            raise self._corruption_error(error) from error
         self.rows: int = meta.num_rows
         for what, got, limit in (
             ("rows", self.rows, _MAX_ROWS),
@@ -252,8 +253,8 @@ class _File:
                     f"{self.name}: must have 0..{limit} {what} uncompressed, got "
                     f"{got}; split the table or write smaller row groups"
                 )
-        self._image = self._column("image", image, _is_image, "encoded images")
-        self._label = self._column("label", label, _is_integer, "integer labels")
+        self._image = self._find_column("image", image, _is_image, "encoded images")
+        self._label = self._find_column("label", label, _is_integer, "integer labels")
 
     def labels(self, num_classes: int | None) -> NDArray[np.int64]:
         """Return all labels after validating them, shape ``(rows,)``."""
@@ -263,9 +264,11 @@ class _File:
         try:
             column = self._file.read(columns=[self._label]).column(self._label)
         except Exception as error:
-            raise self._damaged(error) from error
+            raise self._corruption_error(error) from error
         if len(column) != self.rows:
-            raise self._damaged(ValueError(f"{len(column)} of {self.rows} labels"))
+            raise self._corruption_error(
+                ValueError(f"{len(column)} of {self.rows} labels")
+            )
         top = _MAX_CLASSES if num_classes is None else num_classes
         if column.null_count:
             row = pc.index(pc.is_null(column), True).as_py()
@@ -302,9 +305,9 @@ class _File:
             try:
                 batch = next(batches, None)
             except Exception as error:
-                raise self._damaged(error) from error
+                raise self._corruption_error(error) from error
             if batch is None:
-                raise self._damaged(ValueError(f"no row {int(wanted[0])}"))
+                raise self._corruption_error(ValueError(f"no row {int(wanted[0])}"))
             column = batch.column(0)
             end = begin + len(column)
             here, wanted = wanted[wanted < end], wanted[wanted >= end]
@@ -321,7 +324,9 @@ class _File:
                 yield row, value.as_buffer().to_pybytes()
             begin = end
 
-    def _column(self, argument: str, name: str | None, fits: Any, what: str) -> str:
+    def _find_column(
+        self, argument: str, name: str | None, fits: Any, what: str
+    ) -> str:
         """Return the requested column, or else the only one of a suitable type."""
         columns = [(field.name, field.type) for field in self._schema]
         shown = validate.show([f"{n}: {t}" for n, t in columns])
@@ -341,7 +346,7 @@ class _File:
             f"columns {shown}; name the right one with {argument}=..."
         )
 
-    def _damaged(self, error: Exception) -> InputFileError:
+    def _corruption_error(self, error: Exception) -> InputFileError:
         return InputFileError(
             f"{self.name}: must be an undamaged Parquet file, got "
             f"{type(error).__name__}: {validate.clean(str(error))[:200]}; "
@@ -349,7 +354,7 @@ class _File:
         )
 
 
-class _Store:
+class _ImageBuffer:
     """Decodes images into one array, whose shape is set by the first image."""
 
     def __init__(self, rows: int) -> None:
@@ -378,7 +383,7 @@ class _Store:
             warnings.simplefilter("error")
             try:
                 with Image.open(io.BytesIO(data), formats=_FORMATS) as picture:
-                    self._check(picture, where)
+                    self._check_header(picture, where)
                     self.formats.add(str(picture.format))
                     pixels = np.asarray(picture, dtype=np.uint8)
             except (DataError, InputTooLargeError):
@@ -404,7 +409,7 @@ class _Store:
         self._pixels[self._filled] = pixels.transpose(2, 0, 1)
         self._filled += 1
 
-    def _check(self, picture: Any, where: str) -> None:
+    def _check_header(self, picture: Any, where: str) -> None:
         """Compare an image header with the first one, which allocates the array."""
         width, height = picture.size
         if getattr(picture, "is_animated", False):
@@ -454,6 +459,6 @@ def _is_integer(kind: Any) -> bool:
     return bool(pa.types.is_integer(kind))
 
 
-def _name(path: Path) -> str:
+def _format_path(path: Path) -> str:
     """Format a path for a message."""
     return validate.clean(str(path))

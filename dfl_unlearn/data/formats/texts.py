@@ -7,29 +7,29 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.limits import LOAD_BYTES, check_cap
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.limits import LOAD_BYTES, check_limit
 from dfl_unlearn.errors import DataError
 
 PADDING = b"\xff"  # never occurs in UTF-8
 MOST_BYTES = 8192  # per document; sentence encoders truncate much earlier
 
 
-def packed(texts: Iterable[object]) -> Tensor:
+def pack_texts(texts: Iterable[object]) -> Tensor:
     """Encode documents as UTF-8, padded to the longest: uint8 ``(R, bytes)``."""
     coded = [str(text).encode(errors="replace")[:MOST_BYTES] for text in texts]
     width = max([1, *map(len, coded)])
-    check_cap(LOAD_BYTES, len(coded) * width, "texts")
+    check_limit(LOAD_BYTES, len(coded) * width, "texts")
     joined = bytearray().join(each.ljust(width, PADDING) for each in coded)
     return torch.from_numpy(np.frombuffer(joined, np.uint8).reshape(-1, width))
 
 
-def unpacked(rows: Tensor) -> list[str]:
-    """Decode the output of ``packed``, dropping a truncated last character."""
+def unpack_texts(rows: Tensor) -> list[str]:
+    """Decode the output of ``pack_texts``, dropping a truncated last character."""
     return [x.tobytes().rstrip(PADDING).decode(errors="ignore") for x in rows.numpy()]
 
 
-def oldest_of(dates: Iterable[object], argument: str) -> date:
+def earliest_date(dates: Iterable[object], argument: str) -> date:
     """Return the earliest of some dates, datetimes or ISO 8601 strings."""
     days = []
     for row, each in enumerate(dates):

@@ -6,11 +6,19 @@ from typing import Any
 
 import torch
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.data.formats.folders import cache_folder, search_folders, slice_rows
-from dfl_unlearn.data.formats.parquet import described, find_tables, read_images
-from dfl_unlearn.data.sources import Dataset, datasets
+from dfl_unlearn.data.datasets import Dataset, datasets
+from dfl_unlearn.data.formats.data_directory import (
+    cache_folder,
+    search_folders,
+    subset_indices,
+)
+from dfl_unlearn.data.formats.parquet import (
+    describe_encodings,
+    find_tables,
+    read_images,
+)
 from dfl_unlearn.errors import (
     DataError,
     InputFileError,
@@ -58,7 +66,7 @@ def mnist(*, root: str | Path | None = None, download: bool = False) -> Dataset:
     """
     validate.of_type(bool, download=download)
     bases = search_folders(root, "mnist")
-    found = _find(bases)
+    found = _find_mnist_folder(bases)
     if found is None and not download:
         places = ", ".join(validate.clean(str(b / "MNIST" / "raw")) for b in bases)
         raise MissingDataError(
@@ -69,7 +77,10 @@ def mnist(*, root: str | Path | None = None, download: bool = False) -> Dataset:
         )
     # torchvision downloads nothing if the files exist.
     target = found or (Path(root).expanduser() if root else cache_folder() / "mnist")
-    parts = [_read(target, train, download=found is None) for train in (True, False)]
+    parts = [
+        _read_mnist_part(target, train, download=found is None)
+        for train in (True, False)
+    ]
     return Dataset(
         train=parts[0],
         test=parts[1],
@@ -114,16 +125,16 @@ def cifar10(
     validate.of_type(bool, download=download)
     for base in search_folders(root, "cifar10"):
         if all((base / _BATCHES / name).is_file() for name in _CIFAR_MD5):
-            return _from_batches(base, rows, test_rows)
+            return _read_cifar_batches(base, rows, test_rows)
         tables = find_tables([base], "train-*.parquet", "test-*.parquet")
         # Tables directly in a shared folder may belong to another dataset.
         named = base.name == "cifar10" or (root and base == Path(root).expanduser())
         if tables is not None and named:
-            return _from_tables(tables, rows, test_rows)
+            return _read_cifar_tables(tables, rows, test_rows)
     if download:
         target = Path(root).expanduser() if root else cache_folder() / "cifar10"
         _download_cifar(target)
-        return _from_batches(target, rows, test_rows)
+        return _read_cifar_batches(target, rows, test_rows)
     places = ", ".join(
         validate.clean(str(base)) for base in search_folders(root, "cifar10")
     )
@@ -135,7 +146,7 @@ def cifar10(
     )
 
 
-def _from_batches(base: Path, rows: int | None, test_rows: int | None) -> Dataset:
+def _read_cifar_batches(base: Path, rows: int | None, test_rows: int | None) -> Dataset:
     """Read the original CIFAR-10 files after verifying their digests."""
     folder = base / _BATCHES
     for name, digest in _CIFAR_MD5.items():
@@ -171,13 +182,13 @@ def _from_batches(base: Path, rows: int | None, test_rows: int | None) -> Datase
                 f"{validate.clean(str(error))[:200]}; replace them with fresh copies"
             ) from error
         taken = torch.from_numpy(
-            slice_rows(len(labels), count, argument=argument, part=part)
+            subset_indices(len(labels), count, argument=argument, part=part)
         )
         parts.append(TensorBatch(images[taken].contiguous(), labels[taken]))
     return _cifar_dataset(parts[0], parts[1], "original files")
 
 
-def _from_tables(
+def _read_cifar_tables(
     tables: tuple[list[Path], list[Path]], rows: int | None, test_rows: int | None
 ) -> Dataset:
     """Read CIFAR-10 from Parquet tables, checking the image shape."""
@@ -194,7 +205,7 @@ def _from_tables(
                 f"{validate.clean(str(paths[0]))}: images of cifar10 must have the "
                 f"shape (3, 32, 32), got {shape}; read other tables with image-parquet"
             )
-    words = f"Parquet tables of images ({described(train, test)})"
+    words = f"Parquet tables of images ({describe_encodings(train, test)})"
     return _cifar_dataset(train.batch, test.batch, words)
 
 
@@ -225,7 +236,7 @@ def _download_cifar(target: Path) -> None:
         ) from error
 
 
-def _find(bases: list[Path]) -> Path | None:
+def _find_mnist_folder(bases: list[Path]) -> Path | None:
     """Return the first folder whose ``MNIST/raw`` has all four files."""
     for base in bases:
         if all((base / "MNIST" / "raw" / name).is_file() for name in _FILES):
@@ -233,9 +244,9 @@ def _find(bases: list[Path]) -> Path | None:
     return None
 
 
-def _read(base: Path, train: bool, *, download: bool) -> TensorBatch:
+def _read_mnist_part(base: Path, train: bool, *, download: bool) -> TensorBatch:
     """Read the training or test part of MNIST with torchvision."""
-    loader = _loader()
+    loader = _mnist_loader()
     try:
         part = loader(str(base), train=train, download=download)
         return TensorBatch(part.data, part.targets.to(torch.int64))
@@ -254,7 +265,7 @@ def _read(base: Path, train: bool, *, download: bool) -> TensorBatch:
         ) from error
 
 
-def _torchvision() -> Any:
+def _import_torchvision_datasets() -> Any:
     """Import ``torchvision.datasets``, with a clear error if that fails."""
     try:
         from torchvision import datasets as found
@@ -268,9 +279,9 @@ def _torchvision() -> Any:
     return found
 
 
-def _loader() -> Any:
+def _mnist_loader() -> Any:
     """Return torchvision's MNIST class, with loading of legacy pickles disabled."""
-    mnist: Any = _torchvision().MNIST
+    mnist: Any = _import_torchvision_datasets().MNIST
 
     class RawMnist(mnist):  # type: ignore[misc]
         def _check_legacy_exist(self) -> bool:
@@ -285,7 +296,7 @@ def _loader() -> Any:
 
 def _cifar_loader() -> Any:
     """Return torchvision's CIFAR-10 class, using our digests and no class names."""
-    cifar: Any = _torchvision().CIFAR10
+    cifar: Any = _import_torchvision_datasets().CIFAR10
 
     class RawCifar(cifar):  # type: ignore[misc]
         base_folder = _BATCHES

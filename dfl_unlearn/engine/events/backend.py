@@ -11,28 +11,32 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from dfl_unlearn.engine.backend import Backend, EngineSetup, RoundInfo
+from dfl_unlearn.engine.backend import Backend, RoundInfo
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.events.agenda import carried_rows, carried_slot
-from dfl_unlearn.engine.events.checks import check_events
-from dfl_unlearn.engine.events.planner import Planner
-from dfl_unlearn.engine.events.program import Program, Row
-from dfl_unlearn.engine.events.work import Chunk, TurnWork
-from dfl_unlearn.engine.messages.clock import samples_each
-from dfl_unlearn.engine.rounds.chunks import configured_slots
-from dfl_unlearn.engine.rounds.inline import Inline
-from dfl_unlearn.engine.rounds.least_squares import ClosedForm, is_closed_form
+from dfl_unlearn.engine.events.checks import check_event_settings
+from dfl_unlearn.engine.events.event_queue import (
+    pack_in_flight_models,
+    unpack_in_flight_models,
+)
+from dfl_unlearn.engine.events.local_steps import TurnChunk, TurnExecutor
+from dfl_unlearn.engine.events.round_program import RoundProgram, Row
+from dfl_unlearn.engine.events.scheduler import EventPlanner
+from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
+from dfl_unlearn.engine.record.training_record import TrainingRecord
+from dfl_unlearn.engine.rounds.chunks import torch_optimizer_slots
+from dfl_unlearn.engine.rounds.inline_backend import Inline
+from dfl_unlearn.engine.rounds.least_squares import ClosedFormBackend, is_closed_form
 from dfl_unlearn.engine.rounds.recorder import Recorder, check_finite
 from dfl_unlearn.engine.rounds.shard import slot_names
+from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trainers.asynchronous.contract import EventTrainer
-from dfl_unlearn.engine.trainers.contract import method_of
-from dfl_unlearn.record.training import TrainingRecord
+from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
+from dfl_unlearn.engine.trainers.interface import optional_method
 
 Floats = NDArray[np.float64]
 
 
-class Events:
+class EventBackend:
     """The ``Backend`` that trains all peers with an event-driven trainer."""
 
     def start(
@@ -40,16 +44,16 @@ class Events:
     ) -> None:
         """Start from a state, including its in-flight messages; it is not modified."""
         config, size = setup.config, setup.model.size
-        check_events(config, setup.schedule, setup.model)
+        check_event_settings(config, setup.schedule, setup.model)
         self.recorder = recorder if recorder is not None else Recorder(setup, state)
-        self._planner = planner = Planner(setup, state.slots, state.round)
-        self._work = TurnWork(setup)
-        self._samples = samples_each(setup.data, config)
+        self._planner = planner = EventPlanner(setup, state.slots, state.round)
+        self._work = TurnExecutor(setup)
+        self._samples = sample_gradients_per_round(setup.data, config)
         self._params: Row = state.params.to(config.torch_dtype).numpy().copy()
-        self._carried = carried_rows(
+        self._carried = unpack_in_flight_models(
             state.slots, planner.members, planner.agenda.carried, size
         )
-        numbers = configured_slots(config.local)
+        numbers = torch_optimizer_slots(config.local)
         self._optimizer: dict[str, Row] = {}
         for name in slot_names(config):
             shape = state.n, 1 if numbers.get(name) else size
@@ -63,7 +67,7 @@ class Events:
         assert t == self._planner.round
         period = self._planner.plan()
         with np.errstate(over="ignore", invalid="ignore"):  # the recorder detects these
-            loss, norms = self._compute(t, period.program)
+            loss, norms = self._execute_program(t, period.program)
         self.recorder.after(t, loss, norms, lambda: self.gather().params)
         return RoundInfo(
             round=t + 1,
@@ -84,7 +88,9 @@ class Events:
         planner = self._planner
         slots = {k: torch.from_numpy(v.copy()) for k, v in self._optimizer.items()}
         slots |= planner.agenda.slots()
-        slots |= carried_slot(self._carried, planner.members, len(self._params))
+        slots |= pack_in_flight_models(
+            self._carried, planner.members, len(self._params)
+        )
         params = torch.from_numpy(self._params.copy())
         return check_finite(PeerState(params=params, slots=slots, round=planner.round))
 
@@ -99,7 +105,7 @@ class Events:
         """Return execution details for the manifest."""
         return {"engine": "inline"}
 
-    def _compute(self, t: int, program: Program) -> tuple[Floats, Floats]:
+    def _execute_program(self, t: int, program: RoundProgram) -> tuple[Floats, Floats]:
         rows = program.rows(self._params, self._carried)
         loss, norms = np.full(len(self._params), np.nan), np.zeros(len(self._params))
         for slot in self._optimizer.values():
@@ -108,14 +114,16 @@ class Events:
             for blend in stage.blends:
                 blend.apply_(rows)
             for chunk in self._work.cut(stage.works):
-                first, norm = self._train(t, chunk, rows)
+                first, norm = self._train_chunk(t, chunk, rows)
                 known = loss[chunk.peers]
                 loss[chunk.peers] = np.where(np.isnan(known), first, known)
                 norms[chunk.peers] += norm
         self._carried = [rows[row] for row in program.carried]
         return loss, norms
 
-    def _train(self, t: int, chunk: Chunk, rows: list[Row]) -> tuple[Floats, Floats]:
+    def _train_chunk(
+        self, t: int, chunk: TurnChunk, rows: list[Row]
+    ) -> tuple[Floats, Floats]:
         params = np.array([rows[row] for row in chunk.rows])
         slots = self._optimizer
         state = {name: torch.from_numpy(slots[name][chunk.peers]) for name in slots}
@@ -127,13 +135,13 @@ class Events:
         return told
 
 
-def in_process(config: SimulationConfig) -> Backend:
+def make_local_backend(config: SimulationConfig) -> Backend:
     """Return the in-process backend for a configuration's trainer.
 
     A trainer can supply a custom one through a method ``backend()``.
     """
-    if own := method_of(config.trainer, "backend"):
+    if own := optional_method(config.trainer, "backend"):
         return cast(Backend, own())
     if is_closed_form(config, 0):
-        return ClosedForm()
-    return Events() if isinstance(config.trainer, EventTrainer) else Inline()
+        return ClosedFormBackend()
+    return EventBackend() if isinstance(config.trainer, EventTrainer) else Inline()

@@ -1,13 +1,13 @@
 """Up-front validation of the settings of event-driven training."""
 
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.trainers.asynchronous.contract import EventTrainer
+from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
 
 
-def check_events(
+def check_event_settings(
     config: SimulationConfig, network: TopologySchedule, model: FlatModel
 ) -> None:
     """Reject settings unsupported by an event-driven trainer; ignore other trainers."""
@@ -40,12 +40,12 @@ def check_events(
             f"trainer.parts: must be at most the model's {model.size} parameters, got "
             f"{trainer.model_parts}; use fewer parts"
         )
-    check_links(
+    check_event_topology(
         trainer, (network if config.schedule is None else config.schedule).at(0)
     )
 
 
-def check_links(trainer: EventTrainer, topology: Topology) -> None:
+def check_event_topology(trainer: EventTrainer, topology: Topology) -> None:
     """Reject a topology that lacks edges required by the trainer's messages."""
     name = type(trainer).__name__
     if topology.server:

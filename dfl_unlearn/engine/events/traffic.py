@@ -6,14 +6,17 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn.engine.backend import EngineSetup
-from dfl_unlearn.engine.events.planner import periods
-from dfl_unlearn.engine.failures.draws import FaultDraws
-from dfl_unlearn.engine.messages.clock import gossip_links
+from dfl_unlearn.engine.events.scheduler import plan_rounds
+from dfl_unlearn.engine.failures.realization import FaultRealization
+from dfl_unlearn.engine.messages.simulated_time import gossip_messages
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
-from dfl_unlearn.engine.rounds.least_squares import first_round, is_closed_form
-from dfl_unlearn.engine.trainers.asynchronous.contract import EventTrainer
-from dfl_unlearn.engine.trainers.contract import message_bytes, mixing_networks
+from dfl_unlearn.engine.rounds.least_squares import (
+    is_closed_form,
+    log_closed_form_round,
+)
+from dfl_unlearn.engine.setup import EngineSetup
+from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
+from dfl_unlearn.engine.trainers.interface import message_bytes, mixing_schedule
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -38,28 +41,31 @@ class Traffic:
         )
 
 
-def traffic(setup: EngineSetup, rounds: int) -> Traffic:
+def count_traffic(setup: EngineSetup, rounds: int) -> Traffic:
     """Count the messages and bytes sent in the first ``rounds`` rounds of training."""
     if isinstance(setup.config.trainer, EventTrainer):
         each = [
             (len(period.messages), sum(sent.nbytes for sent in period.messages))
-            for period in periods(setup, rounds)
+            for period in plan_rounds(setup, rounds)
         ]
     else:
         size = HEADER_BYTES + message_bytes(setup.config, setup.model.size)
-        each = [(count, count * size) for count in _in_common_rounds(setup, rounds)]
+        each = [
+            (count, count * size)
+            for count in _synchronous_message_counts(setup, rounds)
+        ]
         if each and is_closed_form(setup.config, 0):
-            log = first_round(setup).log
+            log = log_closed_form_round(setup).log
             each[0] = len(log), log.nbytes
     messages, nbytes = np.array(each, dtype=np.int64).reshape(-1, 2).cumsum(axis=0).T
     return Traffic(rounds=np.arange(1, rounds + 1), messages=messages, bytes=nbytes)
 
 
-def _in_common_rounds(setup: EngineSetup, rounds: int) -> Iterator[int]:
+def _synchronous_message_counts(setup: EngineSetup, rounds: int) -> Iterator[int]:
     """Yield each round's message count: one per edge whose ends are both up."""
-    networks = mixing_networks(setup.config.trainer, setup.schedule)
+    networks = mixing_schedule(setup.config.trainer, setup.schedule)
     plan, last, up = setup.config.faults, None, np.ones(networks.n, dtype=np.bool_)
-    draws = FaultDraws.of(plan, networks, setup.rng)
+    draws = FaultRealization.of(plan, networks, setup.rng)
     for t in range(rounds):
         topology = networks.at(t)
         if plan:
@@ -68,5 +74,5 @@ def _in_common_rounds(setup: EngineSetup, rounds: int) -> Iterator[int]:
             yield 2 * int(up[topology.members].sum())
             continue
         if topology is not last:
-            last, links = topology, gossip_links(topology)
+            last, links = topology, gossip_messages(topology)
         yield int((up[links.sources] & up[links.targets]).sum())

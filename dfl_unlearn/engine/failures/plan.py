@@ -3,8 +3,8 @@
 Peers leave and return; messages are lost, delayed, duplicated or reordered; peers are
 slow or Byzantine; and the network may be partitioned temporarily. A plan specifies what
 can happen. The actual faults of each round are drawn from RNG keys
-(``engine.failures.draws``), so for a given seed they are the same for every engine,
-number of workers and protocol.
+(``engine.failures.realization``), so for a given seed they are the same for every
+engine, number of workers and protocol.
 """
 
 from collections import Counter
@@ -12,16 +12,16 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Literal
 
-from dfl_unlearn._base import validate
-from dfl_unlearn.engine.failures.lies import (
-    Forgery,
+from dfl_unlearn._core import validate
+from dfl_unlearn.engine.failures.byzantine import (
+    ByzantineAttack,
     LabelFlip,
-    Lie,
     LittleIsEnough,
+    MessageAttack,
     NoisyMessages,
     SignFlip,
 )
-from dfl_unlearn.engine.failures.models import (
+from dfl_unlearn.engine.failures.fault_models import (
     LAST_ROUND,
     Delay,
     Duplicate,
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from dfl_unlearn.data.peers import PeerData
-    from dfl_unlearn.engine.trainers.contract import Trainer
+    from dfl_unlearn.engine.trainers.interface import Trainer
 
 __all__ = [
     "Delay",
@@ -136,14 +136,17 @@ class FaultPlan:
                 "(in-flight mass and messages would be lost with the state); use "
                 "'down' and 'up'"
             )
-        restarts = {m.restart for m in self._scheduled if m.crashes}
+        restarts = {m.restart for m in self._scheduled_churn if m.crashes}
         if len(restarts) > 1:
             raise InvalidArgumentError(
                 "models: crashes must all restart in the same way, got both "
                 "'neighbours' and 'checkpoint'"
             )
         forgers = Counter(
-            peer for m in self.models if isinstance(m, Forgery) for peer in m.peers
+            peer
+            for m in self.models
+            if isinstance(m, MessageAttack)
+            for peer in m.peers
         )
         for peer, count in forgers.items():
             if count > 1:
@@ -177,9 +180,14 @@ class FaultPlan:
         found = (fault_models.find(m) or type(m).__name__ for m in self.models)
         return tuple(name for name in dict.fromkeys(found) if name not in names)
 
-    def liars(self, data: "PeerData") -> tuple[tuple[int, Lie], ...]:
+    def liars(self, data: "PeerData") -> tuple[tuple[int, ByzantineAttack], ...]:
         """Return (peer, attack) for Byzantine peers that have retained samples."""
-        told = [(p, m) for m in self.models if isinstance(m, Lie) for p in m.peers]
+        told = [
+            (p, m)
+            for m in self.models
+            if isinstance(m, ByzantineAttack)
+            for p in m.peers
+        ]
         if not told:
             return ()
         self.check(data.n)
@@ -198,7 +206,7 @@ class FaultPlan:
     @property
     def unreliable(self) -> bool:
         """Whether peers or edges can fail; Byzantine attacks do not count."""
-        return any(not isinstance(m, Lie) for m in self.models)
+        return any(not isinstance(m, ByzantineAttack) for m in self.models)
 
     @property
     def delay(self) -> Delay | None:
@@ -213,14 +221,14 @@ class FaultPlan:
     @property
     def crashes(self) -> bool:
         """Whether any peer crashes and loses its state."""
-        return any(m.crashes for m in self._scheduled)
+        return any(m.crashes for m in self._scheduled_churn)
 
     @property
     def own_checkpoints(self) -> int | None:
         """Rounds between the peers' local checkpoints; None if there are none."""
         every = [
             m.checkpoint_every
-            for m in self._scheduled
+            for m in self._scheduled_churn
             if m.crashes and m.restart == "checkpoint"
         ]
         return min(every) if every else None
@@ -237,7 +245,7 @@ class FaultPlan:
     @property
     def loses_messages(self) -> bool:
         """Whether a message can fail to arrive in the round it was sent."""
-        lossless = (Straggler, Duplicate, Reorder, Lie)
+        lossless = (Straggler, Duplicate, Reorder, ByzantineAttack)
         return any(not isinstance(m, lossless) for m in self.models)
 
     @property
@@ -250,7 +258,12 @@ class FaultPlan:
         Push-sum counts as not preserving the mean, although it does when no mass moves.
         """
         moves = self.weight_policy == "push_sum" and self.loses_messages
-        return not (self._one_way or moves or self.crashes or self._is_late)
+        return not (
+            self._drops_one_direction
+            or moves
+            or self.crashes
+            or self._mixes_stale_models
+        )
 
     def breaks(self, trainer: "Trainer") -> tuple[str, ...]:
         """List the properties of fault-free training that this plan violates.
@@ -265,17 +278,17 @@ class FaultPlan:
         policy, found = self.weight_policy, []
         if self.loses_messages:
             found.append("the weights differ from round to round: messages are missing")
-        if self._one_way:
+        if self._drops_one_direction:
             found.append(
                 "weights are row-stochastic only: weight_policy='self' with "
-                + ("delay" if self._delays else "message-loss")
+                + ("delay" if self._has_delays else "message-loss")
             )
         if policy == "push_sum" and self.loses_messages:
             found.append(
                 "weights are row-stochastic only: weight_policy='push_sum' preserves "
                 "the mass-weighted mean, not the unweighted mean"
             )
-        if self._is_late:
+        if self._mixes_stale_models:
             found.append("the mean is not preserved: stale models are mixed")
         if self.crashes:
             found.append("the mean is not preserved: a peer's state is lost in a crash")
@@ -283,30 +296,30 @@ class FaultPlan:
             found.append("peers skip local work in some rounds")
         if found and trainer.form == "gradient_tracking" and not self.keeps_mean:
             found.append("the trackers' mean is not the mean gradient")
-        if any(isinstance(m, Forgery) for m in self.models):
+        if any(isinstance(m, MessageAttack) for m in self.models):
             found.append("the mean is not preserved: peers forge their messages")
         if any(isinstance(m, LabelFlip) for m in self.models):
             found.append("peers train on labels that differ from those of the data")
         return tuple(found)
 
     @property
-    def _delays(self) -> bool:
+    def _has_delays(self) -> bool:
         """Whether a message can be delayed."""
         return self.delay is not None and any(self.delay.probabilities[1:])
 
     @property
-    def _is_late(self) -> bool:
+    def _mixes_stale_models(self) -> bool:
         """Whether a stale model can be mixed."""
         others = tuple(m for m in self.models if not isinstance(m, Delay))
         missing = replace(self, models=others).loses_messages if others else False
-        return self.oldest > 0 and (self._delays or missing)
+        return self.oldest > 0 and (self._has_delays or missing)
 
     @property
-    def _one_way(self) -> bool:
+    def _drops_one_direction(self) -> bool:
         """Whether an edge can be dropped in one direction only."""
         lossy = any(isinstance(m, MessageLoss) and m.p > 0 for m in self.models)
-        return self.weight_policy == "self" and (lossy or self._delays)
+        return self.weight_policy == "self" and (lossy or self._has_delays)
 
     @property
-    def _scheduled(self) -> tuple[ScheduledChurn, ...]:
+    def _scheduled_churn(self) -> tuple[ScheduledChurn, ...]:
         return tuple(m for m in self.models if isinstance(m, ScheduledChurn))

@@ -8,17 +8,22 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.func import functional_call, grad_and_value, vmap
 
-from dfl_unlearn._base.arrays import as_features
+from dfl_unlearn._core.arrays import as_features
 from dfl_unlearn.engine.device import to_device
-from dfl_unlearn.engine.kernels.batches import Batch
-from dfl_unlearn.engine.kernels.contract import Descent, Figures, Kernel, StepRule
+from dfl_unlearn.engine.kernels.batch_sampling import Batch
+from dfl_unlearn.engine.kernels.interface import (
+    Figures,
+    Kernel,
+    SgdCoefficients,
+    StepRule,
+)
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.modules.dropout_of_peers import (
-    DropoutOfPeers,
-    training_together,
+from dfl_unlearn.models.modules.precision import DtypeAdapter
+from dfl_unlearn.models.modules.vmap_dropout import (
+    PerPeerDropoutMode,
+    batched_training_mode,
 )
-from dfl_unlearn.models.modules.precision import Typed
 
 Named = dict[str, Tensor]  # parameters by name
 
@@ -114,12 +119,12 @@ class BatchedKernel(Kernel):
         # Move the module's constants to the data's device once.
         module = model.standalone(torch.empty(0, dtype=dtype, device=inputs.device))
         self._inner, inside = module, ""
-        if isinstance(module, Typed):  # its random draws happen outside vmap
+        if isinstance(module, DtypeAdapter):  # its random draws happen outside vmap
             self._inner, inside, module.random = module.module, "module.", False
 
         def losses(named: Named, x: Tensor, y: Tensor) -> Tensor:
             own = {inside + name: part for name, part in named.items()}
-            with DropoutOfPeers() if model.random else nullcontext():
+            with PerPeerDropoutMode() if model.random else nullcontext():
                 outputs = functional_call(module, own, x)
             return model.module_losses(outputs, y)
 
@@ -149,7 +154,7 @@ class BatchedKernel(Kernel):
         y = self._labels[rows].reshape(k, slots)
         weights = to_device(batch.weights, device).to(self._dtype)
         gradient, losses = self.gradients(params, x, y, weights)
-        descent = Descent.of(self._rule, rates, scale, params)
+        descent = SgdCoefficients.of(self._rule, rates, scale, params)
         norms = descent.move(params, gradient, velocity).double()
         losses = losses.double()
         if device.type != "cpu":
@@ -166,10 +171,12 @@ class BatchedKernel(Kernel):
         """
         try:
             if self._rule.clip_norm is not None:
-                return self._clipped(params, x, y, weights)
+                return self._clipped_gradients(params, x, y, weights)
             named = self._model.named(params)
             with (
-                training_together(self._inner) if self._model.random else nullcontext()
+                batched_training_mode(self._inner)
+                if self._model.random
+                else nullcontext()
             ):
                 found, losses = self._gradients(named, x, y, weights)
         except RuntimeError as error:
@@ -181,7 +188,7 @@ class BatchedKernel(Kernel):
             ) from error
         return torch.cat([part.flatten(1) for part in found.values()], dim=1), losses
 
-    def _clipped(
+    def _clipped_gradients(
         self, params: Tensor, x: Tensor, y: Tensor, weights: Tensor
     ) -> tuple[Tensor, Tensor]:
         """Compute ``ClippedGradient`` for as many peers at once as memory allows."""

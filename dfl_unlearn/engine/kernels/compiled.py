@@ -1,4 +1,4 @@
-"""Local steps in compiled C: the sources in ``c/`` execute a ``Program``.
+"""Local steps in compiled C: the sources in ``c/`` execute a ``LayerProgram``.
 
 Samples are read in place, and a peer's step stays in cache from its first matrix
 product to its last. The last bits of results depend on the compiler and the processor.
@@ -16,13 +16,13 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.kernels.batches import Batch
-from dfl_unlearn.engine.kernels.compiler import library
-from dfl_unlearn.engine.kernels.contract import Figures, Kernel, StepRule
+from dfl_unlearn.engine.kernels.batch_sampling import Batch
+from dfl_unlearn.engine.kernels.compiler import load_library
+from dfl_unlearn.engine.kernels.interface import Figures, Kernel, StepRule
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.models.modules.dropout import peer_draws
-from dfl_unlearn.models.stacks.linear import LossName
-from dfl_unlearn.models.stacks.program import Kind, Program
+from dfl_unlearn.models.modules.dropout import peer_dropout_generators
+from dfl_unlearn.models.sequential.layer_program import LayerKind, LayerProgram
+from dfl_unlearn.models.sequential.parameter_layout import LossName
 
 _LOSSES: tuple[LossName, ...] = ("cross-entropy", "binary-logistic", "squared-error")
 _MASK_BYTES = 2**22  # dropout masks drawn at once, unless one step needs more
@@ -75,7 +75,7 @@ class _Peers(ctypes.Structure):
     ]
 
 
-class Adam(NamedTuple):
+class AdamOptions(NamedTuple):
     """The arguments of torch's ``Adam``, or with ``decoupled`` of its ``AdamW``."""
 
     weight_decay: float
@@ -84,7 +84,7 @@ class Adam(NamedTuple):
     eps: float = 1e-8
 
     @classmethod
-    def of(cls, local: LocalSteps) -> "Adam | None":
+    def of(cls, local: LocalSteps) -> "AdamOptions | None":
         """Extract the arguments; None for other optimizers or unsupported options."""
         options = local.optimizer_options
         if local.optimizer not in ("adam", "adamw") or set(options) - {"betas", "eps"}:
@@ -93,11 +93,11 @@ class Adam(NamedTuple):
 
 
 class CompiledKernel(Kernel):
-    """Local steps of a model that is expressed as a ``Program``."""
+    """Local steps of a model that is expressed as a ``LayerProgram``."""
 
     def __init__(
         self,
-        program: Program,
+        program: LayerProgram,
         rule: StepRule,
         *,
         inputs: Tensor,
@@ -109,7 +109,7 @@ class CompiledKernel(Kernel):
 
         ``inputs``, shape ``(R, ...)``, and ``labels``, shape ``(R,)``, are the store's.
         """
-        self._library = _declared(dtype)
+        self._library = _load_typed_library(dtype)
         self._dtype = dtype
         self._pool = ThreadPoolExecutor(max(threads - 1, 1))  # threads start lazily
         rows = inputs.reshape(len(inputs), program.operations[0].size)
@@ -122,13 +122,15 @@ class CompiledKernel(Kernel):
                 f"labels: must be from 0 to {outputs - 1} for this model, got "
                 f"{self._labels[~known][0]:g}; give it one output per class"
             )
-        self._model = _model(program, rows.itemsize)
+        self._model = _build_model_struct(program, rows.itemsize)
         self._model.inputs = self._inputs.ctypes.data
         self._model.labels = self._labels.ctypes.data
         self._rule = _Rule(
             rule.l2, rule.weight_decay, rule.momentum, rule.clip_norm or 0
         )
-        self._dropouts = [op for op in program.operations if op.kind == Kind.DROPOUT]
+        self._dropouts = [
+            op for op in program.operations if op.kind == LayerKind.DROPOUT
+        ]
         self._masked = sum(op.size for op in self._dropouts)
         self._work, self._zeros = [], []
         for _ in range(threads):
@@ -159,11 +161,11 @@ class CompiledKernel(Kernel):
     ) -> tuple[Figures, Figures]:
         """Run all steps of each peer before the next peer; see ``Kernel.steps``."""
         slots = [params] if velocity is None else [params, velocity]
-        return self._steps(self._rule, slots, batches, rates, scale)
+        return self._run_steps(self._rule, slots, batches, rates, scale)
 
     def adam_steps(
         self,
-        adam: Adam,
+        adam: AdamOptions,
         slots: Sequence[Tensor],
         batches: Iterable[Batch],
         rates: NDArray[np.float64],
@@ -177,9 +179,9 @@ class CompiledKernel(Kernel):
         rule = _Rule(l2=self._rule.l2, clip=self._rule.clip, eps=adam.eps)
         rule.beta1, rule.beta2 = adam.betas
         setattr(rule, "shrink" if adam.decoupled else "weight_decay", adam.weight_decay)
-        return self._steps(rule, slots, batches, rates, scale)
+        return self._run_steps(rule, slots, batches, rates, scale)
 
-    def _steps(
+    def _run_steps(
         self,
         rule: _Rule,
         slots: Sequence[Tensor],
@@ -197,17 +199,19 @@ class CompiledKernel(Kernel):
         one = taken[0].index.size * self._masked * self._dtype.itemsize
         count = max(1, _MASK_BYTES // max(one, 1))
         for first in range(0, len(taken), count):
-            self._train(rule, peers, taken[first : first + count])
+            self._run_threads(rule, peers, taken[first : first + count])
             peers.losses = later
         for slot, moved in zip(slots, whole, strict=True):
             if moved is not slot:
                 slot.copy_(moved)
         return figures[2], figures[3]
 
-    def _train(self, rule: _Rule, peers: _Peers, batches: Sequence[Batch]) -> None:
+    def _run_threads(
+        self, rule: _Rule, peers: _Peers, batches: Sequence[Batch]
+    ) -> None:
         index = np.concatenate([b.index for b in batches], axis=None, dtype=np.int64)
         weights = np.concatenate([b.weights for b in batches], axis=None, dtype=float)
-        masks = [self._masks(*b.index.shape) for b in batches if self._masked]
+        masks = [self._dropout_masks(*b.index.shape) for b in batches if self._masked]
         rows, shares, at = index.ctypes.data, weights.ctypes.data, 0
         taken = (_Batch * len(batches))()
         for s, batch in enumerate(batches):
@@ -227,12 +231,12 @@ class CompiledKernel(Kernel):
             for other in others:
                 other.result()
 
-    def _masks(self, peers: int, slots: int) -> Tensor:
+    def _dropout_masks(self, peers: int, slots: int) -> Tensor:
         """Return the dropout masks that torch's layers would draw in one step."""
         masks = torch.ones((peers, slots, self._masked), dtype=self._dtype)
         parts = masks.split([op.size for op in self._dropouts], dim=2)
         for op, part in zip(self._dropouts, parts, strict=True):
-            if not (generators := peer_draws()):
+            if not (generators := peer_dropout_generators()):
                 break
             channels, kept = op.shape[0], 1 - op.constants[0]
             pixels = 1 if op.groups else op.size // channels
@@ -243,16 +247,16 @@ class CompiledKernel(Kernel):
         return masks
 
 
-def _model(program: Program, item_size: int) -> _Model:
+def _build_model_struct(program: LayerProgram, item_size: int) -> _Model:
     operations = [_Operation(*astuple(op)) for op in program.operations]
     table = (_Operation * len(operations))(*operations)
     loss = _LOSSES.index(program.loss)
     return _Model(program.size, loss, len(table), item_size, table)
 
 
-def _declared(dtype: torch.dtype) -> ctypes.CDLL:
+def _load_typed_library(dtype: torch.dtype) -> ctypes.CDLL:
     """Load the library and declare its function signatures."""
-    found = library(str(dtype).removeprefix("torch."))
+    found = load_library(str(dtype).removeprefix("torch."))
     model, *others = map(ctypes.POINTER, (_Model, _Rule, _Peers, _Batch))
     found.room.argtypes, found.room.restype = (model,), _Number
     found.arrange.argtypes, found.arrange.restype = (model, _Place, _Place), _Number

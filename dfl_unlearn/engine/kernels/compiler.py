@@ -16,8 +16,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import NamedTuple
 
-from dfl_unlearn._files.temporary import program_folders
-from dfl_unlearn.data.formats.folders import cache_folder
+from dfl_unlearn._core.files.temporary import executable_folders
+from dfl_unlearn.data.formats.data_directory import cache_folder
 from dfl_unlearn.errors import DependencyError
 
 _log = logging.getLogger(__name__)
@@ -29,17 +29,17 @@ _SOURCE = Path(__file__).with_name("c") / "steps.c"
 _CHECK_BYTES = 32
 
 
-class Built(NamedTuple):
+class BuiltLibrary(NamedTuple):
     """A compiled library and the machine signature it requires; "" if unknown."""
 
     content: bytes
     machine: str
 
 
-_BUILT: dict[str, Built] = {}  # by dtype
+_BUILT: dict[str, BuiltLibrary] = {}  # by dtype
 
 
-def _command() -> list[str]:
+def _compiler_command() -> list[str]:
     """Return the C compiler's command."""
     named = os.environ.get("CC", "")
     try:
@@ -54,7 +54,9 @@ def _command() -> list[str]:
     return command
 
 
-def _told(command: list[str], **surroundings: str) -> subprocess.CompletedProcess[str]:
+def _run_compiler(
+    command: list[str], **surroundings: str
+) -> subprocess.CompletedProcess[str]:
     """Run the compiler in the C locale and capture its output."""
     try:
         return subprocess.run(
@@ -73,21 +75,21 @@ def _told(command: list[str], **surroundings: str) -> subprocess.CompletedProces
 
 
 @functools.cache
-def compiler() -> str:
+def compiler_version() -> str:
     """Return the C compiler's version line; the last bits of results depend on it."""
-    told = _told([*_command(), "--version"])
+    told = _run_compiler([*_compiler_command(), "--version"])
     return next(iter(told.stdout.splitlines()), "unknown")
 
 
 @functools.cache
-def library(dtype: str) -> ctypes.CDLL:
+def load_library(dtype: str) -> ctypes.CDLL:
     """Return the library for ``float32`` or ``float64``, built unless it is cached."""
     content, tried = _BUILT[dtype].content if dtype in _BUILT else b"", []
     if not content:
-        command = [*_command(), *_flags(dtype)]
-        kept = cache_folder() / "kernels" / _key(command)
-        content = _recalled(kept)
-    for place in program_folders():
+        command = [*_compiler_command(), *_flags(dtype)]
+        kept = cache_folder() / "kernels" / _cache_key(command)
+        content = _read_cached_library(kept)
+    for place in executable_folders():
         try:
             with tempfile.TemporaryDirectory(
                 prefix="dfl-", dir=place, ignore_cleanup_errors=True
@@ -96,10 +98,10 @@ def library(dtype: str) -> ctypes.CDLL:
                 if content:
                     path.write_bytes(content)
                 else:
-                    _build(command, path)
+                    _compile_library(command, path)
                     content = path.read_bytes()
-                    _keep(kept, content)
-                _BUILT[dtype] = Built(content, _machine())
+                    _write_cached_library(kept, content)
+                _BUILT[dtype] = BuiltLibrary(content, _machine())
                 return ctypes.CDLL(str(path))
         except OSError as error:
             cause = error.strerror or str(error).rpartition(": ")[2]
@@ -112,23 +114,23 @@ def library(dtype: str) -> ctypes.CDLL:
 
 
 @functools.cache
-def is_at_hand(dtype: str) -> bool:
+def is_library_available(dtype: str) -> bool:
     """Return whether the library is available, by trying to load it."""
     try:
-        library(dtype)
+        load_library(dtype)
     except DependencyError as error:
         _log.debug("%s", error)
         return False
     return True
 
 
-def built() -> dict[str, Built]:
+def built_libraries() -> dict[str, BuiltLibrary]:
     """Return this process's libraries, for workers that may lack a compiler."""
     return dict(_BUILT)
 
 
-def adopt(libraries: Mapping[str, Built]) -> None:
-    """Reuse libraries ``built`` by another process on a compatible machine."""
+def adopt_libraries(libraries: Mapping[str, BuiltLibrary]) -> None:
+    """Reuse libraries that another process built on a compatible machine."""
     for dtype, one in libraries.items():
         if one.machine and one.machine == _machine():
             _BUILT.setdefault(dtype, one)
@@ -151,15 +153,20 @@ def _flags(dtype: str) -> list[str]:
     return [*flags, f"-DREAL={'double' if dtype == 'float64' else 'float'}"]
 
 
-def _key(command: list[str]) -> str:
+def _cache_key(command: list[str]) -> str:
     """Hash the sources, compiler and processor; machines may share a home directory."""
-    macros = _told([*command, "-dM", "-E", "-x", "c", os.devnull]).stdout
-    facts = command, compiler(), sorted(macros.splitlines()), platform.libc_ver()
+    macros = _run_compiler([*command, "-dM", "-E", "-x", "c", os.devnull]).stdout
+    facts = (
+        command,
+        compiler_version(),
+        sorted(macros.splitlines()),
+        platform.libc_ver(),
+    )
     sources = [path.read_bytes() for path in sorted(_SOURCE.parent.glob("*.[ch]"))]
     return sha256(repr((facts, sources)).encode()).hexdigest()[:32]
 
 
-def _recalled(path: Path) -> bytes:
+def _read_cached_library(path: Path) -> bytes:
     """Return a cached library if it is intact and writable only by this user."""
     try:
         with path.open("rb") as file:
@@ -171,7 +178,7 @@ def _recalled(path: Path) -> bytes:
     return content if own and check == sha256(content).digest() else b""
 
 
-def _keep(path: Path, content: bytes) -> None:
+def _write_cached_library(path: Path, content: bytes) -> None:
     """Cache a library, prefixed by its hash; on failure each process builds its own."""
     if not path.is_absolute():  # the user has no home directory
         return
@@ -184,9 +191,9 @@ def _keep(path: Path, content: bytes) -> None:
             draft.replace(path)
 
 
-def _build(command: list[str], out: Path) -> None:
+def _compile_library(command: list[str], out: Path) -> None:
     """Compile the library to ``out``; temporary files go in the same folder."""
-    done = _told(
+    done = _run_compiler(
         [*command, str(_SOURCE), "-o", str(out), "-lm"],
         TMPDIR=str(out.parent),
     )

@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from dfl_unlearn.engine.kernels.stacked import losses_and_delta
-from dfl_unlearn.models.stacks.convolutions import ConvLayer, ConvStack
+from dfl_unlearn.models.sequential.convolutions import ConvLayer, ConvStack
 
 Floats = NDArray[np.floating]
 
@@ -40,16 +40,18 @@ class ConvolutionGradient:
         first, *others = self._stack.layers
         image = x.reshape(len(x), *self._stack.image).numpy()
         patches = self._patches(image, first)
-        passed = [self._first(row, first, patches)]
+        passed = [self._forward_first_layer(row, first, patches)]
         for layer in others:
-            passed.append(self._convolved(row, layer, passed[-1].outputs, len(passed)))
-        loss, delta = self._head(
+            passed.append(
+                self._forward_conv_layer(row, layer, passed[-1].outputs, len(passed))
+            )
+        loss, delta = self._backprop_head(
             row, out, passed[-1].outputs, y.numpy(), weights.numpy()
         )
         for layer in reversed(others):
-            spread = self._back(out, layer, delta, passed.pop())
-            delta = _through(row, out, layer, spread, passed[-1].outputs)
-        spread = self._back(out, first, delta, passed.pop())
+            spread = self._backprop_pooling(out, layer, delta, passed.pop())
+            delta = _backprop_convolution(row, out, layer, spread, passed[-1].outputs)
+        spread = self._backprop_pooling(out, first, delta, passed.pop())
         weight = first.weight.view(out).numpy().reshape(spread.shape[-1], -1)
         np.matmul(spread.T, patches.T, out=weight)
         return loss
@@ -76,17 +78,19 @@ class ConvolutionGradient:
         np.copyto(out, view)
         return out.reshape(channels * k * k, -1)
 
-    def _first(self, row: Tensor, layer: ConvLayer, patches: Floats) -> "_Passed":
+    def _forward_first_layer(
+        self, row: Tensor, layer: ConvLayer, patches: Floats
+    ) -> "_LayerActivations":
         """Run the first layer, whose four window positions are each contiguous."""
         filters = layer.weight.view(row).numpy().reshape(layer.weight.shape[0], -1)
         sums = self._buffer("sums", (patches.shape[1], len(filters)))
         np.matmul(patches.T, filters.T, out=sums)
         shape = (4, -1, *layer.pooled(*self._stack.image[1:]), len(filters))
-        return self._pooled(row, layer, sums, list(sums.reshape(shape)), 0)
+        return self._pool_and_activate(row, layer, sums, list(sums.reshape(shape)), 0)
 
-    def _convolved(
+    def _forward_conv_layer(
         self, row: Tensor, layer: ConvLayer, inputs: Floats, depth: int
-    ) -> "_Passed":
+    ) -> "_LayerActivations":
         """Run a later convolutional layer."""
         found = functional.conv2d(
             torch.from_numpy(inputs).permute(0, 3, 1, 2),
@@ -95,16 +99,18 @@ class ConvolutionGradient:
         )
         sums: Floats = found.permute(0, 2, 3, 1).contiguous().numpy()
         size = layer.pooled(*inputs.shape[1:3])
-        return self._pooled(row, layer, sums, _windows(sums, *size), depth)
+        return self._pool_and_activate(
+            row, layer, sums, _pooling_views(sums, *size), depth
+        )
 
-    def _pooled(
+    def _pool_and_activate(
         self,
         row: Tensor,
         layer: ConvLayer,
         sums: Floats,
         windows: list[Floats],
         depth: int,
-    ) -> "_Passed":
+    ) -> "_LayerActivations":
         """Apply max-pooling, the bias and ReLU."""
         top = self._buffer(f"top {depth}", windows[0].shape)
         np.maximum(windows[0], windows[1], out=top)
@@ -113,9 +119,9 @@ class ConvolutionGradient:
         outputs = self._buffer(f"outputs {depth}", top.shape)
         np.add(top, 0 if layer.bias is None else layer.bias.view(row), out=outputs)
         np.maximum(outputs, 0, out=outputs)
-        return _Passed(sums, windows, top, outputs)
+        return _LayerActivations(sums, windows, top, outputs)
 
-    def _head(
+    def _backprop_head(
         self, row: Tensor, out: Tensor, read: Floats, y: NDArray[np.int64], w: Floats
     ) -> tuple[float, Floats]:
         """Backpropagate the linear head; return the loss and its input gradient."""
@@ -143,8 +149,8 @@ class ConvolutionGradient:
         images = delta.reshape(count, channels, height, width)
         return float(loss[0]), np.ascontiguousarray(images.transpose(0, 2, 3, 1))
 
-    def _back(
-        self, out: Tensor, layer: ConvLayer, delta: Floats, passed: "_Passed"
+    def _backprop_pooling(
+        self, out: Tensor, layer: ConvLayer, delta: Floats, passed: "_LayerActivations"
     ) -> Floats:
         """Return the gradient of the convolution's output; write the bias gradient.
 
@@ -159,7 +165,7 @@ class ConvolutionGradient:
         if spread.ndim == 2:
             targets = list(spread.reshape(4, *delta.shape))
         else:
-            targets = _windows(spread, *delta.shape[1:3])
+            targets = _pooling_views(spread, *delta.shape[1:3])
         for place, target in zip(passed.windows[:3], targets[:3], strict=True):
             np.multiply(delta, place == passed.top, out=target)
             delta -= target
@@ -173,7 +179,7 @@ class ConvolutionGradient:
         return self._buffers[name, shape]
 
 
-class _Passed(NamedTuple):
+class _LayerActivations(NamedTuple):
     """A layer's activations from the forward pass, in channels-last format.
 
     Attributes:
@@ -189,12 +195,12 @@ class _Passed(NamedTuple):
     outputs: Floats
 
 
-def _windows(sums: Floats, height: int, width: int) -> list[Floats]:
+def _pooling_views(sums: Floats, height: int, width: int) -> list[Floats]:
     """Return views of the four positions of ``height`` x ``width`` pooling windows."""
     return [sums[:, i : 2 * height : 2, j : 2 * width : 2] for i, j in _WINDOW]
 
 
-def _through(
+def _backprop_convolution(
     row: Tensor, out: Tensor, layer: ConvLayer, spread: Floats, inputs: Floats
 ) -> Floats:
     """Return a later layer's input gradient and write its weight gradient."""

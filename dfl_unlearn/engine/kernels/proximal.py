@@ -10,8 +10,8 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn.engine.kernels.batches import Batch
-from dfl_unlearn.engine.kernels.contract import Figures, Kernel
+from dfl_unlearn.engine.kernels.batch_sampling import Batch
+from dfl_unlearn.engine.kernels.interface import Figures, Kernel
 
 
 class ProximalKernel(Kernel):

@@ -14,11 +14,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._base.arrays import gather_rows
-from dfl_unlearn.engine.kernels.batches import Batch
-from dfl_unlearn.engine.kernels.contract import Kernel, StepRule
+from dfl_unlearn._core.arrays import gather_rows
+from dfl_unlearn.engine.kernels.batch_sampling import Batch
+from dfl_unlearn.engine.kernels.interface import Kernel, StepRule
 from dfl_unlearn.models.flat import LinearLayer, LinearStack, Segment
-from dfl_unlearn.models.stacks.linear import LossName
+from dfl_unlearn.models.sequential.parameter_layout import LossName
 
 Floats = NDArray[np.floating]
 _FEW_OUTPUTS = 12
@@ -65,7 +65,11 @@ class StackedKernel(Kernel):
             acts.append(self._forward(theta, layer, depth, acts[-1]))
         labels = self._labels[rows].reshape(k, slots)
         last = self._layers[-1]
-        slope = None if last.activation == "none" else _slope(last, acts[-1])
+        slope = (
+            None
+            if last.activation == "none"
+            else _activation_derivative(last, acts[-1])
+        )
         loss, delta = losses_and_delta(self._loss, acts.pop(), labels, batch.weights)
         if slope is not None:
             delta *= slope
@@ -87,14 +91,16 @@ class StackedKernel(Kernel):
             v += (decay * moving).astype(self._dtype)[:, None] * theta
         gradient = self._buffer("g", 0, theta.shape)
         for layer, d, inputs in zip(self._layers, deltas, acts, strict=True):
-            np.matmul(d.transpose(0, 2, 1), inputs, out=_view(gradient, layer.weight))
+            np.matmul(
+                d.transpose(0, 2, 1), inputs, out=_segment_view(gradient, layer.weight)
+            )
             if layer.bias is not None:
-                np.sum(d, axis=1, out=_view(gradient, layer.bias))
+                np.sum(d, axis=1, out=_segment_view(gradient, layer.bias))
         if velocity is None:
             theta -= gradient
         else:
             v += gradient
-        squares = _squares(gradient)
+        squares = _squared_norms(gradient)
         if velocity is not None:
             theta -= rates.astype(self._dtype)[:, None] * velocity.numpy()
             return loss, np.sqrt(squares)
@@ -106,9 +112,9 @@ class StackedKernel(Kernel):
     ) -> Floats:
         k, slots, _ = x.shape
         out = self._buffer("z", depth, (k, slots, layer.weight.shape[0]))
-        np.matmul(x, _view(theta, layer.weight).transpose(0, 2, 1), out=out)
+        np.matmul(x, _segment_view(theta, layer.weight).transpose(0, 2, 1), out=out)
         if layer.bias is not None:
-            out += _view(theta, layer.bias)[:, None, :]
+            out += _segment_view(theta, layer.bias)[:, None, :]
         if layer.activation == "relu":
             np.maximum(out, 0, out=out)
         elif layer.activation == "tanh":
@@ -125,8 +131,8 @@ class StackedKernel(Kernel):
         for depth in range(len(self._layers) - 1, 0, -1):
             layer = self._layers[depth]
             below = self._buffer("d", depth, acts[depth].shape)
-            np.matmul(deltas[0], _view(theta, layer.weight), out=below)
-            below *= _slope(self._layers[depth - 1], acts[depth])
+            np.matmul(deltas[0], _segment_view(theta, layer.weight), out=below)
+            below *= _activation_derivative(self._layers[depth - 1], acts[depth])
             deltas.insert(0, below)
         return deltas
 
@@ -180,7 +186,7 @@ def losses_and_delta(
     """
     w = weights.astype(z.dtype, copy=False)
     if loss == "cross-entropy":
-        z -= _largest(z)[..., None]
+        z -= _max_output(z)[..., None]
         flat = z.reshape(-1)
         at = labels.reshape(-1) + np.arange(0, z.size, z.shape[2])
         right = flat[at].reshape(labels.shape)
@@ -201,14 +207,14 @@ def losses_and_delta(
     return (losses * weights).sum(axis=1).astype(np.float64), z
 
 
-def _slope(layer: LinearLayer, out: Floats) -> NDArray[Any]:
+def _activation_derivative(layer: LinearLayer, out: Floats) -> NDArray[Any]:
     """Return the derivative of a layer's activation, given its output."""
     if layer.activation == "relu":
         return out > 0
     return out * (1 - out) if layer.activation == "sigmoid" else 1 - out * out
 
 
-def _largest(z: Floats) -> Floats:
+def _max_output(z: Floats) -> Floats:
     """Return the largest output of every sample, shape ``(k, B)``.
 
     NumPy's reduction over a short last axis takes four times as long.
@@ -219,13 +225,13 @@ def _largest(z: Floats) -> Floats:
     return np.asarray(outputs.max(axis=0)).reshape(z.shape[:2])
 
 
-def _view(theta: Floats, segment: Segment) -> Floats:
+def _segment_view(theta: Floats, segment: Segment) -> Floats:
     """Return one parameter of all peers as a view, ``(k, *shape)``."""
     part = theta[:, segment.offset : segment.offset + segment.size]
     return part.reshape(len(theta), *segment.shape, copy=False)
 
 
-def _squares(gradient: Floats) -> NDArray[np.float64]:
+def _squared_norms(gradient: Floats) -> NDArray[np.float64]:
     """Return the squared norm of each peer's part, shape ``(k,)``."""
     flat = gradient.reshape(len(gradient), 1, -1)
     products: Floats = np.matmul(flat, flat.transpose(0, 2, 1))

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn.engine.failures.draws import FaultDraws
+from dfl_unlearn.engine.failures.realization import FaultRealization
 from dfl_unlearn.engine.messages.transport import Dissemination
 
 Edge = tuple[int, int]
@@ -17,7 +17,7 @@ Arrived = tuple[NDArray[np.int64], NDArray[np.bool_]]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Send:
+class PlannedSend:
     """One transmission of a message that was planned in advance.
 
     Attributes:
@@ -35,7 +35,9 @@ class Send:
     copy: bool
 
 
-def arrival(draws: FaultDraws, t: int, source: int, target: int, copy: int = 0) -> int:
+def arrival_round(
+    draws: FaultRealization, t: int, source: int, target: int, copy: int = 0
+) -> int:
     """Return the arrival round of a message sent in round t.
 
     The result is -1 if the message is lost or its receiver is down on arrival.
@@ -49,11 +51,13 @@ def arrival(draws: FaultDraws, t: int, source: int, target: int, copy: int = 0) 
     return t + late
 
 
-def arrivals(draws: FaultDraws, t: int, edges: NDArray[np.int64], copy: int) -> Arrived:
+def arrival_rounds(
+    draws: FaultRealization, t: int, edges: NDArray[np.int64], copy: int
+) -> Arrived:
     """Return the arrival rounds of messages sent in round t, and a duplicate mask.
 
     ``edges`` holds (source, target) pairs, shape ``(k, 2)``. Both results have shape
-    ``(k,)``; the rounds are as in ``arrival``.
+    ``(k,)``; the rounds are as in ``arrival_round``.
     """
     now, (source, target) = draws.at(t), edges.T
     comes = now.up[source] & now.up[target] & draws.whole(t, source, target)
@@ -65,7 +69,7 @@ def arrivals(draws: FaultDraws, t: int, edges: NDArray[np.int64], copy: int) -> 
     return np.where(comes, t + late, -1), doubled
 
 
-class Handing:
+class BroadcastState:
     """The state of a broadcast in progress.
 
     Attributes:

@@ -24,19 +24,23 @@ from collections.abc import Iterable, Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn._base.limits import MESSAGES, check_cap
-from dfl_unlearn.engine.failures.draws import FaultDraws
+from dfl_unlearn._core.limits import MESSAGES, check_limit
 from dfl_unlearn.engine.failures.plan import ScheduledChurn
-from dfl_unlearn.engine.failures.realized import RoundFaults
-from dfl_unlearn.engine.messages.deliveries import Edge, Handing, Send, arrivals
-from dfl_unlearn.engine.messages.log import Passage
+from dfl_unlearn.engine.failures.realization import FaultRealization, RoundFaults
+from dfl_unlearn.engine.messages.deliveries import (
+    BroadcastState,
+    Edge,
+    PlannedSend,
+    arrival_rounds,
+)
+from dfl_unlearn.engine.messages.log import DeliveryTimes
 from dfl_unlearn.engine.messages.transport import (
     HEADER_BYTES,
     Dissemination,
     Guard,
     RequestState,
     Transport,
-    neighbours_in,
+    neighbour_lists,
 )
 from dfl_unlearn.errors import (
     InvalidArgumentError,
@@ -59,14 +63,14 @@ class FaultyTransport(Transport):
     Attributes:
         clock: The network round in which the next message is sent.
         patience: Rounds to wait for peers that are down.
-        members: Mask of the peers in all-reduces, shape ``(N,)``; see ``settle``.
+        members: Mask of the peers in all-reduces, shape ``(N,)``; see ``fix_members``.
         applied: Round in which each peer applied the corrected model, or -1, shape
             ``(N,)``.
         states: State of the request -> round in which it was reached.
         sends: Number of transmissions, including retransmissions.
         duplicates: Number of copies that arrived after the first and were dropped.
         stale: Number of attempts to send a model that predates the request.
-        sums: Number of all-reduces since ``settle``.
+        sums: Number of all-reduces since ``fix_members``.
     """
 
     def __init__(
@@ -74,7 +78,7 @@ class FaultyTransport(Transport):
         topology: Topology,
         requests: int = 0,
         *,
-        draws: FaultDraws,
+        draws: FaultRealization,
         clock: int,
         patience: int,
         guard: Guard | None = None,
@@ -88,7 +92,7 @@ class FaultyTransport(Transport):
         self.sends = self.duplicates = self.stale = self.sums = 0
         self._everyone = [list(near) for near in self._neighbours]
         self._numbers = np.zeros(topology.n, dtype=np.int64)
-        self._handing: Handing | None = None
+        self._handing: BroadcastState | None = None
 
     @property
     def now(self) -> RoundFaults:
@@ -115,7 +119,7 @@ class FaultyTransport(Transport):
         """Record the round in which the request first reached a state."""
         self.states.setdefault(state, self.clock)
 
-    def settle(self) -> None:
+    def fix_members(self) -> None:
         """Restrict all-reduces to the peers that have not left so far."""
         self.members, self.sums = ~self.left, 0
         self._neighbours = [
@@ -124,20 +128,21 @@ class FaultyTransport(Transport):
         ]
         self._trees = {}
         first = int(np.flatnonzero(self.members)[0])
-        reached = {first} | {c for level in self._levels(first) for _, c in level}
+        reached = {first} | {c for level in self._tree_levels(first) for _, c in level}
         cut = [int(i) for i in np.flatnonzero(self.members) if int(i) not in reached]
         if cut:
             raise RefusedError(
                 "network: must stay connected without the peers that left "
-                f"({_listed(np.flatnonzero(self.left))}), got {_listed(cut)} cut off "
-                "from the others, so no all-reduce is possible; no privacy budget "
-                "was spent and nothing was released: use rr-du"
+                f"({_format_peers(np.flatnonzero(self.left))}), got "
+                f"{_format_peers(cut)} cut off from the others, so no all-reduce is "
+                "possible; no privacy budget was spent and nothing was released: use "
+                "rr-du"
             )
 
     def all_reduce(self, kind: str, payload_bytes: int, root: int = 0) -> None:
         """Send the messages of an all-reduce; see ``Transport.all_reduce``."""
         self.sums += 1
-        for edges in self._sum_steps(root):
+        for edges in self._all_reduce_steps(root):
             self._step(kind, edges, payload_bytes, sums=True)
 
     def fill(self, payload_bytes: int, root: int) -> None:
@@ -200,23 +205,25 @@ class FaultyTransport(Transport):
                 "generator: must be given with how='push', got None; take it from the "
                 "run's rng"
             )
-        self._hold_back(kind)
-        parents = {c: p for level in self._levels(source) for p, c in level}
-        self._handing = Handing(source, kind, payload_bytes, how, parents, generator)
+        self._check_guard(kind)
+        parents = {c: p for level in self._tree_levels(source) for p, c in level}
+        self._handing = BroadcastState(
+            source, kind, payload_bytes, how, parents, generator
+        )
         self.required = self._request
         begin = self.clock
         while self.lacking.any() and self.clock - begin < self.patience:
             if self.left[source] and not (self.current & ~self.left).any():
                 break  # every holder has left
-            self.hand_on()
+            self.forward_correction()
             self.clock += 1
         return self.clock - begin
 
-    def hand_on(self, copy: int = 0) -> None:
+    def forward_correction(self, copy: int = 0) -> None:
         """Forward the corrected model for one round without advancing the clock."""
         handing = self._handing
         assert handing is not None
-        lost = (self.now.crashed | self._crash_now()) & self.current
+        lost = (self.now.crashed | self._crashing_peers()) & self.current
         source = handing.source
         lost[source] = False
         if self.now.up[source] and not self.current[source]:
@@ -228,13 +235,15 @@ class FaultyTransport(Transport):
         for edge in handing.edges(self._everyone, senders, self.lacking):
             waiting[edge] = handing.numbers.setdefault(edge, -1)
             if waiting[edge] < 0:
-                waiting[edge] = handing.numbers[edge] = self._number(edge[0])
-        self._attempt(handing.kind, waiting, handing.nbytes, handing.coming, copy)
+                waiting[edge] = handing.numbers[edge] = self._next_sequence_number(
+                    edge[0]
+                )
+        self._transmit_once(handing.kind, waiting, handing.nbytes, handing.coming, copy)
         for (_, target), came in list(handing.coming.items()):
             if came <= self.clock and not self.current[target]:
                 self.carried[target], self.applied[target] = self.required, self.clock
 
-    def left_since(self) -> dict[int, int]:
+    def departure_rounds(self) -> dict[int, int]:
         """Return peer -> round of departure for the peers that have left so far."""
         events = sorted(
             (t, peer)
@@ -245,7 +254,7 @@ class FaultyTransport(Transport):
         )
         return {peer: t for t, peer in reversed(events)}
 
-    def _crash_now(self) -> NDArray[np.bool_]:
+    def _crashing_peers(self) -> NDArray[np.bool_]:
         """Return the mask of peers that crash in this round, whenever they restart."""
         crashed = np.zeros(self.topology.n, dtype=np.bool_)
         for model in self.draws.plan.models:
@@ -270,37 +279,41 @@ class FaultyTransport(Transport):
         ``again`` is the round whose faults apply when training replays them; None is
           the current round.
         """
-        self._hold_back(kind)
+        self._check_guard(kind)
         t = self.clock if again is None else again
         sending = self.draws.at(t).up & self.current & (self.applied < self.clock)
-        each = self._everyone if network is None else neighbours_in(network)
+        each = self._everyone if network is None else neighbour_lists(network)
         waiting = {
-            (i, j): self._number(i)
+            (i, j): self._next_sequence_number(i)
             for i, near in enumerate(each)
             if sending[i]
             for j in near
             if not self.left[j]
         }
-        self._attempt(kind, waiting, payload_bytes, {}, 0, again=again)
+        self._transmit_once(kind, waiting, payload_bytes, {}, 0, again=again)
         self.clock += 1
 
     def planned(
         self, kind: str, edges: list[Edge], payload_bytes: int, late: list[int]
     ) -> None:
         """Log messages of event-driven training without advancing the clock."""
-        self._hold_back(kind)
-        numbers = [self._number(source) for source, _ in edges]
+        self._check_guard(kind)
+        numbers = [self._next_sequence_number(source) for source, _ in edges]
         arrived = [self.clock + wait if wait >= 0 else -1 for wait in late]
-        self._log(kind, edges, numbers, arrived, payload_bytes, self.clock)
+        self._log_transmissions(
+            kind, edges, numbers, arrived, payload_bytes, self.clock
+        )
 
-    def carry(self, kind: str, payload_bytes: int, sends: Iterable[Send]) -> None:
+    def carry(
+        self, kind: str, payload_bytes: int, sends: Iterable[PlannedSend]
+    ) -> None:
         """Log transmissions that were planned in advance, advancing the clock."""
-        self._hold_back(kind)
+        self._check_guard(kind)
         for send in sends:
             if not send.copy:
-                self._number(send.source)
+                self._next_sequence_number(send.source)
             self.clock = max(self.clock, send.round)
-            self._log(
+            self._log_transmissions(
                 kind,
                 [(send.source, send.target)],
                 [int(self._numbers[send.source]) - 1],
@@ -318,8 +331,8 @@ class FaultyTransport(Transport):
         sums: bool = False,
     ) -> None:
         """Retransmit messages until all have arrived, advancing the clock."""
-        self._hold_back(kind, sums=sums)
-        waiting = {edge: self._number(edge[0]) for edge in edges}
+        self._check_guard(kind, sums=sums)
+        waiting = {edge: self._next_sequence_number(edge[0]) for edge in edges}
         coming: dict[Edge, int] = {}
         begin = self.clock
         while waiting:
@@ -330,11 +343,11 @@ class FaultyTransport(Transport):
                 down = sorted(i for i in ends if not self.now.up[i]) or sorted(ends)
                 raise RefusedError(
                     f"{kind}: must get through between all peers that have not left "
-                    f"within {self.patience} rounds, got no path to {_listed(down)}; "
-                    "no privacy budget was spent and nothing was released: raise the "
-                    "fault plan's patience"
+                    f"within {self.patience} rounds, got no path to "
+                    f"{_format_peers(down)}; no privacy budget was spent and nothing "
+                    "was released: raise the fault plan's patience"
                 )
-            self._attempt(kind, waiting, payload_bytes, coming, 0)
+            self._transmit_once(kind, waiting, payload_bytes, coming, 0)
             waiting = {
                 edge: seq
                 for edge, seq in waiting.items()
@@ -342,7 +355,7 @@ class FaultyTransport(Transport):
             }
             self.clock += 1
 
-    def _attempt(
+    def _transmit_once(
         self,
         kind: str,
         waiting: dict[Edge, int],
@@ -358,10 +371,10 @@ class FaultyTransport(Transport):
         edges = sorted(edge for edge in waiting if up[edge[0]])
         if not edges:
             return
-        check_cap(MESSAGES, len(edges), f"message {kind!r}")
+        check_limit(MESSAGES, len(edges), f"message {kind!r}")
         ends = np.array(edges, dtype=np.int64)
-        self._refuse_stale(kind, ends[:, 0])
-        rounds, doubled = arrivals(self.draws, t, ends, copy)
+        self._reject_stale_senders(kind, ends[:, 0])
+        rounds, doubled = arrival_rounds(self.draws, t, ends, copy)
         rounds[rounds >= 0] += self.clock - t
         arrived = rounds.tolist()
         self.duplicates += int(doubled.sum())
@@ -370,14 +383,16 @@ class FaultyTransport(Transport):
                 self.duplicates += edge in coming
                 coming[edge] = min(came, coming.get(edge, came))
         numbers = [waiting[edge] for edge in edges]
-        self._log(kind, edges, numbers, arrived, payload_bytes, self.clock)
+        self._log_transmissions(
+            kind, edges, numbers, arrived, payload_bytes, self.clock
+        )
 
-    def _refuse_stale(self, kind: str, sources: NDArray[np.int64]) -> None:
+    def _reject_stale_senders(self, kind: str, sources: NDArray[np.int64]) -> None:
         """Count and reject models that predate the latest correction."""
         self.stale += int(np.count_nonzero(~self.current[sources]))
-        super()._refuse_stale(kind, sources)
+        super()._reject_stale_senders(kind, sources)
 
-    def _log(
+    def _log_transmissions(
         self,
         kind: str,
         edges: Sequence[Edge],
@@ -387,7 +402,7 @@ class FaultyTransport(Transport):
         t: int,
     ) -> None:
         ends = np.array(edges, dtype=np.int64)
-        passage = Passage(
+        passage = DeliveryTimes(
             round=t,
             arrived=np.array(arrived, dtype=np.int64),
             seqs=np.array(numbers, dtype=np.int64),
@@ -396,12 +411,12 @@ class FaultyTransport(Transport):
         nbytes = payload_bytes + HEADER_BYTES
         self.log.append(kind, ends[:, 0], ends[:, 1], nbytes, passage)
 
-    def _number(self, source: int) -> int:
+    def _next_sequence_number(self, source: int) -> int:
         """Allocate a sender's next sequence number."""
         self._numbers[source] += 1
         return int(self._numbers[source]) - 1
 
 
-def _listed(peers: Sequence[int] | NDArray[np.int64]) -> str:
+def _format_peers(peers: Sequence[int] | NDArray[np.int64]) -> str:
     names = ", ".join(str(int(i)) for i in peers)
     return f"peer {names}" if len(peers) == 1 else f"peers {names}"

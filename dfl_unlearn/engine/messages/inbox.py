@@ -8,9 +8,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn.engine.device import to_device
-from dfl_unlearn.engine.failures.lies import forge_
-from dfl_unlearn.engine.failures.rounds import ShardFaults
-from dfl_unlearn.engine.trainers.contract import Heard
+from dfl_unlearn.engine.failures.byzantine import forge_messages_
+from dfl_unlearn.engine.failures.round_faults import ShardFaults
+from dfl_unlearn.engine.trainers.interface import ReceivedMessages
 
 Index = NDArray[np.int64]
 
@@ -67,7 +67,7 @@ class Inbox:
 
     def read(
         self, name: str, sent: Sequence[Tensor], *, peers: Index, t: int
-    ) -> Iterator[tuple[Tensor, Heard]]:
+    ) -> Iterator[tuple[Tensor, ReceivedMessages]]:
         """Yield positions among the held rows and the messages received in round t.
 
         ``sent`` lists the held rows of this round, the previous round, and so on.
@@ -77,11 +77,11 @@ class Inbox:
         for count in np.unique(counts[counts > 0]).tolist():
             alike, step = peers[counts == count], max(1, AT_ONCE // (count * width))
             for begin in range(0, len(alike), step):
-                yield self._of(name, sent, alike[begin : begin + step], t)
+                yield self._gather_messages(name, sent, alike[begin : begin + step], t)
 
-    def _of(
+    def _gather_messages(
         self, name: str, sent: Sequence[Tensor], peers: Index, t: int
-    ) -> tuple[Tensor, Heard]:
+    ) -> tuple[Tensor, ReceivedMessages]:
         """Return one item of ``read``, for peers with equally many messages."""
         at = self._first[peers, None] + np.arange(self._counts[peers[0]])
         senders, ages, now = self._senders[at], self._ages[at], sent[0]
@@ -92,7 +92,7 @@ class Inbox:
             rows[np.flatnonzero(ages == age)] = sent[age][senders[ages == age]]
         if self._shared is not None:
             own, rows = own[:, self._shared], rows[:, self._shared]
-        heard = Heard(
+        heard = ReceivedMessages(
             name=name,
             own=own,
             rows=rows.reshape(*at.shape, -1),
@@ -102,7 +102,7 @@ class Inbox:
         if (faults := self._faults) is not None:
             if self.deceived[peers].any():
                 numbers = self._held[senders]
-                forge_(heard, faults.forgers, senders=numbers, rounds=t - ages)
+                forge_messages_(heard, faults.forgers, senders=numbers, rounds=t - ages)
             for lost in np.flatnonzero(faults.crashed[peers]).tolist():
                 own[lost] = heard.rows[lost].median(dim=0).values
         return places, heard

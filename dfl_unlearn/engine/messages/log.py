@@ -40,7 +40,7 @@ class Message:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Passage:
+class DeliveryTimes:
     """Sending and arrival rounds of one step's messages in a network with faults.
 
     Attributes:
@@ -59,7 +59,7 @@ Edges = tuple[NDArray[np.int64], NDArray[np.int64]]
 
 
 @dataclass(frozen=True, eq=False)
-class Pattern:
+class MessagePattern:
     """Senders and receivers, step by step; shared by transfers with the same route.
 
     Attributes:
@@ -92,9 +92,9 @@ class Transfer:
     """
 
     kind: str
-    pattern: Pattern
+    pattern: MessagePattern
     nbytes: int
-    passage: Passage | None = None
+    passage: DeliveryTimes | None = None
 
     def arrivals(self) -> tuple[Edges, ...]:
         """Return the steps without the messages that never arrived."""
@@ -105,7 +105,7 @@ class Transfer:
 
 
 @dataclass(frozen=True, eq=False)
-class Paced:
+class EventDrivenRounds:
     """Event-driven rounds in a log; their duration is fixed regardless of traffic.
 
     Attributes:
@@ -136,7 +136,7 @@ class MessageLog:
         """
         self.guarded = guarded
         self.transfers: list[Transfer] = []
-        self.paced: list[Paced] = []
+        self.paced: list[EventDrivenRounds] = []
         self._works: list[tuple[int, NDArray[np.int64], NDArray[np.float64]]] = []
 
     def append(
@@ -145,7 +145,7 @@ class MessageLog:
         sources: NDArray[np.int64],
         targets: NDArray[np.int64],
         nbytes: int,
-        passage: Passage | None = None,
+        passage: DeliveryTimes | None = None,
     ) -> None:
         """Add one communication step: equal-sized messages along the given edges.
 
@@ -156,7 +156,7 @@ class MessageLog:
             nbytes: Size of each message in bytes.
             passage: Sending and arrival rounds, in a network with faults.
         """
-        pattern = Pattern(((sources, targets),))
+        pattern = MessagePattern(((sources, targets),))
         self.transfers.append(Transfer(kind, pattern, nbytes, passage))
 
     def work(self, peers: NDArray[np.int64], samples: NDArray[np.float64]) -> None:
@@ -255,7 +255,7 @@ class MessageLog:
 
     def max_edge_bytes(self) -> int:
         """Return the maximum number of bytes sent over any directed edge."""
-        carried: Counter[Pattern] = Counter()
+        carried: Counter[MessagePattern] = Counter()
         for row in self.transfers:
             carried[row.pattern] += row.nbytes
         loads: Counter[tuple[int, int]] = Counter()
@@ -268,7 +268,8 @@ class MessageLog:
     def rows(self) -> list[dict[str, Any]]:
         """Return one JSON-serializable record per step; see ``append_row``."""
         return [
-            _fields(step, row, edges) for step, (row, edges) in enumerate(self._steps())
+            _step_record(step, row, edges)
+            for step, (row, edges) in enumerate(self._steps())
         ]
 
     def to_jsonl(self) -> str:
@@ -278,7 +279,7 @@ class MessageLog:
         for row in self.transfers:
             key = row.pattern, row.kind, row.nbytes, row.passage
             if key not in known:
-                each = (_fields(None, row, edges) for edges in row.pattern.steps)
+                each = (_step_record(None, row, edges) for edges in row.pattern.steps)
                 texts = (json.dumps(fields, sort_keys=True) for fields in each)
                 known[key] = [text.rpartition('"step": null') for text in texts]
             for before, _, after in known[key]:
@@ -291,7 +292,7 @@ class MessageLog:
         targets = np.array(row["targets"], dtype=np.int64)
         passage = None
         if "round" in row:
-            passage = Passage(
+            passage = DeliveryTimes(
                 round=row["round"],
                 arrived=np.array(row["arrived"], dtype=np.int64),
                 seqs=np.array(row["seqs"], dtype=np.int64),
@@ -299,7 +300,7 @@ class MessageLog:
         self.append(row["kind"], sources, targets, row["nbytes"], passage)
 
 
-def _fields(step: int | None, row: Transfer, edges: Edges) -> dict[str, Any]:
+def _step_record(step: int | None, row: Transfer, edges: Edges) -> dict[str, Any]:
     fields = {
         "step": step,
         "kind": row.kind,

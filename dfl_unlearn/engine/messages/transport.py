@@ -19,14 +19,14 @@ from typing import Literal, get_args
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.limits import MESSAGES, check_cap
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.limits import MESSAGES, check_limit
 from dfl_unlearn.engine.messages.log import (
     SERVER,
+    DeliveryTimes,
     Message,
     MessageLog,
-    Passage,
-    Pattern,
+    MessagePattern,
     Transfer,
 )
 from dfl_unlearn.errors import (
@@ -38,14 +38,14 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.topology.graph import Topology
 
 __all__ = [
+    "DeliveryTimes",
     "Dissemination",
     "Guard",
     "Message",
     "MessageLog",
-    "Passage",
     "RequestState",
     "Transport",
-    "multiples",
+    "broadcast_multiples",
 ]
 
 Dissemination = Literal["tree", "flood", "gossip_average", "push"]
@@ -104,10 +104,10 @@ class Transport:
         self.required = requests
         self._request = requests + 1
         self.carried = np.full(topology.n, requests, dtype=np.int64)
-        self._neighbours = neighbours_in(topology)
+        self._neighbours = neighbour_lists(topology)
         self._trees: dict[int, list[list[tuple[int, int]]]] = {}
-        self._sums: dict[int, Pattern] = {}
-        self._ways: dict[object, tuple[list[tuple[int, int]], Pattern]] = {}
+        self._sums: dict[int, MessagePattern] = {}
+        self._ways: dict[object, tuple[list[tuple[int, int]], MessagePattern]] = {}
 
     def mark(self, state: RequestState) -> None:
         """Record that the request reached a state; only transports with a clock do."""
@@ -125,14 +125,14 @@ class Transport:
             TopologyError: If the two are not neighbours.
             StaleModelError: If the sender's state predates the latest correction.
         """
-        self._hold_back(kind)
+        self._check_guard(kind)
         if target not in self._neighbours[source]:
             raise TopologyError(
                 f"send: {source} -> {target} must be an edge of the topology, got "
                 "none; route the message over neighbours"
             )
         if self.topology.server:
-            self._relay(kind, [source], [target], payload_bytes)
+            self._relay_via_server(kind, [source], [target], payload_bytes)
         else:
             self._step(kind, [(source, target)], payload_bytes)
 
@@ -191,16 +191,18 @@ class Transport:
         """
         validate.one_of(get_args(Dissemination), how=how)
         if self.topology.server and how != "gossip_average":
-            self._relay(kind, [source], self._neighbours[source], payload_bytes)
+            self._relay_via_server(
+                kind, [source], self._neighbours[source], payload_bytes
+            )
             return 2
         if how == "push":
-            return self._push(source, kind, payload_bytes, generator)
+            return self._push_gossip(source, kind, payload_bytes, generator)
         if how == "gossip_average":
             rounds = self.topology.mixing_rounds()
             for _ in range(rounds):
                 self.exchange(kind, payload_bytes)
             return rounds
-        levels = self._levels(source)
+        levels = self._tree_levels(source)
         for level, edges in enumerate(levels):
             if how == "flood":
                 senders = {source} if level == 0 else {c for _, c in levels[level - 1]}
@@ -239,7 +241,7 @@ class Transport:
             payload_bytes: Size without the header.
             hops: Maximum distance; None reaches all peers.
         """
-        levels = self._levels(source)
+        levels = self._tree_levels(source)
         if hops is None or hops >= len(levels):
             self.broadcast(source, kind, payload_bytes, "flood")
             return
@@ -269,13 +271,16 @@ class Transport:
             root: Peer at the root of the tree.
         """
         if root not in self._sums:
-            ends = [np.array(edges, dtype=np.int64) for edges in self._sum_steps(root)]
-            check_cap(MESSAGES, max(map(len, ends), default=0), f"message {kind!r}")
-            self._sums[root] = Pattern(tuple((e[:, 0], e[:, 1]) for e in ends))
+            ends = [
+                np.array(edges, dtype=np.int64)
+                for edges in self._all_reduce_steps(root)
+            ]
+            check_limit(MESSAGES, max(map(len, ends), default=0), f"message {kind!r}")
+            self._sums[root] = MessagePattern(tuple((e[:, 0], e[:, 1]) for e in ends))
         pattern = self._sums[root]
         if pattern.steps:
-            self._hold_back(kind, sums=True)
-            self._enter(kind, pattern, payload_bytes)
+            self._check_guard(kind, sums=True)
+            self._log_transfer(kind, pattern, payload_bytes)
 
     def exchange(
         self, kind: str, payload_bytes: int, *, network: Topology | None = None
@@ -287,9 +292,9 @@ class Transport:
         """
         if self.topology.server:
             peers = self.topology.members.tolist()
-            self._relay(kind, peers, peers, payload_bytes)
+            self._relay_via_server(kind, peers, peers, payload_bytes)
             return
-        each = self._neighbours if network is None else neighbours_in(network)
+        each = self._neighbours if network is None else neighbour_lists(network)
         edges = [(i, j) for i, near in enumerate(each) for j in near]
         self._step(kind, edges, payload_bytes)
 
@@ -313,15 +318,15 @@ class Transport:
     def from_server(self, kind: str, payload_bytes: int) -> None:
         """Send a result of the server to every peer (N messages)."""
         assert self.topology.server
-        self._relay(kind, [], self.topology.members.tolist(), payload_bytes)
+        self._relay_via_server(kind, [], self.topology.members.tolist(), payload_bytes)
 
-    def _relay(
+    def _relay_via_server(
         self, kind: str, sources: list[int], targets: list[int], payload_bytes: int
     ) -> None:
-        for edges in _through_server(sources, targets):
+        for edges in _server_steps(sources, targets):
             self._step(kind, edges, payload_bytes)
 
-    def _push(
+    def _push_gossip(
         self,
         source: int,
         kind: str,
@@ -349,7 +354,7 @@ class Transport:
             rounds += 1
         return rounds
 
-    def _hold_back(self, kind: str, *, sums: bool = False) -> None:
+    def _check_guard(self, kind: str, *, sums: bool = False) -> None:
         """Raise if the guard does not yet allow a message."""
         guard = self._guard
         if guard is None or (sums and guard.sums) or guard.released():
@@ -370,24 +375,26 @@ class Transport:
         sums: bool = False,
     ) -> None:
         """Log one communication step."""
-        self._hold_back(kind, sums=sums)
+        self._check_guard(kind, sums=sums)
         if edges:
-            check_cap(MESSAGES, len(edges), f"message {kind!r}")
-            self._enter(kind, self._pattern(edges), payload_bytes)
+            check_limit(MESSAGES, len(edges), f"message {kind!r}")
+            self._log_transfer(kind, self._pattern(edges), payload_bytes)
 
-    def _enter(self, kind: str, pattern: Pattern, payload_bytes: int) -> None:
-        self._refuse_stale(kind, pattern.senders)
+    def _log_transfer(
+        self, kind: str, pattern: MessagePattern, payload_bytes: int
+    ) -> None:
+        self._reject_stale_senders(kind, pattern.senders)
         self.log.transfers.append(Transfer(kind, pattern, payload_bytes + HEADER_BYTES))
 
-    def _pattern(self, edges: list[tuple[int, int]]) -> Pattern:
+    def _pattern(self, edges: list[tuple[int, int]]) -> MessagePattern:
         """Return a step's pattern, cached because token and gossip steps repeat."""
         link = edges[0] if len(edges) == 1 else None  # others: cache only the last
         if link not in self._ways or self._ways[link][0] != edges:
             ends = np.array(edges, dtype=np.int64)
-            self._ways[link] = list(edges), Pattern(((ends[:, 0], ends[:, 1]),))
+            self._ways[link] = list(edges), MessagePattern(((ends[:, 0], ends[:, 1]),))
         return self._ways[link][1]
 
-    def _refuse_stale(self, kind: str, sources: NDArray[np.int64]) -> None:
+    def _reject_stale_senders(self, kind: str, sources: NDArray[np.int64]) -> None:
         """Reject a sender whose model predates the latest correction."""
         sources = sources[sources != SERVER]
         stale = sources[self.carried[sources] < self.required]
@@ -398,33 +405,33 @@ class Transport:
                 f"{self.carried[stale[0]]}; send that peer the corrected model first"
             )
 
-    def _sum_steps(self, root: int) -> list[list[tuple[int, int]]]:
+    def _all_reduce_steps(self, root: int) -> list[list[tuple[int, int]]]:
         """Return the edges of an all-reduce by step: up the tree, then down."""
         if self.topology.server:
             peers = self.topology.members.tolist()
-            return _through_server(peers, peers)
-        down = up = self._levels(root)
+            return _server_steps(peers, peers)
+        down = up = self._tree_levels(root)
         if self.topology.directed:  # paths to the root form a different tree
             senders: list[list[int]] = [[] for _ in self._neighbours]
             for i, near in enumerate(self._neighbours):
                 for j in near:
                     senders[j].append(i)
-            up = _tree(root, senders)
+            up = _bfs_tree(root, senders)
         return [[(c, p) for p, c in edges] for edges in reversed(up)] + down
 
-    def _levels(self, root: int) -> list[list[tuple[int, int]]]:
+    def _tree_levels(self, root: int) -> list[list[tuple[int, int]]]:
         """Return the (parent, child) edges of the tree from ``root``, by depth."""
         if root not in self._trees:
-            self._trees[root] = _tree(root, self._neighbours)
+            self._trees[root] = _bfs_tree(root, self._neighbours)
         return self._trees[root]
 
 
-def neighbours_in(network: Topology) -> list[list[int]]:
+def neighbour_lists(network: Topology) -> list[list[int]]:
     """Return each peer's out-neighbours in ascending order."""
     return [sorted(network.graph.neighbors(i)) for i in range(network.n)]
 
 
-def _tree(root: int, neighbours: list[list[int]]) -> list[list[tuple[int, int]]]:
+def _bfs_tree(root: int, neighbours: list[list[int]]) -> list[list[tuple[int, int]]]:
     seen: set[int] = {root}
     levels = []
     frontier = deque([root])
@@ -441,14 +448,14 @@ def _tree(root: int, neighbours: list[list[int]]) -> list[list[tuple[int, int]]]
     return levels
 
 
-def _through_server(
+def _server_steps(
     sources: list[int], targets: list[int]
 ) -> list[list[tuple[int, int]]]:
     """Return the edges of two steps: up to the server, and down from it."""
     return [[(i, SERVER) for i in sources], [(SERVER, j) for j in targets]]
 
 
-def multiples(
+def broadcast_multiples(
     topology: Topology, source: int, how: Dissemination
 ) -> NDArray[np.float64]:
     r"""Return the multiple of a vector that each peer holds after ``broadcast``.

@@ -24,38 +24,39 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from dfl_unlearn._base.arrays import empty_rows
-from dfl_unlearn.engine.backend import EngineSetup, RoundInfo
+from dfl_unlearn._core.arrays import empty_rows
+from dfl_unlearn.engine.backend import RoundInfo
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.failures.rounds import (
-    RoundsOfFaults,
+from dfl_unlearn.engine.failures.round_faults import (
     ShardFaults,
-    network_weights,
-    past_names,
+    TrainingFaults,
+    mixing_pattern,
+    stale_slot_names,
 )
-from dfl_unlearn.engine.kernels.compiler import built
-from dfl_unlearn.engine.machine import memory_kills
-from dfl_unlearn.engine.ray.crew import (
-    Crew,
-    SilenceError,
-    inner_error,
-    is_loss,
-)
-from dfl_unlearn.engine.ray.fault_hook import read_faults
-from dfl_unlearn.engine.ray.runtime import ray_session
-from dfl_unlearn.engine.ray.split import (
+from dfl_unlearn.engine.kernels.compiler import built_libraries
+from dfl_unlearn.engine.ray.block_assignment import (
     block_bytes,
-    listed,
+    format_blocks,
     split_blocks,
 )
-from dfl_unlearn.engine.ray.worker import Key, columns_digest
-from dfl_unlearn.engine.rounds.local import LocalData
+from dfl_unlearn.engine.ray.fault_hook import read_injected_faults
+from dfl_unlearn.engine.ray.runtime import ray_session
+from dfl_unlearn.engine.ray.worker import StateKey, columns_digest
+from dfl_unlearn.engine.ray.worker_pool import (
+    WorkerPool,
+    WorkerStallError,
+    inner_error,
+    is_worker_failure,
+)
+from dfl_unlearn.engine.record.training_record import TrainingRecord
+from dfl_unlearn.engine.resources import count_oom_kills
+from dfl_unlearn.engine.rounds.local_training import LocalData
 from dfl_unlearn.engine.rounds.recorder import Recorder, check_finite
-from dfl_unlearn.engine.rounds.shard import Links, link
+from dfl_unlearn.engine.rounds.shard import ShardLinks, split_mixing_matrix
+from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trainers.contract import mixing_networks
+from dfl_unlearn.engine.trainers.interface import mixing_schedule
 from dfl_unlearn.errors import ResourceError, StaleStateError, StalledError
-from dfl_unlearn.record.training import TrainingRecord
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -66,7 +67,7 @@ _FIRST_PAUSE = 0.1  # seconds before the first retry; doubles each time
 _HALVINGS = 2  # maximum halvings of the workers after running out of memory
 
 
-class RaySharded:
+class RayBackend:
     """Trains blocks of peers on Ray workers."""
 
     def __init__(self, execution: ExecutionConfig) -> None:
@@ -94,13 +95,13 @@ class RaySharded:
         )
         self._run, self._epoch, self._round = secrets.token_hex(8), 0, state.round
         self._copy = state
-        self._networks = mixing_networks(setup.config.trainer, setup.schedule)
-        self._past = past_names(setup.config)
-        self._failing = RoundsOfFaults.of(setup, state.slots, state.round)
-        self._linked: tuple[object, list[Links]] | None = None
-        self._told: list[Links] | None = None  # the links that the workers hold
+        self._networks = mixing_schedule(setup.config.trainer, setup.schedule)
+        self._past = stale_slot_names(setup.config)
+        self._failing = TrainingFaults.of(setup, state.slots, state.round)
+        self._linked: tuple[object, list[ShardLinks]] | None = None
+        self._told: list[ShardLinks] | None = None  # the links that the workers hold
         self._data = LocalData.of(setup.data, setup.config, setup.schedule)
-        self._faults = read_faults()
+        self._faults = read_injected_faults()
         session = self._open.enter_context(
             ray_session(
                 len(self._cut),
@@ -109,19 +110,19 @@ class RaySharded:
             )
         )
         self._ray = session.ray
-        self._crew = Crew(session, self._execution, setup.config.blas_threads)
+        self._crew = WorkerPool(session, self._execution, setup.config.blas_threads)
         self._crew.resize(len(self._cut))
         self._reached, self._attempt = state.round, 0
         self._losses: Counter[int] = Counter()
-        self._memory_kills, self._halved = memory_kills(), 0
+        self._memory_kills, self._halved = count_oom_kills(), 0
         self._fresh = False
-        self._trying(lambda: None)
+        self._with_retries(lambda: None)
 
     def advance(self, t: int) -> RoundInfo:
         """Run round t (from 0) at every peer."""
         began = time.perf_counter()
-        self._crew.rest()
-        loss, norms = self._trying(lambda: self._step(t))
+        self._crew.reset_stall_timer()
+        loss, norms = self._with_retries(lambda: self._run_up_to(t))
         self._losses.clear()
         self._recorder.after(t, loss, norms, lambda: self._gather().params)
         if self._round - self._copy.round >= self._every:
@@ -150,7 +151,7 @@ class RaySharded:
 
     def report(self) -> dict[str, Any]:
         """Return execution details for the manifest."""
-        workers = self._trying(
+        workers = self._with_retries(
             lambda: self._crew.ask(
                 {s: a.hello.remote() for s, a in enumerate(self._crew.actors)}
             )
@@ -166,19 +167,19 @@ class RaySharded:
         }
 
     @property
-    def _number(self) -> int:
+    def _current_round(self) -> int:
         """The current or most recent round, from 1."""
         return max(self._reached, 1)
 
     # --- one round -----------------------------------------------------------------
 
-    def _step(self, t: int) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    def _run_up_to(self, t: int) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
         """Run round t, first replaying any rounds lost in a rollback."""
         while self._round < t:
-            self._one(self._round)
-        return self._one(t)
+            self._run_round(self._round)
+        return self._run_round(t)
 
-    def _one(self, t: int) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    def _run_round(self, t: int) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
         links = self._links(t)
         if t >= self._reached:
             self._reached, self._attempt = t + 1, 0
@@ -211,11 +212,11 @@ class RaySharded:
         return loss, norms
 
     def _gather(self) -> PeerState:
-        return self._trying(self._gather_once)
+        return self._with_retries(self._gather_once)
 
     def _gather_once(self) -> PeerState:
         if self._round < self._reached:  # after a rollback, catch up first
-            self._step(self._reached - 1)
+            self._run_up_to(self._reached - 1)
         key = self._key()
         parts = self._crew.ask(
             {s: actor.rows.remote(key) for s, actor in enumerate(self._crew.actors)}
@@ -232,31 +233,31 @@ class RaySharded:
 
     # --- start-up and recovery ---
 
-    def _trying(self, action: Callable[[], T]) -> T:
+    def _with_retries(self, action: Callable[[], T]) -> T:
         """Return the result of an action, restoring workers and retrying as needed."""
         while True:
             try:
                 if not self._fresh:
-                    self._bring_back()
+                    self._restore_workers()
                 return action()
-            except SilenceError as silence:
+            except WorkerStallError as silence:
                 self._fresh = False
-                raise StalledError(self._silence(silence.waiting)) from None
+                raise StalledError(self._stall_message(silence.waiting)) from None
             except Exception as error:
                 cause = inner_error(error)
                 self._fresh = False
-                if not isinstance(cause, StaleStateError) and not is_loss(
+                if not isinstance(cause, StaleStateError) and not is_worker_failure(
                     self._ray, cause
                 ):
                     raise cause from None
-                pause = self._after_loss(cause)
+                pause = self._handle_worker_loss(cause)
             time.sleep(pause)
 
-    def _after_loss(self, cause: Exception) -> float:
+    def _handle_worker_loss(self, cause: Exception) -> float:
         """Handle lost workers; return seconds to wait, or raise if out of retries."""
         lost = self._crew.lost()
-        if self._short_of_memory(cause):
-            self._back_off(cause)
+        if self._ran_out_of_memory(cause):
+            self._halve_workers(cause)
             return _FIRST_PAUSE
         blocks = [int(b) for s in lost or range(len(self._cut)) for b in self._cut[s]]
         self._losses.update(blocks)
@@ -264,9 +265,9 @@ class RaySharded:
         _log.warning(
             "round %d: %s; replacing the workers of blocks %s and restoring the "
             "state of all workers (%d of %d)",
-            self._number,
+            self._current_round,
             type(cause).__name__,
-            listed(blocks),
+            format_blocks(blocks),
             worst,
             self._execution.max_block_retries,
         )
@@ -276,71 +277,71 @@ class RaySharded:
         return float(_FIRST_PAUSE * 2 ** (worst - 1))
 
     def _give_up(self, cause: Exception, blocks: Sequence[int], times: int) -> None:
-        where = f"round {self._number}"
+        where = f"round {self._current_round}"
         if isinstance(cause, self._ray.exceptions.GetTimeoutError):
             raise StalledError(
-                f"{where}: the workers of blocks {listed(blocks)} did not respond for "
-                f"{self._execution.block_timeout_s:g} s, {times} times; use "
-                "engine='inline', fewer workers or a larger block_timeout_s"
+                f"{where}: the workers of blocks {format_blocks(blocks)} did not "
+                f"respond for {self._execution.block_timeout_s:g} s, {times} times; "
+                "use engine='inline', fewer workers or a larger block_timeout_s"
             ) from cause
         raise ResourceError(
-            f"{where}: the workers of blocks {listed(blocks)} died {times} times, the "
-            f"last with {type(cause).__name__}; the machine may be short of memory: "
-            "use fewer workers, smaller block_peers or engine='inline'"
+            f"{where}: the workers of blocks {format_blocks(blocks)} died {times} "
+            f"times, the last with {type(cause).__name__}; the machine may be short of "
+            "memory: use fewer workers, smaller block_peers or engine='inline'"
         ) from cause
 
-    def _silence(self, waiting: Sequence[int]) -> str:
+    def _stall_message(self, waiting: Sequence[int]) -> str:
         blocks = [int(b) for s in waiting for b in self._cut[s]]
         return (
             f"no block finished for {self._execution.stall_timeout_s:g} s (round "
-            f"{self._number}, waiting for blocks {listed(blocks)}; workers alive: "
-            f"{self._crew.alive()})"
+            f"{self._current_round}, waiting for blocks {format_blocks(blocks)}; "
+            f"workers alive: {self._crew.alive()})"
         )
 
-    def _short_of_memory(self, cause: Exception) -> bool:
+    def _ran_out_of_memory(self, cause: Exception) -> bool:
         """Return whether a worker was killed because memory ran out."""
-        kills, before = memory_kills(), self._memory_kills
+        kills, before = count_oom_kills(), self._memory_kills
         self._memory_kills = kills
         return kills > before or isinstance(
             cause, self._ray.exceptions.OutOfMemoryError
         )
 
-    def _back_off(self, cause: Exception) -> None:
+    def _halve_workers(self, cause: Exception) -> None:
         """Continue with half the workers; results do not depend on their number."""
         workers = len(self._cut)
         if self._halved >= _HALVINGS or workers == 1:
             size, need = self._setup.config.block_peers, block_bytes(self._setup)
             raise ResourceError(
-                f"round {self._number}: memory ran out with {workers} workers, "
+                f"round {self._current_round}: memory ran out with {workers} workers, "
                 f"after {self._halved} halvings; a block of {size} peers needs "
                 f"{need / 1e6:.3g} MB besides its process: lower block_peers, or use "
                 "engine='inline' or a smaller model"
             ) from cause
         self._halved += 1
         self._crew.clear_idle()
-        self._split(workers // 2)
+        self._redistribute_blocks(workers // 2)
         self._losses.clear()
         _log.warning(
             "round %d: memory ran out; continuing with %d instead of %d workers",
-            self._number,
+            self._current_round,
             len(self._cut),
             workers,
         )
 
-    def _split(self, workers: int) -> None:
+    def _redistribute_blocks(self, workers: int) -> None:
         """Redistribute the blocks over the given number of new workers."""
         self._cut = split_blocks(self._setup.data.sizes, self._setup.config, workers)
         self._linked = None
         self._crew.resize(len(self._cut))
 
-    def _bring_back(self) -> None:
+    def _restore_workers(self) -> None:
         """Replace missing workers and send all the driver's state, in a new epoch."""
         if self._epoch:
             self.rebuilt += 1
         self._epoch += 1
         ready = [f"{self._run}:{cut[0]}-{cut[-1]}" for cut in self._cut]
-        for s in self._crew.bring(ready):
-            self._furnish(s, ready[s])
+        for s in self._crew.start_missing(ready):
+            self._provision_worker(s, ready[s])
         self._round = self._copy.round
         links, key = self._links(self._round), self._key()
         done = {}
@@ -358,7 +359,7 @@ class RaySharded:
         self._told = links
         self._fresh = True
 
-    def _furnish(self, s: int, ready: str) -> None:
+    def _provision_worker(self, s: int, ready: str) -> None:
         """Send a new worker its peers' data and the training settings."""
         config, actor = self._setup.config, self._crew.actors[s]
         part = self._data.part(self._cut[s], config.block_peers)
@@ -383,15 +384,15 @@ class RaySharded:
             counts,
             part.unit,
             columns_digest(inputs, labels),
-            built(),
+            built_libraries(),
         )
         self._crew.ask({s: prepared})
 
-    def _key(self, attempt: int | None = None) -> Key:
-        return Key(self._run, self._epoch, self._round, attempt)
+    def _key(self, attempt: int | None = None) -> StateKey:
+        return StateKey(self._run, self._epoch, self._round, attempt)
 
-    def _links(self, t: int) -> list[Links]:
-        weights = network_weights(self._networks, self._failing, t)
+    def _links(self, t: int) -> list[ShardLinks]:
+        weights = mixing_pattern(self._networks, self._failing, t)
         if self._linked is None or self._linked[0] is not weights:
             size, n = self._setup.config.block_peers, self._setup.data.n
             peers = [
@@ -400,5 +401,5 @@ class RaySharded:
                 )
                 for blocks in self._cut
             ]
-            self._linked = (weights, link(weights, peers))
+            self._linked = (weights, split_mixing_matrix(weights, peers))
         return self._linked[1]

@@ -30,7 +30,7 @@ def ray_variables(settings: Mapping[str, str], *, alone: bool) -> Iterator[None]
     for memory limits, and the program's own token is used. Otherwise all inherited
     variables apply except the address.
     """
-    before = _now()
+    before = _current_variables()
     kept = {
         name: value
         for name, value in before.items()
@@ -38,15 +38,15 @@ def ray_variables(settings: Mapping[str, str], *, alone: bool) -> Iterator[None]
     }
     if ignored := sorted(before.keys() - kept.keys()):
         _log.info("ignoring environment variables: %s", ", ".join(ignored))
-    _put({**settings, **kept})
+    _replace_variables({**settings, **kept})
     try:
         yield
     finally:
-        _put(before)
+        _replace_variables(before)
 
 
 @contextmanager
-def this_machine_only(ray: Any) -> Iterator[None]:
+def loopback_only(ray: Any) -> Iterator[None]:
     """Restrict Ray to loopback and to this program's modules while it starts.
 
     Ray reads these settings once, on import, which may have happened long before, e.g.
@@ -84,7 +84,7 @@ def with_token(settings: Mapping[str, str]) -> dict[str, str]:
     return {**settings, "RAY_AUTH_TOKEN": _token()}
 
 
-def has_token_named() -> bool:
+def has_token_in_env() -> bool:
     """Return whether the environment specifies a token."""
     return bool(_TOKENS & os.environ.keys())
 
@@ -94,13 +94,13 @@ def _token() -> str:
     return secrets.token_hex(32)
 
 
-def _now() -> dict[str, str]:
+def _current_variables() -> dict[str, str]:
     return {name: os.environ[name] for name in os.environ if name.startswith("RAY_")}
 
 
-def _put(variables: Mapping[str, str]) -> None:
+def _replace_variables(variables: Mapping[str, str]) -> None:
     """Replace all Ray variables, including values that Ray has already read."""
-    for name in _now():
+    for name in _current_variables():
         del os.environ[name]
     os.environ.update(variables)
     inner: Any = sys.modules.get("ray._raylet")

@@ -28,7 +28,7 @@ PHASES = ("before-compute", "after-compute", "during-return")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Death:
+class InjectedDeath:
     """A point at which workers kill themselves.
 
     Attributes:
@@ -54,7 +54,7 @@ class Death:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Faults:
+class InjectedFaults:
     """The faults that workers inject into themselves.
 
     Attributes:
@@ -63,11 +63,11 @@ class Faults:
         seed: Seed of the pauses.
     """
 
-    deaths: tuple[Death, ...] = ()
+    deaths: tuple[InjectedDeath, ...] = ()
     delay_ms: float = 0.0
     seed: str = "0"
 
-    def strikes(self, worker: int, t: int, attempt: int, phase: str) -> bool:
+    def should_die(self, worker: int, t: int, attempt: int, phase: str) -> bool:
         """Return whether a worker should die at this point."""
         return any(
             (death.round, death.phase) == (t + 1, phase)
@@ -76,7 +76,7 @@ class Faults:
             for death in self.deaths
         )
 
-    def dawdle(self, worker: int, t: int, attempt: int, part: str) -> None:
+    def inject_delay(self, worker: int, t: int, attempt: int, part: str) -> None:
         """Sleep for a time determined by the arguments and the seed."""
         if self.delay_ms > 0:
             text = f"{self.seed}|{worker}|{t}|{attempt}|{part}"
@@ -85,23 +85,23 @@ class Faults:
             time.sleep(share * self.delay_ms / 1000)
 
 
-class DiesWhenSent:
+class DiesWhenPickled:
     """Kills the process that pickles it, so that a worker dies while replying."""
 
     def __reduce__(self) -> str | tuple[object, ...]:
         """Kill this process."""
-        die()
+        kill_this_process()
         return "never"
 
 
-def die() -> None:
+def kill_this_process() -> None:
     """Kill this process with SIGKILL."""
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def read_faults() -> Faults:
+def read_injected_faults() -> InjectedFaults:
     """Parse the faults in ``DFL_UNLEARN_FAULT``; none if it is unset."""
-    deaths: list[Death] = []
+    deaths: list[InjectedDeath] = []
     delay = ("0", "0")
     for entry in filter(None, os.environ.get(FAULT, "").split(",")):
         if entry.startswith("worker:"):
@@ -109,7 +109,7 @@ def read_faults() -> Faults:
             if found is not None:
                 round_, phase, which, times = found.groups()
                 deaths.append(
-                    Death(
+                    InjectedDeath(
                         round=int(round_),
                         phase=phase,
                         which=int(which) if (which or "*") != "*" else None,
@@ -127,4 +127,4 @@ def read_faults() -> Faults:
                 f"{FAULT}: must be worker:<round>:<phase>[:<which>[:<times>]] or "
                 f"delay:<milliseconds>[:<seed>], got {entry[:200]!r}"
             )
-    return Faults(deaths=tuple(deaths), delay_ms=float(delay[0]), seed=delay[1])
+    return InjectedFaults(deaths=tuple(deaths), delay_ms=float(delay[0]), seed=delay[1])

@@ -16,28 +16,23 @@ import threading
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from ipaddress import ip_address
+from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 from typing import Any
 
 import psutil
 
-from dfl_unlearn._base.validate import clean
-from dfl_unlearn._files.temporary import socket_folder
-from dfl_unlearn.engine.machine import available_memory
+from dfl_unlearn._core.files.temporary import make_socket_folder
+from dfl_unlearn._core.validate import clean
 from dfl_unlearn.engine.ray.environment import (
-    has_token_named,
+    has_token_in_env,
+    loopback_only,
     ray_variables,
-    this_machine_only,
     with_token,
     without_api_server,
 )
-from dfl_unlearn.engine.ray.life import Session, end_leftover_processes
-from dfl_unlearn.engine.ray.sockets import (
-    check_loopback,
-    listening,
-    ray_sockets,
-)
+from dfl_unlearn.engine.ray.lifecycle import RaySession, end_leftover_processes
+from dfl_unlearn.engine.resources import available_memory
 from dfl_unlearn.errors import (
     DependencyError,
     InsecureRayError,
@@ -66,15 +61,16 @@ _INSIDE = "r"
 _BELOW = 67
 _SPACE = 100 * 10**6  # bytes for Ray's logs and spilled objects
 
-_open: list[Session] = []
+_open: list[RaySession] = []
 _printing: list[tuple[Any, Any]] = []  # (Ray's module, its original print function)
 _prepared: list[bool] = []  # whether the environment was set before importing Ray
+Socket = tuple[str, int]
 
 
 @contextmanager
 def ray_session(
     cpus: int, *, address: str | None = None, allow_remote: bool = False
-) -> Iterator[Session]:
+) -> Iterator[RaySession]:
     """Run a block with Ray; nested blocks share the outermost block's session.
 
     Several runs within one block start Ray only once, and each run reuses the worker
@@ -103,25 +99,25 @@ def ray_session(
             )
         yield _open[-1]
         return
-    with _variables(address, allow_remote=allow_remote):
+    with _environment_context(address, allow_remote=allow_remote):
         home = None
         if address is None:
-            home = socket_folder("dfl-ray-", _BELOW, nbytes=_SPACE)
-        atexit.register(_clean, home)  # in case the block is never exited
+            home = make_socket_folder("dfl-ray-", _BELOW, nbytes=_SPACE)
+        atexit.register(_clean_up, home)  # in case the block is never exited
         try:
             if home is not None:
-                session = _start(cpus, home, allow_remote=allow_remote)
+                session = _start_session(cpus, home, allow_remote=allow_remote)
             else:
-                session = _join(str(address), cpus, allow_remote=allow_remote)
+                session = _join_cluster(str(address), cpus, allow_remote=allow_remote)
             _open.append(session)
-            _silence(session.ray)
+            _redirect_ray_output(session.ray)
             yield session
         finally:
-            atexit.unregister(_clean)
-            _clean(home)
+            atexit.unregister(_clean_up)
+            _clean_up(home)
 
 
-def _clean(home: Path | None) -> None:
+def _clean_up(home: Path | None) -> None:
     """End the open sessions and remove Ray's files."""
     while _open:
         session = _open.pop()
@@ -133,7 +129,7 @@ def _clean(home: Path | None) -> None:
         shutil.rmtree(home, ignore_errors=True)
 
 
-def _variables(
+def _environment_context(
     address: str | None, *, allow_remote: bool
 ) -> AbstractContextManager[None]:
     """Return a context that sets Ray's environment variables during a session."""
@@ -144,7 +140,7 @@ def _variables(
         for name in _ENVIRONMENT_HERE:  # not for multi-machine clusters
             del settings[name]
     alone = address is None and not allow_remote
-    if alone or (address is None and not has_token_named()):
+    if alone or (address is None and not has_token_in_env()):
         settings = with_token(settings)
     return ray_variables(settings, alone=alone)
 
@@ -162,22 +158,22 @@ def _import_ray() -> Any:
     return ray
 
 
-def _start(cpus: int, home: Path, *, allow_remote: bool) -> Session:
+def _start_session(cpus: int, home: Path, *, allow_remote: bool) -> RaySession:
     """Start Ray, or reuse the instance started by the user's program."""
-    before = listening(psutil.Process())
+    before = listening_sockets(psutil.Process())
     ray = _import_ray()
     if _initialized(ray):
         _log.warning("Ray was started by this program before; it is used as it is")
-        _verify(set(), allow_remote=allow_remote)
-        return Session(ray, cpus=_room(ray, cpus), ours=False)
-    surroundings = nullcontext if allow_remote else partial(this_machine_only, ray)
+        _verify_sockets(set(), allow_remote=allow_remote)
+        return RaySession(ray, cpus=_available_cpus(ray, cpus), ours=False)
+    surroundings = nullcontext if allow_remote else partial(loopback_only, ray)
     others = set(psutil.Process().children())
     with surroundings(), without_api_server(ray):
         _launch(ray, cpus, home)
     started = [p.pid for p in psutil.Process().children() if p not in others]
-    session = Session(ray, cpus=cpus, ours=True, started=started)
+    session = RaySession(ray, cpus=cpus, ours=True, started=started)
     try:
-        _verify(before, allow_remote=allow_remote)
+        _verify_sockets(before, allow_remote=allow_remote)
     except InsecureRayError:
         session.end()
         raise
@@ -195,7 +191,7 @@ def _launch(ray: Any, cpus: int, home: Path) -> None:
     room = available_memory()
     for again in (True, False):
         try:
-            with _own_signals():
+            with _preserve_sigterm_handler():
                 ray.init(
                     address="local",
                     num_cpus=cpus,
@@ -218,7 +214,7 @@ def _launch(ray: Any, cpus: int, home: Path) -> None:
         return
 
 
-def _join(address: str, cpus: int, *, allow_remote: bool) -> Session:
+def _join_cluster(address: str, cpus: int, *, allow_remote: bool) -> RaySession:
     """Join a running cluster; this requires permission and token authentication."""
     if not allow_remote:
         raise InsecureRayError(
@@ -246,14 +242,16 @@ def _join(address: str, cpus: int, *, allow_remote: bool) -> Session:
         address,
     )
     try:
-        with _own_signals():
+        with _preserve_sigterm_handler():
             ray.init(address=address, log_to_driver=False, configure_logging=False)
     except (ConnectionError, RuntimeError, ray.exceptions.RayError) as error:
         raise ResourceError(
             f"ray_address: no Ray could be joined at {address}: {_first_line(error)}"
         ) from error
     try:
-        return Session(ray, cpus=_room(ray, cpus), ours=False, joined=address)
+        return RaySession(
+            ray, cpus=_available_cpus(ray, cpus), ours=False, joined=address
+        )
     except ResourceError:
         ray.shutdown()
         raise
@@ -265,7 +263,7 @@ def _first_line(error: Exception) -> str:
     ]
 
 
-def _silence(ray: Any) -> None:
+def _redirect_ray_output(ray: Any) -> None:
     """Redirect Ray's messages from standard output, where results go, to the log.
 
     Ray prints 20 lines for each dead worker or machine and has no option to disable it.
@@ -273,10 +271,10 @@ def _silence(ray: Any) -> None:
     module = ray._private.worker
     if hasattr(module, "print_to_stdstream"):
         _printing.append((module, module.print_to_stdstream))
-        module.print_to_stdstream = _note
+        module.print_to_stdstream = _log_ray_output
 
 
-def _note(data: dict[str, Any], *_: Any, **__: Any) -> None:
+def _log_ray_output(data: dict[str, Any], *_: Any, **__: Any) -> None:
     _log.debug("Ray says: %s", clean(" ".join(data.get("lines", ()))))
 
 
@@ -284,7 +282,7 @@ def _initialized(ray: Any) -> bool:
     return bool(ray.is_initialized())
 
 
-def _room(ray: Any, cpus: int) -> int:
+def _available_cpus(ray: Any, cpus: int) -> int:
     room = int(ray.cluster_resources().get("CPU", 0))
     if room < cpus:
         raise ResourceError(
@@ -336,7 +334,7 @@ def _check_asks_for_token(address: str) -> None:
 
 
 @contextmanager
-def _own_signals() -> Iterator[None]:
+def _preserve_sigterm_handler() -> Iterator[None]:
     """Preserve this program's SIGTERM handler, which Ray would replace."""
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -359,10 +357,46 @@ def check_version(version: str) -> None:
         )
 
 
-def _verify(before: set[tuple[str, int]], *, allow_remote: bool) -> None:
+def _verify_sockets(before: set[tuple[str, int]], *, allow_remote: bool) -> None:
     try:
         check_loopback(ray_sockets(before))
     except InsecureRayError as error:
         if not allow_remote:
             raise
         _log.warning("%s", str(error).split(";")[0])
+
+
+def check_loopback(sockets: set[Socket]) -> None:
+    """Raise ``InsecureRayError`` for a socket that is not on loopback."""
+    for host, port in sorted(sockets):
+        address = ip_address(host)
+        if isinstance(address, IPv6Address) and address.ipv4_mapped is not None:
+            address = address.ipv4_mapped
+        if not address.is_loopback:
+            raise InsecureRayError(
+                f"Ray listens on {host}:{port}, which other machines can reach; it was "
+                "stopped and nothing was sent. Unset RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER "
+                "and RAY_ADDRESS, or use engine='inline'; ray_allow_remote=True "
+                "(--ray-allow-remote) allows it"
+            )
+
+
+def ray_sockets(before: set[Socket]) -> set[Socket]:
+    """Return the listening sockets of Ray's processes."""
+    process = psutil.Process()
+    found = listening_sockets(process) - before
+    for child in process.children(recursive=True):
+        found |= listening_sockets(child)
+    return found
+
+
+def listening_sockets(process: psutil.Process) -> set[Socket]:
+    """Return the listening sockets of a process; none if it has exited."""
+    try:
+        return {
+            (c.laddr.ip, c.laddr.port)
+            for c in process.net_connections(kind="inet")
+            if c.status == psutil.CONN_LISTEN
+        }
+    except (psutil.NoSuchProcess, psutil.ZombieProcess):
+        return set()

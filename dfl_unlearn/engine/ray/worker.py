@@ -17,11 +17,20 @@ import torch
 from numpy.typing import NDArray
 
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.failures.rounds import ShardFaults
-from dfl_unlearn.engine.kernels.compiler import IN_C, Built, adopt, is_at_hand
-from dfl_unlearn.engine.ray.fault_hook import DiesWhenSent, Faults, die
-from dfl_unlearn.engine.rounds.local import LocalData, LocalWork
-from dfl_unlearn.engine.rounds.shard import Links, Shard
+from dfl_unlearn.engine.failures.round_faults import ShardFaults
+from dfl_unlearn.engine.kernels.compiler import (
+    IN_C,
+    BuiltLibrary,
+    adopt_libraries,
+    is_library_available,
+)
+from dfl_unlearn.engine.ray.fault_hook import (
+    DiesWhenPickled,
+    InjectedFaults,
+    kill_this_process,
+)
+from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
+from dfl_unlearn.engine.rounds.shard import Shard, ShardLinks
 from dfl_unlearn.engine.threads import blas_report, limited_threads
 from dfl_unlearn.errors import DependencyError, StaleStateError, StoreCorruptError
 from dfl_unlearn.models.flat import FlatModel
@@ -31,7 +40,7 @@ Array = NDArray[Any]
 
 
 @dataclass(frozen=True)
-class Key:
+class StateKey:
     """Identifies the state that a call refers to.
 
     Attributes:
@@ -82,18 +91,18 @@ class Worker:
         self,
         ready: str,
         number: int,
-        faults: Faults,
+        faults: InjectedFaults,
         model: FlatModel,
         config: SimulationConfig,
         rng: RngTree,
         counts: Mapping[str, Array],
         unit: int,
         digest: str,
-        libraries: Mapping[str, Built],
+        libraries: Mapping[str, BuiltLibrary],
     ) -> None:
         """Set up local training on the received data."""
-        adopt(libraries)
-        if config.kernel in IN_C and not is_at_hand(config.dtype):
+        adopt_libraries(libraries)
+        if config.kernel in IN_C and not is_library_available(config.dtype):
             raise DependencyError(
                 f"kernel: {config.kernel!r} needs a C compiler on machines that differ "
                 f"from the driver's, got none that works on {platform.node()!r}; "
@@ -117,7 +126,11 @@ class Worker:
         self._held = None
 
     def load(
-        self, key: Key, links: Links, params: Array, slots: Mapping[str, Array]
+        self,
+        key: StateKey,
+        links: ShardLinks,
+        params: Array,
+        slots: Mapping[str, Array],
     ) -> None:
         """Load the peers' state; a single row of ``params`` is shared by all."""
         self._shard.load(
@@ -130,15 +143,15 @@ class Worker:
         self._held = (key.run, key.epoch, key.round, "begin")
 
     def begin(
-        self, key: Key, links: Links | None, faults: ShardFaults | None = None
+        self, key: StateKey, links: ShardLinks | None, faults: ShardFaults | None = None
     ) -> tuple[Any, ...] | bool:
         """Run the part of a round before mixing.
 
         ``links`` is None if unchanged, and ``faults`` is None without faults. Returns
         True, followed by the rows for each shard that needs any, in shard order.
         """
-        self._expect(key, "begin")
-        self._trouble(key, "before-compute")
+        self._check_state(key, "begin")
+        self._inject_faults(key, "before-compute")
         if links is not None:
             self._shard.relink(links)
             self._links = links
@@ -147,39 +160,39 @@ class Worker:
         sent = [self._shard.outgoing(s) for s in sorted(self._links.send)]
         return (True, *sent) if sent else True
 
-    def finish(self, key: Key, *incoming: Array) -> tuple[Any, Any]:
+    def finish(self, key: StateKey, *incoming: Array) -> tuple[Any, Any]:
         """Mix, finish the round and return the peers' losses and gradient norms."""
-        self._expect(key, "finish")
+        self._check_state(key, "finish")
         shards = sorted(self._links.receive)
         loss, norms = self._shard.finish(
             key.round, dict(zip(shards, incoming, strict=True))
         )
         self._held = (key.run, key.epoch, key.round + 1, "begin")
-        self._trouble(key, "after-compute")
-        if self._struck(key, "during-return"):
-            return loss, DiesWhenSent()
+        self._inject_faults(key, "after-compute")
+        if self._should_die(key, "during-return"):
+            return loss, DiesWhenPickled()
         return loss, norms
 
-    def rows(self, key: Key) -> dict[str, Array]:
+    def rows(self, key: StateKey) -> dict[str, Array]:
         """Return parameters and slots of the worker's peers."""
-        self._expect(key, "begin")
+        self._check_state(key, "begin")
         return {name: rows.numpy() for name, rows in self._shard.rows().items()}
 
-    def _expect(self, key: Key, phase: str) -> None:
+    def _check_state(self, key: StateKey, phase: str) -> None:
         wanted = (key.run, key.epoch, key.round, phase)
         if self._held != wanted:
             raise StaleStateError(f"worker holds {self._held}, asked for {wanted}")
 
-    def _struck(self, key: Key, phase: str) -> bool:
-        return key.attempt is not None and self._faults.strikes(
+    def _should_die(self, key: StateKey, phase: str) -> bool:
+        return key.attempt is not None and self._faults.should_die(
             self._number, key.round, key.attempt, phase
         )
 
-    def _trouble(self, key: Key, phase: str) -> None:
+    def _inject_faults(self, key: StateKey, phase: str) -> None:
         """Inject the delay or death requested by the test hook."""
-        self._faults.dawdle(self._number, key.round, key.attempt or 0, phase)
-        if self._struck(key, phase):
-            die()
+        self._faults.inject_delay(self._number, key.round, key.attempt or 0, phase)
+        if self._should_die(key, phase):
+            kill_this_process()
 
 
 def columns_digest(inputs: Array, labels: Array) -> str:

@@ -9,17 +9,17 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._base.arrays import contiguous, put_rows, take_rows
+from dfl_unlearn._core.arrays import index_to_slice, put_rows, take_rows
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.device import to_device
-from dfl_unlearn.engine.rounds.local import LocalWork
-from dfl_unlearn.engine.rounds.optimizer import optimizer_slots
-from dfl_unlearn.engine.trainers.contract import Report, Rows
+from dfl_unlearn.engine.rounds.local_training import LocalWork
+from dfl_unlearn.engine.rounds.optimizer_options import optimizer_slots
+from dfl_unlearn.engine.trainers.interface import Report, Rows
 
 Index = NDArray[np.int64]
 
 
-def configured_slots(local: LocalSteps) -> dict[str, bool]:
+def torch_optimizer_slots(local: LocalSteps) -> dict[str, bool]:
     """Return the state names of a torch optimizer; see ``optimizer_slots``."""
     return optimizer_slots(local.optimizer, local.optimizer_options, local.weight_decay)
 
@@ -27,11 +27,11 @@ def configured_slots(local: LocalSteps) -> dict[str, bool]:
 def step_slots(local: LocalSteps) -> tuple[str, ...]:
     """Return the names of the optimizer state that local steps update."""
     momentum = ("momentum",) if local.momentum > 0 else ()
-    return (*momentum, *configured_slots(local))
+    return (*momentum, *torch_optimizer_slots(local))
 
 
 @contextmanager
-def taken_back(arrays: Iterable[Tensor], idle: Index | None) -> Iterator[None]:
+def restoring_idle_rows(arrays: Iterable[Tensor], idle: Index | None) -> Iterator[None]:
     """Undo all changes to the rows of peers that are idle in this round.
 
     The entire chunk is always computed, so tensor shapes never change.
@@ -64,8 +64,8 @@ class ChunkRows:
     def __getitem__(self, name: str) -> Tensor:
         """Return ``params`` or a slot."""
         if name not in self._taken:
-            whole, index = self._where(name)
-            together = contiguous(index)
+            whole, index = self._locate(name)
+            together = index_to_slice(index)
             if together is not None:
                 self._taken[name] = whole[together]
             elif whole.device.type == "cpu":
@@ -77,22 +77,22 @@ class ChunkRows:
     def write_back(self) -> None:
         """Write any copied rows back to the state."""
         for name, rows in self._taken.items():
-            whole, index = self._where(name)
-            if contiguous(index) is not None:
+            whole, index = self._locate(name)
+            if index_to_slice(index) is not None:
                 continue
             if whole.device.type == "cpu":
                 put_rows(whole, index, rows)
             else:
                 whole[to_device(index, whole.device)] = rows
 
-    def _where(self, name: str) -> tuple[Tensor, Index]:
+    def _locate(self, name: str) -> tuple[Tensor, Index]:
         if name in self._state:
             return self._state[name], self._places[self._chunk]
         return self._kept[name], self._chunk
 
 
 @dataclass(frozen=True)
-class WorkOfChunk:
+class ChunkExecutor:
     """The local work of one chunk; implements ``ChunkWork``.
 
     Attributes:
@@ -123,8 +123,8 @@ class WorkOfChunk:
         """Take the local steps of round t in place."""
         local = self.config.local
         state = {name: rows[name] for name in step_slots(local)}
-        with taken_back((params, *state.values()), self.idle):
-            if configured_slots(local):
+        with restoring_idle_rows((params, *state.values()), self.idle):
+            if torch_optimizer_slots(local):
                 told = self.work.optimized_round(t, self.chunk, params, state)
             else:
                 told = self.work.round(t, self.chunk, params, state.get("momentum"))
@@ -139,7 +139,7 @@ class WorkOfChunk:
 
     def private_step(self, t: int, params: Tensor) -> Report:
         """Take the private step of round t in place."""
-        with taken_back((params,), self.idle):
+        with restoring_idle_rows((params,), self.idle):
             return Report(*self.work.private_round(t, self.chunk, params))
 
     def rate(self, t: int) -> float:

@@ -3,6 +3,7 @@
 import hashlib
 import platform
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import networkx as nx
@@ -13,30 +14,66 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 import dfl_unlearn
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.arrays import raw_bytes
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.arrays import raw_bytes
+from dfl_unlearn.data.evaluation_subset import (
+    Rows,
+    subsample_test_set,
+)
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.data.sample import Rows, measured
-from dfl_unlearn.engine.backend import EngineSetup
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.device import device_arithmetic, device_name, device_of
-from dfl_unlearn.engine.kernels.choice import resolve_kernel
-from dfl_unlearn.engine.kernels.compiler import IN_C, compiler
-from dfl_unlearn.engine.rounds.local import resolve_chunk
-from dfl_unlearn.engine.run import History
-from dfl_unlearn.engine.scoring.estimate import (
+from dfl_unlearn.engine.device import deterministic_device, device_name, device_of
+from dfl_unlearn.engine.kernels.compiler import IN_C, compiler_version
+from dfl_unlearn.engine.kernels.selection import resolve_kernel
+from dfl_unlearn.engine.rounds.local_training import resolve_chunk
+from dfl_unlearn.engine.scoring.per_sample import mean_scores
+from dfl_unlearn.engine.scoring.sampled_estimate import (
     ESTIMATED,
     estimated_consensus,
     estimated_scores,
 )
-from dfl_unlearn.engine.scoring.rows import mean_scores
+from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.threads import blas_report
-from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.errors import (
+    MissingInputError,
+)
 from dfl_unlearn.models.flat import FlatModel
 
 # round, loss, accuracy, consensus, seconds, simulated seconds (NaN if unknown)
 Evaluated = tuple[int, NDArray[np.float64], NDArray[np.float64], float, float, float]
+
+
+@dataclass(frozen=True, kw_only=True)
+class History:
+    """Training metrics, recorded at the evaluated rounds only.
+
+    After a peer has left, its column holds the mean of the remaining peers.
+
+    Attributes:
+        rounds: Rounds completed, shape ``(E,)``.
+        loss: Batch loss of every peer's last round, shape ``(E, N)``.
+        accuracy: Test accuracy of every peer (a fraction; the negative mean squared
+            error for regression), shape ``(E, N)``. In large networks it is estimated
+            from a subset of the test set, whose size ``print(run)`` shows; see
+            ``SimulationConfig.evaluate_rows``.
+        consensus: Mean squared distance to the average, shape ``(E,)``.
+        seconds: Elapsed training time, shape ``(E,)``; not part of the digest.
+        simulated_seconds: Simulated time at which the last peer finished (see
+            ``engine.messages.simulated_time``), shape ``(E,)``; not part of the digest.
+            None for older runs.
+    """
+
+    rounds: NDArray[np.int64]
+    loss: NDArray[np.float64]
+    accuracy: NDArray[np.float64]
+    consensus: NDArray[np.float64]
+    seconds: NDArray[np.float64]
+    simulated_seconds: NDArray[np.float64] | None = None
+
+    def __repr__(self) -> str:
+        """Return the first and last metrics, averaged over peers, in one line."""
+        return format_history(self)
 
 
 def peer_scores(
@@ -53,7 +90,7 @@ def peer_scores(
     Returns:
         One score per peer, shape ``(N,)``; NaN without a test set.
     """
-    test = measured(data.test, data.n, rows)
+    test = subsample_test_set(data.test, data.n, rows)
     return mean_scores(model, params, test, data.num_classes)
 
 
@@ -67,7 +104,7 @@ def scores_and_consensus(
     """Return a state's scores and consensus distance, estimated if so recorded."""
     model, data, device = setup.model, setup.data, device_of(setup.config)
     rows = arithmetic.get(ESTIMATED)
-    with device_arithmetic(device):
+    with deterministic_device(device):
         there = state.params.to(device)
         scores = (
             estimated_scores(model, there, data, rng=setup.rng, rows=rows, left=left)
@@ -91,7 +128,9 @@ def versions() -> dict[str, str]:
     }
 
 
-def own_scores(model: FlatModel, params: Tensor, data: PeerData) -> NDArray[np.float64]:
+def local_test_scores(
+    model: FlatModel, params: Tensor, data: PeerData
+) -> NDArray[np.float64]:
     """Return every peer's score on its local test set, as in ``peer_scores``.
 
     Args:
@@ -117,7 +156,7 @@ def own_scores(model: FlatModel, params: Tensor, data: PeerData) -> NDArray[np.f
     return np.array(found)
 
 
-def is_evaluated(done: int, config: SimulationConfig) -> bool:
+def is_evaluation_due(done: int, config: SimulationConfig) -> bool:
     """Return whether an evaluation is due after ``done`` rounds."""
     every = config.evaluate_every
     return done == config.rounds or (every > 0 and done % every == 0)
@@ -153,12 +192,12 @@ def history_to_rows(history: History) -> list[Evaluated]:
 def describe_arithmetic(model: FlatModel, config: SimulationConfig) -> dict[str, Any]:
     """Describe the numerics: kernel, chunks, blocks, threads, BLAS and compiler.
 
-    Call it after ``with_kernel`` and with the threads limited, as training does.
+    Call it after ``select_kernel`` and with the threads limited, as training does.
     """
     kernel = resolve_kernel(model, config)
     return {
         "kernel": kernel,
-        **({"compiler": compiler()} if kernel in IN_C else {}),
+        **({"compiler": compiler_version()} if kernel in IN_C else {}),
         "chunk_peers": resolve_chunk(config),
         "block_peers": config.block_peers,
         "threads": config.threads,
@@ -167,7 +206,7 @@ def describe_arithmetic(model: FlatModel, config: SimulationConfig) -> dict[str,
     }
 
 
-def as_begun(arithmetic: Mapping[str, Any]) -> dict[str, Any]:
+def recorded_numerics(arithmetic: Mapping[str, Any]) -> dict[str, Any]:
     """Return the recorded numerical choices that a resumed run must keep."""
     rows = arithmetic.get(ESTIMATED)
     if rows is not None:
@@ -199,3 +238,25 @@ def run_digest(
     for request in requests:
         digest.update(f"request {request}".encode())
     return digest.hexdigest()
+
+
+def format_history(history: History) -> str:
+    """Return the first and last metrics of a history, averaged over peers."""
+    if not len(history.rounds):
+        return "History(no round was evaluated)"
+    parts = [
+        f"{name} {_nanmean(values[0]):.4g} -> {_nanmean(values[-1]):.4g}"
+        for name, values in (
+            ("loss", history.loss),
+            ("score", history.accuracy),
+            ("consensus", history.consensus),
+        )
+    ]
+    rounds = f"rounds {history.rounds[0]} to {history.rounds[-1]}"
+    return f"History({rounds}, {len(history.rounds)} evaluated: {', '.join(parts)})"
+
+
+def _nanmean(values: NDArray[np.float64]) -> float:
+    """Return the mean ignoring NaNs, or NaN if all values are NaN."""
+    known = np.asarray(values)[~np.isnan(values)]
+    return float(known.mean()) if known.size else float("nan")

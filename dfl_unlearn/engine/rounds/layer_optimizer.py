@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.rounds.optimizer import (
+from dfl_unlearn.engine.rounds.optimizer_options import (
     SLOT,
     STEPS,
     optimizer_arguments,
@@ -48,7 +48,7 @@ class LayerOptimizer:
             # All of these optimizers start from zeros and update their state in place.
             state: dict[str, Any] = {
                 key: row[SLOT + key].narrow(0, segment.offset, prod(shape)).view(shape)
-                for key, shape in _shapes(name, segment.shape).items()
+                for key, shape in _state_shapes(name, segment.shape).items()
             }
             state["step"] = taken if name == "sparseadam" else torch.tensor(1.0 * taken)
             groups.setdefault(name, {})[leaf] = state
@@ -72,7 +72,7 @@ class LayerOptimizer:
         self._steps.add_(1)
 
 
-def _shapes(name: str, shape: tuple[int, ...]) -> dict[str, tuple[int, ...]]:
+def _state_shapes(name: str, shape: tuple[int, ...]) -> dict[str, tuple[int, ...]]:
     """Return the shapes of an optimizer's state for a parameter of a given shape."""
     if name == "adafactor" and len(shape) > 1:
         return {"row_var": (*shape[:-1], 1), "col_var": (*shape[:-2], 1, shape[-1])}

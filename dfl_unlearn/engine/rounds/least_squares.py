@@ -6,21 +6,22 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn.curvature.stored.ridge import RidgeCost, RidgeSums
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine.backend import EngineSetup, RoundInfo
+from dfl_unlearn.engine.backend import RoundInfo
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.messages.clock import protocol_seconds
+from dfl_unlearn.engine.messages.simulated_time import protocol_seconds
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.rounds.inline import Inline
+from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.engine.rounds.recorder import Recorder
+from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.engine.trainers.least_squares import LeastSquares
+from dfl_unlearn.models.curvature.stored.ridge import RidgeCost, RidgeSums
 from dfl_unlearn.topology.graph import Topology
 
 
-class ClosedForm(Inline):
+class ClosedFormBackend(Inline):
     """Solves in closed form in round 0; rounds after a forget request use D-SGD.
 
     Attributes:
@@ -45,14 +46,14 @@ class ClosedForm(Inline):
         began, setup = time.perf_counter(), self._setup
         data, config, model = setup.data, setup.config, setup.model
         self.sums = RidgeSums.of(data, data.keep, per_class=_per_class(setup))
-        theta = solved(self.sums, data, model.l2).to(config.torch_dtype)
+        theta = solve_ridge(self.sums, data, model.l2).to(config.torch_dtype)
         state = PeerState(params=theta.repeat(data.n, 1), round=1)
         super().start(setup, state, self.recorder)
         loss, norms = np.full(data.n, np.nan), np.zeros(data.n)
         for peer in np.flatnonzero(data.retained).tolist():
             loss[peer] = float(model.sample_losses(theta, data.local(peer)).mean())
         self.recorder.after(t, loss, norms, state.params.clone)
-        transport = first_round(setup)
+        transport = log_closed_form_round(setup)
         self.seconds = time.perf_counter() - began
         return RoundInfo(
             round=1,
@@ -68,7 +69,7 @@ class ClosedForm(Inline):
         )
 
 
-def solved(sums: RidgeSums, data: PeerData, l2: float) -> Tensor:
+def solve_ridge(sums: RidgeSums, data: PeerData, l2: float) -> Tensor:
     """Run ``sums.solve`` on one thread, so that results are bitwise reproducible."""
     with limited_threads(1):
         return sums.solve(data, l2)
@@ -79,7 +80,9 @@ def is_closed_form(config: SimulationConfig, t: int) -> bool:
     return t == 0 and isinstance(config.trainer, LeastSquares)
 
 
-def first_round(setup: EngineSetup, transport: Transport | None = None) -> Transport:
+def log_closed_form_round(
+    setup: EngineSetup, transport: Transport | None = None
+) -> Transport:
     """Log the closed-form round's work and messages, by default to a new transport."""
     network, data, cost = setup.schedule, setup.data, RidgeCost.of(setup.data)
     assert isinstance(network, Topology)  # time-varying topologies are rejected

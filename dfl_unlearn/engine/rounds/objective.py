@@ -3,9 +3,9 @@
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn.curvature.operators import Objective
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine.rounds.local import peer_scale
+from dfl_unlearn.engine.rounds.local_training import peer_scale
+from dfl_unlearn.models.curvature.operators import Objective
 from dfl_unlearn.models.flat import FlatModel
 
 
@@ -20,11 +20,11 @@ def network_objective(model: FlatModel, data: PeerData, weighting: str) -> Objec
         model=model,
         inputs=data.store.inputs,
         labels=data.store.labels,
-        weights=row_weights(data, weighting),
+        weights=objective_sample_weights(data, weighting),
     )
 
 
-def row_weights(data: PeerData, weighting: str) -> NDArray[np.float64]:
+def objective_sample_weights(data: PeerData, weighting: str) -> NDArray[np.float64]:
     """Return every stored sample's weight in F, shape ``(R,)``; 0 if forgotten."""
     share = peer_scale(data, weighting) / data.n
     counted = np.add.reduceat(data.counted, data.offsets[:-1], dtype=np.int64)

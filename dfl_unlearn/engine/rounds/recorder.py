@@ -9,18 +9,18 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._base.arrays import as_features
-from dfl_unlearn._base.assumption import Assumption
-from dfl_unlearn.engine.backend import EngineSetup
-from dfl_unlearn.engine.rounds.local import peer_scale
+from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.engine.record.training_record import Dynamics, TrainingRecord
+from dfl_unlearn.engine.rounds.local_training import peer_scale
+from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trainers.theory import gaps, uncovered
+from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_gaps, theory_violation
 from dfl_unlearn.errors import NumericalError
-from dfl_unlearn.record.training import Dynamics, TrainingRecord
 
 
 @dataclass(frozen=True, kw_only=True)
-class Recorded:
+class PartialRecord:
     """A partial training record, from which a run can resume.
 
     Attributes:
@@ -38,7 +38,10 @@ class Recorder:
     """Validates each round's metrics and stores what the record plan requests."""
 
     def __init__(
-        self, setup: EngineSetup, state: PeerState, recorded: Recorded | None = None
+        self,
+        setup: EngineSetup,
+        state: PeerState,
+        recorded: PartialRecord | None = None,
     ) -> None:
         """Start an empty record, or resume from ``recorded``."""
         self._setup = setup
@@ -87,9 +90,9 @@ class Recorder:
         """Return whether the state after ``done`` rounds is a checkpoint."""
         return done in self._keep_at
 
-    def so_far(self) -> Recorded:
+    def partial_record(self) -> PartialRecord:
         """Return the partial record."""
-        return Recorded(
+        return PartialRecord(
             rates=np.array(self._rates, dtype=np.float64),
             norms=np.array(self._norms) if self._norms else None,
             checkpoints=dict(self._checkpoints),
@@ -99,8 +102,8 @@ class Recorder:
         """Return the complete training record."""
         setup, config = self._setup, self._setup.config
         keep = config.record.parts
-        why = uncovered(setup, despite=("tracker", "noise", "weights"))
-        known = "steps" not in gaps(config)  # otherwise even the loss is unknown
+        why = theory_violation(setup, despite=("tracker", "noise", "weights"))
+        known = "steps" not in theory_gaps(config)  # otherwise even the loss is unknown
         return TrainingRecord(
             plan=config.record,
             dynamics=Dynamics(
@@ -111,7 +114,7 @@ class Recorder:
                 weight_decay=config.local.weight_decay,
                 momentum=config.local.momentum,
                 convex=known and setup.model.convex,
-                smoothness=_smoothness(setup) if known else None,
+                smoothness=_smoothness_bound(setup) if known else None,
                 clip_norm=config.clip_norm,
                 faulty=bool(config.faults),
                 optimizer=config.local.optimizer,
@@ -138,7 +141,7 @@ def check_finite(state: PeerState) -> PeerState:
     return state
 
 
-def _smoothness(setup: EngineSetup) -> Assumption | None:
+def _smoothness_bound(setup: EngineSetup) -> Assumption | None:
     """Return a bound on every batch Hessian of a convex model, l2 included.
 
     None if clipping makes the steps differ from gradient descent on such a model.

@@ -19,18 +19,22 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.arrays import empty_rows, take_rows
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.arrays import empty_rows, take_rows
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.device import device_of, to_device, to_host
-from dfl_unlearn.engine.failures.rounds import OWN_CHECKPOINT, ShardFaults, past_name
+from dfl_unlearn.engine.failures.round_faults import (
+    OWN_CHECKPOINT,
+    ShardFaults,
+    stale_slot_name,
+)
 from dfl_unlearn.engine.messages.inbox import Inbox
 from dfl_unlearn.engine.rounds.chunks import (
+    ChunkExecutor,
     ChunkRows,
-    WorkOfChunk,
-    configured_slots,
+    restoring_idle_rows,
     step_slots,
-    taken_back,
+    torch_optimizer_slots,
 )
 from dfl_unlearn.engine.rounds.gossip import (
     DeviceWeights,
@@ -40,8 +44,8 @@ from dfl_unlearn.engine.rounds.gossip import (
     row_blocks,
     with_values,
 )
-from dfl_unlearn.engine.rounds.local import LocalWork
-from dfl_unlearn.engine.trainers.contract import Report, method_of, numbers_of
+from dfl_unlearn.engine.rounds.local_training import LocalWork
+from dfl_unlearn.engine.trainers.interface import Report, optional_method, scalar_slots
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel
 
@@ -50,7 +54,7 @@ Told = list[tuple[Index, Report]]  # (chunk's peers, report) for one round
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Links:
+class ShardLinks:
     """A shard's part of the mixing matrix and its exchanges with other shards.
 
     Attributes:
@@ -73,8 +77,10 @@ class Links:
         return len(self.held) - len(self.own)
 
 
-def link(weights: sp.csr_array, shards: Sequence[Index]) -> list[Links]:
-    """Split a mixing matrix, shape ``(N, N)``, into one ``Links`` per shard.
+def split_mixing_matrix(
+    weights: sp.csr_array, shards: Sequence[Index]
+) -> list[ShardLinks]:
+    """Split a mixing matrix, shape ``(N, N)``, into one ``ShardLinks`` per shard.
 
     ``shards`` partitions the peers; each part is ascending.
     """
@@ -105,7 +111,7 @@ def link(weights: sp.csr_array, shards: Sequence[Index]) -> list[Links]:
             if other != s
         }
         links.append(
-            Links(own=own, held=held[s], weights=local, send=send, receive=receive)
+            ShardLinks(own=own, held=held[s], weights=local, send=send, receive=receive)
         )
     return links
 
@@ -119,24 +125,24 @@ class Shard:
         self._device = device_of(config)
         self._trainer = config.trainer
         self._blocks = [
-            [(chunk, WorkOfChunk(work, chunk)) for chunk in block]
+            [(chunk, ChunkExecutor(work, chunk)) for chunk in block]
             for block in work.chunks()
         ]
-        self._everyone = [(c, WorkOfChunk(work, c)) for c in work.joined_chunks()]
+        self._everyone = [(c, ChunkExecutor(work, c)) for c in work.joined_chunks()]
         self._peers = [_block_peers(block) for block in self._blocks]
         self._slots = slot_names(config)
-        self._stays = local_parts(work.model, config)
+        self._stays = local_layer_slices(work.model, config)
         self._shared: Tensor | None = None
         if self._stays:
             sent = np.delete(np.arange(work.model.size), np.r_[tuple(self._stays)])
             self._shared = to_device(sent, self._device)
-        self._numbers = numbers_of(config.trainer)
-        self._combine = method_of(config.trainer, "combine")
+        self._numbers = scalar_slots(config.trainer)
+        self._combine = optional_method(config.trainer, "combine")
         self._oldest = config.faults.oldest
         self._faults: ShardFaults | None = None
 
     def load(
-        self, links: Links, params: Tensor, slots: Mapping[str, Tensor], t: int
+        self, links: ShardLinks, params: Tensor, slots: Mapping[str, Tensor], t: int
     ) -> None:
         """Copy in the state of the shard's own peers before round t.
 
@@ -153,7 +159,7 @@ class Shard:
                 size = len(links.held), width
                 self._state[name] = self._zeros(size, dtype)
                 self._next[name] = self._zeros(size, dtype)
-            elif configured_slots(self._config.local).get(name):
+            elif torch_optimizer_slots(self._config.local).get(name):
                 # Step counts stay on the host, where torch's optimizers read them.
                 self._kept[name] = torch.zeros(len(params), width, dtype=dtype)
             else:
@@ -169,7 +175,7 @@ class Shard:
         if every is not None:
             given = slots.get(OWN_CHECKPOINT, params)
             self._kept[OWN_CHECKPOINT] = given.to(dtype, copy=True)
-        self._follow(links)
+        self._set_links(links)
         if any(name not in slots for name in self._trainer.slots):
             for chunk, work in self._everyone:
                 rows = self._rows(self._state, chunk)
@@ -180,14 +186,14 @@ class Shard:
         """Run round t (from 0) up to the mixing; ``faults`` apply to all of it."""
         self._faults = faults
         if faults is not None and faults.crashed.any():
-            self._lose(faults.crashed)
+            self._reset_crashed_peers(faults.crashed)
         self._told: Told = []
         # The backend detects non-finite values.
         with np.errstate(over="ignore", invalid="ignore"):
             for chunk, work in self._everyone:
                 rows = self._rows(self._state, chunk)
-                with self._at_work(rows, work) as now:
-                    self._note(chunk, self._trainer.before(rows, now, t))
+                with self._masking_idle_peers(rows, work) as now:
+                    self._collect_report(chunk, self._trainer.before(rows, now, t))
                 rows.write_back()
 
     def outgoing(self, shard: int) -> NDArray[np.floating]:
@@ -204,7 +210,7 @@ class Shard:
         ``incoming`` maps each other shard to the result of its ``outgoing``.
         """
         self.complete(t, incoming)
-        return self._figures()
+        return self._losses_and_norms()
 
     def complete(self, t: int, incoming: Mapping[int, NDArray[np.floating]]) -> Told:
         """Like ``finish``, but leave the metrics on their device."""
@@ -219,25 +225,27 @@ class Shard:
                 for name in self._trainer.mixed:
                     self._mix(name, place, weights)
                     if inbox is not None and name not in self._numbers:
-                        self._hear(name, inbox, _block_peers(block), t)
+                        self._aggregate_messages(name, inbox, _block_peers(block), t)
                 for chunk, work in block:
                     old = self._rows(self._state, chunk)
                     new = self._rows(self._next, chunk)
-                    with self._at_work(new, work) as now:
-                        self._note(chunk, self._trainer.after(old, new, now, t))
+                    with self._masking_idle_peers(new, work) as now:
+                        self._collect_report(
+                            chunk, self._trainer.after(old, new, now, t)
+                        )
                     new.write_back()
-        self._turn()
-        self._keep_own(t)
+        self._swap_buffers()
+        self._save_local_checkpoints(t)
         return self._told
 
-    def lend(self) -> dict[str, Tensor]:
+    def view_rows(self) -> dict[str, Tensor]:
         """Return ``rows`` without copying, for a shard that holds only its own peers.
 
         Call ``part`` before the next round to preserve the result.
         """
         found = dict(self._state)
         for age, sent in enumerate(self._past, start=1):
-            found |= {past_name(name, age): held for name, held in sent.items()}
+            found |= {stale_slot_name(name, age): held for name, held in sent.items()}
         return found | self._kept
 
     def part(self) -> None:
@@ -257,12 +265,12 @@ class Shard:
         found = {name: take_rows(held, places) for name, held in self._state.items()}
         for age, sent in enumerate(self._past, start=1):
             for name, held in sent.items():
-                found[past_name(name, age)] = take_rows(held, places)
+                found[stale_slot_name(name, age)] = take_rows(held, places)
         return found | {name: kept.clone() for name, kept in self._kept.items()}
 
     # --- faults of the simulated network ---------------------------------------------
 
-    def _load_past(self, links: Links, slots: Mapping[str, Tensor]) -> None:
+    def _load_past(self, links: ShardLinks, slots: Mapping[str, Tensor]) -> None:
         """Allocate the stale messages; ``slots`` may cover own or all held rows."""
         places = torch.from_numpy(np.searchsorted(links.held, links.own))
         self._past: list[dict[str, Tensor]] = []
@@ -270,14 +278,14 @@ class Shard:
             sent = {}
             for name in self._trainer.mixed:
                 sent[name] = torch.zeros_like(self._state[name])
-                given = slots.get(past_name(name, age))
+                given = slots.get(stale_slot_name(name, age))
                 if given is not None and len(given) == len(links.held):
                     sent[name].copy_(given)
                 elif given is not None:
                     sent[name][places] = given.to(sent[name])
             self._past.append(sent)
 
-    def _lose(self, crashed: NDArray[np.bool_]) -> None:
+    def _reset_crashed_peers(self, crashed: NDArray[np.bool_]) -> None:
         """Erase the state of crashed peers and restore any local checkpoint."""
         lost = torch.from_numpy(np.flatnonzero(crashed))
         for name, rows in self._kept.items():
@@ -288,7 +296,9 @@ class Shard:
             params[places[lost]] = self._kept[OWN_CHECKPOINT][lost]
 
     @contextmanager
-    def _at_work(self, rows: ChunkRows, work: WorkOfChunk) -> Iterator[WorkOfChunk]:
+    def _masking_idle_peers(
+        self, rows: ChunkRows, work: ChunkExecutor
+    ) -> Iterator[ChunkExecutor]:
         """Yield a chunk's work for the round, discarding its effect at idle peers."""
         faults = self._faults
         if faults is None or faults.works[work.chunk].all():
@@ -298,7 +308,9 @@ class Shard:
         if getattr(self._trainer, "gossips_when_idle", False):
             yield replace(work, idle=idle)
             return
-        with taken_back([rows[name] for name in ("params", *self._slots)], idle):
+        with restoring_idle_rows(
+            [rows[name] for name in ("params", *self._slots)], idle
+        ):
             yield work
 
     def _params(self) -> tuple[Tensor, Tensor]:
@@ -313,7 +325,7 @@ class Shard:
         late: list[tuple[int, Tensor]] = []
         if self._faults is not None:
             assert isinstance(weights, Tensor)  # faults are rejected on a GPU
-            (_, entries), *late = self._entries(place)
+            (_, entries), *late = self._weights_by_staleness(place)
             weights = with_values(weights, entries)
         if name == "params":
             average(self._model, self._state[name], weights, out=out)
@@ -338,7 +350,9 @@ class Shard:
             shared=self._shared,
         )
 
-    def _hear(self, name: str, inbox: Inbox, block: slice, t: int) -> None:
+    def _aggregate_messages(
+        self, name: str, inbox: Inbox, block: slice, t: int
+    ) -> None:
         """Replace the matrix product by an aggregate of the individual messages."""
         out, peers = self._next[name], np.arange(block.start, block.stop)
         if self._combine is None:
@@ -358,7 +372,7 @@ class Shard:
             else:
                 out[places[:, None], self._shared] = found.to(out)
 
-    def _entries(self, place: slice) -> list[tuple[int, Tensor]]:
+    def _weights_by_staleness(self, place: slice) -> list[tuple[int, Tensor]]:
         """Return a block's weights by staleness, omitting unused staleness values."""
         assert self._faults is not None
         first = int(np.searchsorted(self._places, place.start))
@@ -372,7 +386,7 @@ class Shard:
             if age == 0 or entries[part].any()
         ]
 
-    def _turn(self) -> None:
+    def _swap_buffers(self) -> None:
         """Make the mixed rows the current state; with delay, retain what was sent."""
         if self._past:
             self._past.insert(0, self._state)
@@ -380,7 +394,7 @@ class Shard:
         else:
             self._state, self._next = self._next, self._state
 
-    def _keep_own(self, t: int) -> None:
+    def _save_local_checkpoints(self, t: int) -> None:
         """Save the peers' local checkpoints after round t, if they are due."""
         every = self._config.faults.own_checkpoints
         if every is None or self._faults is None or (t + 1) % every:
@@ -389,7 +403,7 @@ class Shard:
         params, places = self._params()
         self._kept[OWN_CHECKPOINT][up] = params[places[up]]
 
-    def relink(self, links: Links) -> None:
+    def relink(self, links: ShardLinks) -> None:
         """Switch to a changed topology: other held rows and other weights."""
         if links is self._links:
             return
@@ -401,9 +415,9 @@ class Shard:
                 held[new] = old[torch.from_numpy(self._places)]
                 self._state[name] = held
                 self._next[name] = self._zeros(size, old.dtype)
-        self._follow(links)
+        self._set_links(links)
 
-    def _follow(self, links: Links) -> None:
+    def _set_links(self, links: ShardLinks) -> None:
         places = np.searchsorted(links.held, links.own)
         self._links, self._places = links, places
         self._mixing = [
@@ -411,7 +425,7 @@ class Shard:
             for peers, weights in zip(self._peers, self._weights(links), strict=True)
         ]
 
-    def _weights(self, links: Links) -> Sequence[Tensor | DeviceWeights]:
+    def _weights(self, links: ShardLinks) -> Sequence[Tensor | DeviceWeights]:
         dtype, rows = self._config.torch_dtype, links.weights
         if self._config.device == "cpu":  # a worker's links are read-only
             return row_blocks(as_csr(rows.copy(), dtype), self._peers)
@@ -423,24 +437,24 @@ class Shard:
     def _rows(self, state: dict[str, Tensor], chunk: Index) -> ChunkRows:
         return ChunkRows(state, self._kept, self._places, chunk)
 
-    def _note(self, chunk: Index, report: Report | None) -> None:
+    def _collect_report(self, chunk: Index, report: Report | None) -> None:
         if report is not None:
             self._told.append((chunk, report))
 
-    def _figures(self) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
+    def _losses_and_norms(self) -> tuple[NDArray[np.float64], NDArray[np.float64]]:
         """Return the round's losses and gradient norms; idle peers have norm 0."""
         loss, norms = np.zeros(len(self._links.own)), np.zeros(len(self._links.own))
         if self._device.type == "cpu":
             for chunk, report in self._told:
                 loss[chunk], norms[chunk] = report.loss, report.norms
         else:
-            loss, norms = fetched([self._told], len(loss))[0]
+            loss, norms = fetch_metrics([self._told], len(loss))[0]
         if self._faults is not None:
             norms[~self._faults.works] = 0.0
         return loss, norms
 
 
-def fetched(rounds: Sequence[Told], n: int) -> NDArray[np.float64]:
+def fetch_metrics(rounds: Sequence[Told], n: int) -> NDArray[np.float64]:
     """Copy losses and norms from the device in one transfer, ``(T, 2, n)``."""
     found = np.zeros((len(rounds), 2, n))
     parts = [(t, *part) for t, told in enumerate(rounds) for part in told]
@@ -453,10 +467,10 @@ def fetched(rounds: Sequence[Told], n: int) -> NDArray[np.float64]:
     return found
 
 
-def local_parts(model: FlatModel, config: SimulationConfig) -> list[slice]:
+def local_layer_slices(model: FlatModel, config: SimulationConfig) -> list[slice]:
     """Return the parameter slices that are never averaged; see ``local_layers``."""
     found = {
-        name: [s for key, s in model.segments.items() if _lies_in(key, name)]
+        name: [s for key, s in model.segments.items() if _belongs_to_layer(key, name)]
         for name in config.local_layers
     }
     for name, segments in found.items():
@@ -474,7 +488,7 @@ def local_parts(model: FlatModel, config: SimulationConfig) -> list[slice]:
     return [slice(*part) for part in sorted(parts)]
 
 
-def _lies_in(parameter: str, layer: str) -> bool:
+def _belongs_to_layer(parameter: str, layer: str) -> bool:
     """Return whether a parameter is in a layer; ``fc10.bias`` is not in ``fc1``."""
     return not layer or f"{parameter}.".startswith(f"{layer.rstrip('.')}.")
 
@@ -486,14 +500,14 @@ def slot_names(config: SimulationConfig) -> tuple[str, ...]:
 
 def slot_widths(config: SimulationConfig, size: int) -> dict[str, int]:
     """Return the width per peer of ``params`` and of every slot."""
-    single = configured_slots(config.local) | dict.fromkeys(
-        numbers_of(config.trainer), True
+    single = torch_optimizer_slots(config.local) | dict.fromkeys(
+        scalar_slots(config.trainer), True
     )
     names = ("params", *slot_names(config))
     return {name: 1 if single.get(name) else size for name in names}
 
 
-def _block_peers(block: list[tuple[Index, WorkOfChunk]]) -> slice:
+def _block_peers(block: list[tuple[Index, ChunkExecutor]]) -> slice:
     """Return the shard-local range of a block's peers."""
     first = min(int(chunk.min()) for chunk, _ in block)
     return slice(first, first + sum(len(chunk) for chunk, _ in block))

@@ -24,7 +24,7 @@ References:
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.engine.config import SimulationConfig, trainers
 from dfl_unlearn.engine.trainers.compression import (
     Compressor,
@@ -33,12 +33,12 @@ from dfl_unlearn.engine.trainers.compression import (
     Sign,
     TopK,
 )
-from dfl_unlearn.engine.trainers.contract import (
+from dfl_unlearn.engine.trainers.interface import (
     ChunkWork,
     Form,
     Report,
     Rows,
-    check_unused,
+    check_unused_settings,
 )
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.topology.graph import Topology
@@ -83,7 +83,9 @@ class ChocoSgd:
         validate.integer(bits=self.bits, at_least=2, at_most=16)
         if self.consensus_rate is not None:
             validate.number(consensus_rate=self.consensus_rate, above=0, at_most=1)
-        check_unused(self, "compression", share=("top-k", "random-k"), bits=("qsgd",))
+        check_unused_settings(
+            self, "compression", share=("top-k", "random-k"), bits=("qsgd",)
+        )
 
     @property
     def compressor(self) -> Compressor:

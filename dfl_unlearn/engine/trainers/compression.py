@@ -46,18 +46,18 @@ class TopK:
 
     def __call__(self, rows: Tensor, draws: Draws) -> Tensor:
         """Return the rows with 0 for all other entries."""
-        k = _count(self.share, rows.shape[1])
-        return _only(rows, rows.abs().topk(k, dim=1, sorted=False).indices)
+        k = _entries_to_send(self.share, rows.shape[1])
+        return _keep_only(rows, rows.abs().topk(k, dim=1, sorted=False).indices)
 
     def nbytes(self, size: int, item_size: int) -> int:
         """Count k values plus their indices or a mask, whichever is smaller."""
-        k = _count(self.share, size)
+        k = _entries_to_send(self.share, size)
         places = 0 if k == size else min(k * (size - 1).bit_length(), size)
         return k * item_size + math.ceil(places / 8)
 
     def cautious_rate(self, size: int) -> float:
         """Return about 1.5 times the fraction sent, and 1 without compression."""
-        share = _count(self.share, size) / size
+        share = _entries_to_send(self.share, size) / size
         return 1.5 * share / (1 + 0.5 * share)
 
 
@@ -70,18 +70,18 @@ class RandomK:
     def __call__(self, rows: Tensor, draws: Draws) -> Tensor:
         """Return the rows with 0 for all other entries."""
         size = rows.shape[1]
-        k = _count(self.share, size)
+        k = _entries_to_send(self.share, size)
         chosen = [rng.choice(size, k, replace=False, shuffle=False) for rng in draws()]
-        return _only(rows, to_device(np.stack(chosen), rows.device))
+        return _keep_only(rows, to_device(np.stack(chosen), rows.device))
 
     def nbytes(self, size: int, item_size: int) -> int:
         """Count k values plus the seed from which receivers derive the indices."""
-        k = _count(self.share, size)
+        k = _entries_to_send(self.share, size)
         return k * item_size + (0 if k == size else _SEED_BYTES)
 
     def cautious_rate(self, size: int) -> float:
         """Return about half of omega, and 1 without compression."""
-        share = _count(self.share, size) / size
+        share = _entries_to_send(self.share, size) / size
         return share / (2 - share)
 
 
@@ -139,9 +139,9 @@ class Sign:
         return 0.3
 
 
-def _count(share: float, size: int) -> int:
+def _entries_to_send(share: float, size: int) -> int:
     return max(1, round(share * size))
 
 
-def _only(rows: Tensor, places: Tensor) -> Tensor:
+def _keep_only(rows: Tensor, places: Tensor) -> Tensor:
     return torch.zeros_like(rows).scatter_(1, places, rows.gather(1, places))

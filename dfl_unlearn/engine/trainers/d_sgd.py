@@ -19,9 +19,9 @@ References:
 from dataclasses import dataclass
 from typing import ClassVar
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.engine.config import SimulationConfig, trainers
-from dfl_unlearn.engine.trainers.contract import ChunkWork, Form, Report, Rows
+from dfl_unlearn.engine.trainers.interface import ChunkWork, Form, Report, Rows
 
 
 @trainers.register("d-sgd")

@@ -18,7 +18,7 @@ Poisson-subsampled Gaussian mechanisms (local privacy, ``docs/derivations.md`` D
 earlier messages determine every peer's model, so on neighbouring datasets a round
 differs only in the sum of the sample's owner). They are entered in the run's ledger
 under owner ``"*"`` before the first round. The guarantee holds for one sample and does
-not cover a group of m samples; see ``baselines.dp_gossip``.
+not cover a group of m samples; see ``unlearning.protocols.baselines.dp_gossip``.
 
 The simulator's own diagnostics are not covered: the losses, gradient norms and
 accuracies in the run's history have no noise.
@@ -32,9 +32,9 @@ References:
 from dataclasses import dataclass
 from typing import ClassVar
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig, trainers
-from dfl_unlearn.engine.trainers.contract import (
+from dfl_unlearn.engine.trainers.interface import (
     ChunkWork,
     Form,
     PrivateSteps,

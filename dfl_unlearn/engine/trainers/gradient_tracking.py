@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Literal
 
 from dfl_unlearn.engine.config import SimulationConfig, trainers
-from dfl_unlearn.engine.trainers.contract import ChunkWork, Report, Rows
+from dfl_unlearn.engine.trainers.interface import ChunkWork, Report, Rows
 from dfl_unlearn.errors import InvalidArgumentError
 
 

@@ -4,7 +4,7 @@ import logging
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.engine.config import trainers
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.errors import InvalidArgumentError
@@ -62,7 +62,9 @@ class LeastSquares(DSgd):
                 )
 
 
-def for_model(config: "SimulationConfig", model: FlatModel) -> "SimulationConfig":
+def config_for_model(
+    config: "SimulationConfig", model: FlatModel
+) -> "SimulationConfig":
     """Return the configuration for training a model: closed form for ridge-head."""
     trainer = config.trainer
     if not isinstance(model, RidgeHead):
@@ -76,10 +78,10 @@ def for_model(config: "SimulationConfig", model: FlatModel) -> "SimulationConfig
         raise InvalidArgumentError(
             "per_class: must be False for a regression, got True; leave it out"
         )
-    return closed_form(config)
+    return closed_form_config(config)
 
 
-def closed_form(config: "SimulationConfig") -> "SimulationConfig":
+def closed_form_config(config: "SimulationConfig") -> "SimulationConfig":
     """Return settings with ``LeastSquares`` in place of the default trainer."""
     trainer = LeastSquares() if config.trainer == DSgd() else config.trainer
     if not isinstance(trainer, LeastSquares):

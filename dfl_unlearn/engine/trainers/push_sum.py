@@ -23,13 +23,9 @@ from typing import ClassVar, Literal
 
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.engine.config import SimulationConfig, trainers
-from dfl_unlearn.engine.trainers.contract import (
-    ChunkWork,
-    Report,
-    Rows,
-)
+from dfl_unlearn.engine.trainers.interface import ChunkWork, Report, Rows
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.mixing import out_degree

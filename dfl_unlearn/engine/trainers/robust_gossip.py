@@ -22,16 +22,16 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.limits import MAX_ROUNDS
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.limits import MAX_ROUNDS
 from dfl_unlearn.engine.config import SimulationConfig, trainers
-from dfl_unlearn.engine.trainers.contract import (
+from dfl_unlearn.engine.trainers.interface import (
     ChunkWork,
     Form,
-    Heard,
+    ReceivedMessages,
     Report,
     Rows,
-    check_unused,
+    check_unused_settings,
 )
 from dfl_unlearn.errors import InvalidArgumentError
 
@@ -94,7 +94,7 @@ class RobustGossip:
         validate.integer(decay_rounds=self.decay_rounds, at_least=1, at_most=MAX_ROUNDS)
         validate.number(own_weight=self.own_weight, at_least=0, below=1)
         of_balance = ("tolerance", "decay", "decay_rounds", "own_weight")
-        check_unused(
+        check_unused_settings(
             self, "rule", radius=("clipped",), **dict.fromkeys(of_balance, ("balance",))
         )
 
@@ -120,7 +120,7 @@ class RobustGossip:
         """Take the local steps."""
         return work.steps(t, rows["params"], rows)
 
-    def combine(self, heard: Heard, t: int) -> Tensor:
+    def combine(self, heard: ReceivedMessages, t: int) -> Tensor:
         """Aggregate the local models and the messages by the rule, ``(k, P)``."""
         n = heard.rows.shape[1] + 1
         match self.rule:
@@ -133,25 +133,27 @@ class RobustGossip:
             case "multi-krum":
                 return krum(heard, self.liars, chosen=max(n - self.liars, 1))
             case "clipped":
-                return clipped(heard, self.liars, radius=self.radius)
+                return clipped_gossip(heard, self.liars, radius=self.radius)
             case "balance":
                 fallen = math.exp(-self.decay * min(t / self.decay_rounds, 1))
-                return balance(heard, self.tolerance * fallen, own=self.own_weight)
+                return balance_aggregate(
+                    heard, self.tolerance * fallen, own=self.own_weight
+                )
 
     def after(self, old: Rows, new: Rows, work: ChunkWork, t: int) -> Report | None:
         """Do nothing more."""
         return None
 
 
-def trimmed_mean(heard: Heard, trim: int) -> Tensor:
+def trimmed_mean(heard: ReceivedMessages, trim: int) -> Tensor:
     """Return the mean without the ``trim`` largest and smallest; at most the median."""
-    rows = _ascending([heard.own, *heard.rows.unbind(1)])
+    rows = _sort_elementwise([heard.own, *heard.rows.unbind(1)])
     trim = min(trim, (len(rows) - 1) // 2)
     middle = rows[trim : len(rows) - trim]
     return reduce(torch.add, middle) / len(middle)
 
 
-def krum(heard: Heard, liars: int, *, chosen: int) -> Tensor:
+def krum(heard: ReceivedMessages, liars: int, *, chosen: int) -> Tensor:
     """Return the mean of the ``chosen`` vectors with the lowest Krum scores.
 
     A score sums the squared distances to the nearest vectors, at least one. Ties go to
@@ -170,21 +172,25 @@ def krum(heard: Heard, liars: int, *, chosen: int) -> Tensor:
     return reduce(torch.add, (rows[peers, one] for one in best.unbind(1))) / chosen
 
 
-def clipped(heard: Heard, liars: int, *, radius: float | None) -> Tensor:
+def clipped_gossip(
+    heard: ReceivedMessages, liars: int, *, radius: float | None
+) -> Tensor:
     """Return the local vector plus the weighted, clipped differences from it."""
     apart = heard.rows - heard.own[:, None]
     far = _norms(apart)
     limit = radius or far.sort(dim=1).values[:, max(far.shape[1] - liars - 1, 0), None]
     shares = heard.weights * torch.where(far > limit, limit / far, 1.0)
-    return _moved(heard.own, apart, shares)
+    return _add_weighted_differences(heard.own, apart, shares)
 
 
-def balance(heard: Heard, tolerance: float, *, own: float) -> Tensor:
+def balance_aggregate(
+    heard: ReceivedMessages, tolerance: float, *, own: float
+) -> Tensor:
     """Average the local vector with the mean of the nearby messages, if any."""
     apart = heard.rows - heard.own[:, None]
     near = (_norms(apart) <= tolerance * _norms(heard.own)[:, None]).to(apart.dtype)
     shares = (1 - own) * near / near.sum(dim=1, keepdim=True).clamp(min=1)
-    return _moved(heard.own, apart, shares)
+    return _add_weighted_differences(heard.own, apart, shares)
 
 
 def _norms(rows: Tensor) -> Tensor:
@@ -192,11 +198,11 @@ def _norms(rows: Tensor) -> Tensor:
     return norms
 
 
-def _moved(own: Tensor, apart: Tensor, shares: Tensor) -> Tensor:
+def _add_weighted_differences(own: Tensor, apart: Tensor, shares: Tensor) -> Tensor:
     return own + reduce(torch.add, (apart * shares[:, :, None]).unbind(1))
 
 
-def _ascending(rows: list[Tensor]) -> list[Tensor]:
+def _sort_elementwise(rows: list[Tensor]) -> list[Tensor]:
     """Sort equally shaped tensors element-wise across the list."""
     if len(rows) > _FEW:
         stacked = torch.stack(rows, dim=-1)

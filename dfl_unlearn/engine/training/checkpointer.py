@@ -5,13 +5,13 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Protocol
 
-from dfl_unlearn._base.stopping import StoppedError, asked
+from dfl_unlearn._core.signals import StoppedError, pending_signal
 from dfl_unlearn.engine.config import ExecutionConfig
-from dfl_unlearn.engine.folder.progress import Progress
 from dfl_unlearn.engine.rounds.history import Evaluated
+from dfl_unlearn.engine.training.progress import TrainingSnapshot
 from dfl_unlearn.errors import ResourceError
 
-TakeSnapshot = Callable[[], Progress]
+TakeSnapshot = Callable[[], TrainingSnapshot]
 """Gathers the state of all peers, which is costly, so it is called only on demand."""
 
 
@@ -66,7 +66,7 @@ class NullCheckpointer:
         """Save if due, then stop on a signal or timeout; not after the last round."""
         if done >= rounds:
             return
-        signum, limit = asked(), self._execution.max_wall_s
+        signum, limit = pending_signal(), self._execution.max_wall_s
         late = limit is not None and time.monotonic() - self._began > limit
         self._save_if_due(done, seconds, snapshot, stopping=signum is not None or late)
         if signum is not None:

@@ -4,7 +4,7 @@ import numpy as np
 
 from dfl_unlearn.engine.rounds.history import peer_scores
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.scoring.estimate import ESTIMATED, POOL
+from dfl_unlearn.engine.scoring.sampled_estimate import ESTIMATED, POOL
 from dfl_unlearn.engine.threads import limited_threads
 
 POINTS = 0.015
@@ -20,7 +20,7 @@ def clearly_better(run: TrainedRun, score: float, than: float) -> bool:
     return score - than > SHARE * abs(than)
 
 
-def unconverged(run: TrainedRun) -> str:
+def convergence_warning(run: TrainedRun) -> str:
     """Describe the evidence that more training would change the test score, or ""."""
     history = run.history
     if history is None or not len(history.rounds) or run.carried_out:
@@ -32,9 +32,9 @@ def unconverged(run: TrainedRun) -> str:
     earlier = np.flatnonzero(history.rounds <= max(0.75 * end, (fell + end) / 2))
     if len(earlier) and clearly_better(run, scores[-1], scores[earlier[-1]]):
         return (
-            f"{what} went from {_shown(run, scores[earlier[-1]])} to "
-            f"{_shown(run, scores[-1])} after round {history.rounds[earlier[-1]]} of "
-            f"{end}"
+            f"{what} went from {_format_score(run, scores[earlier[-1]])} to "
+            f"{_format_score(run, scores[-1])} after round "
+            f"{history.rounds[earlier[-1]]} of {end}"
         )
     if run.config.local_layers or run.model.mix_block is not None:
         return ""  # these peers do not converge to the mean of the parameters
@@ -46,11 +46,11 @@ def unconverged(run: TrainedRun) -> str:
     if clearly_better(run, together, scores[-1]):
         return (
             f"the peers have not reached consensus, with a {what} of "
-            f"{_shown(run, scores[-1])} against {_shown(run, together)} for their "
-            "average model"
+            f"{_format_score(run, scores[-1])} against {_format_score(run, together)} "
+            "for their average model"
         )
     return ""
 
 
-def _shown(run: TrainedRun, score: float) -> str:
+def _format_score(run: TrainedRun, score: float) -> str:
     return f"{100 * score:.1f} %" if run.score == "accuracy" else f"{-score:.3g}"

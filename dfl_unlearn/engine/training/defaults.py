@@ -11,15 +11,15 @@ import math
 import torch
 from torch import nn
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.limits import MAX_ROUNDS
-from dfl_unlearn.data.assembly.bounds import public_square
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn.data.norm_bounds import squared_norm_bound
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.given import labelled_for
-from dfl_unlearn.engine.trainers.least_squares import for_model
+from dfl_unlearn.engine.inputs import coerce_labels
+from dfl_unlearn.engine.trainers.least_squares import config_for_model
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.given import as_model
+from dfl_unlearn.models.inputs import as_model
 from dfl_unlearn.models.ridge import RidgeHead
 
 FALL = ((0.4, 0.5), (0.55, 0.25), (0.7, 0.1), (0.85, 0.03))
@@ -66,20 +66,22 @@ def converging(
         0.5
     """
     validate.of_type(PeerData, data=data)
-    data = labelled_for(model, data)
+    data = coerce_labels(model, data)
     model = as_model(model, data)
     if isinstance(model, RidgeHead):  # local steps are used only after a request
-        local = LocalSteps(steps=STEPS, learning_rate=_steps(data, model, 1)[1])
+        local = LocalSteps(
+            steps=STEPS, learning_rate=_default_optimizer(data, model, 1)[1]
+        )
         asked = 1 if rounds is None else rounds
         config = SimulationConfig(rounds=asked, seed=seed, local=local, dtype="float64")
-        return for_model(config, model)
+        return config_for_model(config, model)
     linear = model.convex and model.jacobian_bound is None
     usual = CONVEX_ROUNDS if linear else NETWORK_ROUNDS
     rounds = usual if rounds is None else rounds
     validate.integer(rounds=rounds, at_least=1, at_most=MAX_ROUNDS)
     least = 1 if _is_head(model) else STEPS
     steps = min(max(least, least * usual // rounds), MOST_STEPS)
-    optimizer, rate, momentum = _steps(data, model, steps * rounds)
+    optimizer, rate, momentum = _default_optimizer(data, model, steps * rounds)
     fall = {math.ceil(share * rounds): factor for share, factor in FALL}
     local = LocalSteps(
         steps=steps,
@@ -102,14 +104,16 @@ def _is_head(model: FlatModel) -> bool:
     return (model.recipe or {}).get("use") == "head"
 
 
-def _steps(data: PeerData, model: FlatModel, count: int) -> tuple[str, float, float]:
+def _default_optimizer(
+    data: PeerData, model: FlatModel, count: int
+) -> tuple[str, float, float]:
     """Return optimizer, initial learning rate and momentum for ``count`` steps."""
     classifies = model.loss_name in ("cross-entropy", "binary-logistic")
     if model.jacobian_bound is not None:  # a linearized neural network
         curvature = model.jacobian_bound**2 * (1 / 64 if classifies else 10)
         return "sgd", 1 / max(curvature + 40 * model.l2, count * model.l2 / 2), 0.9
     width = math.prod(data.store.inputs.shape[1:])
-    square = public_square(data.store.inputs, data.feature_bound, data.norm_bound)
+    square = squared_norm_bound(data.store.inputs, data.feature_bound, data.norm_bound)
     square = width if square is None else square
     if not model.convex:
         tokens = data.store.inputs.dtype == torch.int64

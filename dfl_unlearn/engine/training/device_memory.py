@@ -8,13 +8,13 @@ import math
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine.activations import row_bytes
+from dfl_unlearn.engine.activation_memory import activation_bytes_per_sample
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.kernels.autograd import SAMPLE_BYTES
-from dfl_unlearn.engine.kernels.choice import resolve_kernel
-from dfl_unlearn.engine.rounds.local import resolve_chunk
+from dfl_unlearn.engine.kernels.selection import resolve_kernel
+from dfl_unlearn.engine.rounds.local_training import resolve_chunk
 from dfl_unlearn.engine.rounds.shard import slot_names
-from dfl_unlearn.engine.scoring.rows import DEVICE_BYTES
+from dfl_unlearn.engine.scoring.per_sample import DEVICE_BYTES
 from dfl_unlearn.models.flat import FlatModel
 
 Sizes = dict[str, tuple[int, str]]
@@ -25,9 +25,9 @@ def device_sizes(data: PeerData, model: FlatModel, config: SimulationConfig) -> 
     """Return the parts of the peak GPU memory."""
     state = data.n * model.size * config.item_size
     slots, mixed = len(slot_names(config)), len(config.trainer.mixed)
-    one = row_bytes(model, data.store.inputs[:1], config.torch_dtype)
-    step = _step(data, model, config, one)
-    scored = _scoring(data, model, config, one) + state
+    one = activation_bytes_per_sample(model, data.store.inputs[:1], config.torch_dtype)
+    step = _step_bytes(data, model, config, one)
+    scored = _evaluation_bytes(data, model, config, one) + state
     remedy = "a smaller chunk_peers or batch_size"
     return {
         "the samples of all peers": (_nbytes(data.store), "fewer samples per peer"),
@@ -42,7 +42,7 @@ def device_sizes(data: PeerData, model: FlatModel, config: SimulationConfig) -> 
     }
 
 
-def rows_in_a_step(data: PeerData, config: SimulationConfig) -> int:
+def max_batch_size(data: PeerData, config: SimulationConfig) -> int:
     """Return the largest batch size of any peer."""
     largest = int(data.sizes.max())
     if config.private is not None:
@@ -50,10 +50,12 @@ def rows_in_a_step(data: PeerData, config: SimulationConfig) -> int:
     return min(largest, config.local.batch_size or largest)
 
 
-def _step(data: PeerData, model: FlatModel, config: SimulationConfig, one: int) -> int:
+def _step_bytes(
+    data: PeerData, model: FlatModel, config: SimulationConfig, one: int
+) -> int:
     """Return the bytes of one step of a chunk: activations twice, and gradients."""
     peers = min(resolve_chunk(config), data.n)
-    rows = rows_in_a_step(data, config)
+    rows = max_batch_size(data, config)
     inputs = math.prod(data.store.inputs.shape[1:]) * config.item_size
     if resolve_kernel(model, config) == "stacked":
         doubles = 0 if config.clip_norm is None else 2 * inputs  # for their norms
@@ -68,7 +70,7 @@ def _step(data: PeerData, model: FlatModel, config: SimulationConfig, one: int) 
     return peers * rows * inputs + together * rows * (2 * one + sample) + gradients
 
 
-def _scoring(
+def _evaluation_bytes(
     data: PeerData, model: FlatModel, config: SimulationConfig, one: int
 ) -> int:
     """Return the bytes needed to evaluate all peers, excluding their parameters."""

@@ -13,54 +13,55 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn.accounting.ledger import PrivacyLedger
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine.backend import Backend, EngineSetup, glance
+from dfl_unlearn.engine.backend import Backend, glance
 from dfl_unlearn.engine.callbacks import (
     Callback,
     ProgressLog,
-    notify,
+    notify_callbacks,
     progress_is_shown,
 )
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
-from dfl_unlearn.engine.events.backend import Events, in_process
-from dfl_unlearn.engine.failures.rounds import FaultsSeen
-from dfl_unlearn.engine.folder.progress import Progress
-from dfl_unlearn.engine.kernels.choice import with_kernel
-from dfl_unlearn.engine.messages.clock import TrainingClock
+from dfl_unlearn.engine.events.backend import EventBackend, make_local_backend
+from dfl_unlearn.engine.failures.round_faults import FaultCounter
+from dfl_unlearn.engine.kernels.selection import select_kernel
+from dfl_unlearn.engine.messages.simulated_time import TrainingClock
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.rounds.gpu_rounds import GpuBackend
 from dfl_unlearn.engine.rounds.history import (
     describe_arithmetic,
-    is_evaluated,
+    is_evaluation_due,
     rows_to_history,
     run_digest,
     scores_and_consensus,
     versions,
 )
-from dfl_unlearn.engine.rounds.inline import Inline
+from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.engine.rounds.least_squares import (
-    ClosedForm,
-    first_round,
+    ClosedFormBackend,
     is_closed_form,
+    log_closed_form_round,
 )
 from dfl_unlearn.engine.rounds.objective import network_objective
-from dfl_unlearn.engine.rounds.on_device import OnDevice
 from dfl_unlearn.engine.rounds.recorder import Recorder
-from dfl_unlearn.engine.run import TrainedRun, config_of_more_steps
-from dfl_unlearn.engine.scoring.estimate import describe_scoring
+from dfl_unlearn.engine.run import TrainedRun, continuation_config
+from dfl_unlearn.engine.scoring.sampled_estimate import describe_scoring
+from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.threads import limited_threads
 from dfl_unlearn.engine.training.checkpointer import Checkpointer, NullCheckpointer
-from dfl_unlearn.engine.training.loss_watch import LossWatch
+from dfl_unlearn.engine.training.curvature_statistics import with_statistics
+from dfl_unlearn.engine.training.divergence_warning import DivergenceMonitor
 from dfl_unlearn.engine.training.memory import training_memory
-from dfl_unlearn.engine.training.private import (
-    charge_rounds,
-    draws_after,
+from dfl_unlearn.engine.training.privacy_spending import (
+    rng_after_request,
+    spend_training_budget,
     with_allowed_record,
 )
-from dfl_unlearn.engine.training.statistics import with_statistics
-from dfl_unlearn.engine.training.timing import untimed
+from dfl_unlearn.engine.training.progress import TrainingSnapshot
+from dfl_unlearn.engine.training.protocol_timer import untimed
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.rng import RngTree, noise_self_check
 from dfl_unlearn.topology.graph import Topology, TopologySchedule
 
@@ -91,7 +92,7 @@ class TrainingPlan:
     def kernel_config(self) -> SimulationConfig:
         """``config`` with the kernel resolved; lazy, since that may compile C code."""
         recorded = self.arithmetic.get("kernel")
-        return with_kernel(self.data, self.model, self.config, recorded)
+        return select_kernel(self.data, self.model, self.config, recorded)
 
     def check_memory(self, *, stored: bool) -> None:
         """Raise if training, with a run folder if ``stored``, would not fit."""
@@ -108,7 +109,7 @@ def train(
     rng: RngTree | None = None,
     ledger: PrivacyLedger | None = None,
     checkpointer: Checkpointer | None = None,
-    start: Progress | None = None,
+    start: TrainingSnapshot | None = None,
     keeps_record: bool = True,
     requests: Sequence[str] = (),
     ahead: int = 0,
@@ -124,13 +125,13 @@ def train(
     rng = RngTree(config.seed) if rng is None else rng
     if ledger is None:
         ledger = PrivacyLedger(config.privacy_budget)
-        charge_rounds(ledger, config.private, config.rounds)
+        spend_training_budget(ledger, config.private, config.rounds)
     checkpointer = checkpointer or NullCheckpointer(execution)
     initial = initial_state(model, data.n, config, rng)
     first = initial if start is None else start.state
     rows = [] if start is None else list(start.rows)
-    seen = FaultsSeen() if start is None else FaultsSeen.of(start.faults)
-    backend = _backend(config, execution)
+    seen = FaultCounter() if start is None else FaultCounter.of(start.faults)
+    backend = _select_backend(config, execution)
     shown = execution.progress or progress_is_shown()
     progress = ProgressLog(config.rounds, label=label) if shown else None
     hooks = [*callbacks, *([progress] if progress else [])]
@@ -140,21 +141,21 @@ def train(
             used |= {**plan.arithmetic, "kernel": named.kernel}
             used = {key: value for key, value in used.items() if value is not None}
             setup = EngineSetup(
-                schedule=round_networks(topology, config),
+                schedule=topology_schedule(topology, config),
                 data=data,
                 model=model,
-                config=_recorded_kernel(config, used, keeps_record),
+                config=_with_resolved_kernel(config, used, keeps_record),
                 rng=rng,
                 ahead=ahead,
             )
-            clock, watch = TrainingClock(setup), LossWatch(data, model, config)
+            clock, watch = TrainingClock(setup), DivergenceMonitor(data, model, config)
             recorder = Recorder(setup, initial, start.recorded if start else None)
             backend.start(setup, first, recorder)
 
-            def snapshot() -> Progress:
-                return Progress(
+            def snapshot() -> TrainingSnapshot:
+                return TrainingSnapshot(
                     state=backend.gather(),
-                    recorded=recorder.so_far() if keeps_record else None,
+                    recorded=recorder.partial_record() if keeps_record else None,
                     rows=tuple(rows),
                     faults=seen.info(),
                     seconds=time.perf_counter() - began,
@@ -163,11 +164,11 @@ def train(
             with checkpointer.deferred_signals():
                 for t in range(first.round, config.rounds):
                     info = backend.advance(t)
-                    if not isinstance(backend, Events | ClosedForm):
+                    if not isinstance(backend, EventBackend | ClosedFormBackend):
                         info = replace(info, simulated_seconds=clock.after(t))
                     seen.add(info.round, info.faults)
-                    watch.see(info.round, info.loss)
-                    if is_evaluated(t + 1, config):
+                    watch.update(info.round, info.loss)
+                    if is_evaluation_due(t + 1, config):
                         with untimed():
                             scores, consensus = scores_and_consensus(
                                 setup,
@@ -178,17 +179,17 @@ def train(
                         rows.append(
                             (
                                 t + 1,
-                                _of_members(info.loss, topology),
-                                _of_members(scores, topology),
+                                _impute_departed(info.loss, topology),
+                                _impute_departed(scores, topology),
                                 consensus,
                                 time.perf_counter() - began,
                                 info.simulated_seconds,
                             )
                         )
                         checkpointer.on_evaluate(rows[-1])
-                        notify(hooks, "on_evaluate", rows_to_history(rows))
-                    notify(hooks, "on_round", info)
-                    if not (isinstance(backend, OnDevice) and backend.ahead):
+                        notify_callbacks(hooks, "on_evaluate", rows_to_history(rows))
+                    notify_callbacks(hooks, "on_round", info)
+                    if not (isinstance(backend, GpuBackend) and backend.ahead):
                         checkpointer.after_round(
                             t + 1, config.rounds, info.seconds, snapshot
                         )
@@ -224,35 +225,41 @@ def train(
             "versions": versions(),
             "noise_self_check": list(noise_self_check()),
             "seconds": time.perf_counter() - began,
-            "sample_gradients": _gradients(backend, setup, config.rounds),
+            "sample_gradients": _count_sample_gradients(backend, setup, config.rounds),
             **seen.info(),
         },
     )
     return with_statistics(run, backend) if "curvature" in config.record.parts else run
 
 
-def _backend(config: SimulationConfig, execution: ExecutionConfig) -> Backend:
+def _select_backend(config: SimulationConfig, execution: ExecutionConfig) -> Backend:
     """Return the requested backend, unless the trainer requires its own."""
-    own = in_process(config)
+    own = make_local_backend(config)
     if type(own) is Inline:
-        return backend_for(execution) if config.device == "cpu" else OnDevice(execution)
+        return (
+            backend_for(execution) if config.device == "cpu" else GpuBackend(execution)
+        )
     if execution.engine == "ray":
         name = type(config.trainer).__name__
         _log.warning("%s trains in this process; no Ray worker is used", name)
     return own
 
 
-def _gradients(backend: Backend, setup: EngineSetup, done: int) -> int:
+def _count_sample_gradients(backend: Backend, setup: EngineSetup, done: int) -> int:
     """Return the number of per-sample gradients computed in ``done`` rounds."""
-    if isinstance(backend, Events):
+    if isinstance(backend, EventBackend):
         return backend.sample_gradients
     if done and is_closed_form(setup.config, 0):
-        solving = round(float(first_round(setup).log.computed(setup.data.n).sum()))
+        solving = round(
+            float(log_closed_form_round(setup).log.computed(setup.data.n).sum())
+        )
         return solving + (done - 1) * samples_per_round(setup.data, setup.config)
     return done * samples_per_round(setup.data, setup.config)
 
 
-def _of_members(values: NDArray[np.float64], topology: Topology) -> NDArray[np.float64]:
+def _impute_departed(
+    values: NDArray[np.float64], topology: Topology
+) -> NDArray[np.float64]:
     """Replace the values of departed peers by the mean of the remaining peers."""
     if not topology.left:
         return values
@@ -263,7 +270,7 @@ def _of_members(values: NDArray[np.float64], topology: Topology) -> NDArray[np.f
     return values
 
 
-def _recorded_kernel(
+def _with_resolved_kernel(
     config: SimulationConfig, arithmetic: Mapping[str, Any], keeps_record: bool
 ) -> SimulationConfig:
     """Return the configuration with the resolved kernel and chunk size."""
@@ -303,17 +310,20 @@ def continue_training(
     """
     if rounds == 0:
         return state, 0
-    config = config_of_more_steps(run)
-    charge_rounds(run.ledger, config.private, rounds, first=state.round)
-    backend, rng = in_process(config), draws_after(run.rng, run.ledger, config.private)
+    config = continuation_config(run)
+    spend_training_budget(run.ledger, config.private, rounds, first=state.round)
+    backend, rng = (
+        make_local_backend(config),
+        rng_after_request(run.rng, run.ledger, config.private),
+    )
     setup = replace(run.setup, data=data, config=config, rng=rng, ahead=run.ahead)
     with limited_threads(config.blas_threads), closing(backend):
         backend.start(setup, state)
-        before = _gradients(backend, setup, state.round)
+        before = _count_sample_gradients(backend, setup, state.round)
         for t in range(state.round, state.round + rounds):
             backend.advance(t)
         state = backend.gather().without(run.topology.left)
-        return state, _gradients(backend, setup, state.round) - before
+        return state, _count_sample_gradients(backend, setup, state.round) - before
 
 
 def samples_per_round(data: PeerData, config: SimulationConfig) -> int:
@@ -351,10 +361,10 @@ def backend_for(execution: ExecutionConfig) -> Backend:
     if execution.engine == "inline":
         return Inline()
     if execution.engine == "ray":
-        from dfl_unlearn.engine.ray.backend import RaySharded
+        from dfl_unlearn.engine.ray.backend import RayBackend
 
-        return RaySharded(execution)
-    from dfl_unlearn.engine.ray.auto import Auto
+        return RayBackend(execution)
+    from dfl_unlearn.engine.ray.auto_backend import Auto
 
     return Auto(execution)
 
@@ -387,6 +397,6 @@ def initial_params(
     return model.init(own).to(config.torch_dtype)
 
 
-def round_networks(topology: Topology, config: SimulationConfig) -> TopologySchedule:
+def topology_schedule(topology: Topology, config: SimulationConfig) -> TopologySchedule:
     """Return the topology of every round."""
     return topology if config.schedule is None else config.schedule

@@ -15,27 +15,24 @@ from dataclasses import dataclass, replace
 import numpy as np
 import torch
 
+from dfl_unlearn.data.evaluation_subset import evaluation_size
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.data.sample import rows_measured
 from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
-from dfl_unlearn.engine.device import device_of, free_memory
-from dfl_unlearn.engine.failures.rounds import past_names
-from dfl_unlearn.engine.kernels.choice import resolve_kernel
-from dfl_unlearn.engine.machine import available_memory as available_memory
+from dfl_unlearn.engine.device import device_of, free_gpu_memory
+from dfl_unlearn.engine.failures.round_faults import stale_slot_names
+from dfl_unlearn.engine.kernels.selection import resolve_kernel
 from dfl_unlearn.engine.messages.inbox import AT_ONCE
-from dfl_unlearn.engine.rounds.local import (
-    blocks_per_unit,
-    resolve_chunk,
-)
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.resources import available_memory as available_memory
+from dfl_unlearn.engine.rounds.local_training import blocks_per_unit, resolve_chunk
 from dfl_unlearn.engine.rounds.shard import slot_names
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.scoring.rows import SCORE_BYTES
-from dfl_unlearn.engine.trainers.contract import method_of, numbers_of
-from dfl_unlearn.engine.training.device_memory import device_sizes, rows_in_a_step
-from dfl_unlearn.engine.training.private import with_allowed_record
+from dfl_unlearn.engine.scoring.per_sample import SCORE_BYTES
+from dfl_unlearn.engine.trainers.interface import optional_method, scalar_slots
+from dfl_unlearn.engine.training.device_memory import device_sizes, max_batch_size
+from dfl_unlearn.engine.training.privacy_spending import with_allowed_record
 from dfl_unlearn.errors import ResourceError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.topology.graph import Topology
 
 SHARE = 0.8  # fraction of the available memory that may be used
@@ -52,7 +49,7 @@ _large: ContextVar[bool] = ContextVar("large", default=False)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Part:
+class MemoryComponent:
     """One component of a memory estimate.
 
     Attributes:
@@ -80,7 +77,7 @@ class MemoryEstimate:
 
     what: str
     held: int
-    parts: tuple[Part, ...]
+    parts: tuple[MemoryComponent, ...]
     device: torch.device | None = None
     beside: tuple["MemoryEstimate", ...] = ()
 
@@ -106,15 +103,19 @@ class MemoryEstimate:
         """
         for other in self.beside:
             other.check(allow_large=allow_large)
-        room = available_memory() if self.device is None else free_memory(self.device)
+        room = (
+            available_memory() if self.device is None else free_gpu_memory(self.device)
+        )
         if allow_large or _large.get() or self.coming <= SHARE * room:
             return
         largest = sorted(self.parts, key=lambda part: -part.nbytes)[:3]
-        named = ", ".join(f"{part.name} {size(part.nbytes)}" for part in largest)
+        named = ", ".join(
+            f"{part.name} {format_bytes(part.nbytes)}" for part in largest
+        )
         remedies = dict.fromkeys(part.remedy for part in largest if part.remedy)
         raise ResourceError(
-            f"{self.what} need about {size(self.coming)} ({size(room)} available, of "
-            f"which {SHARE:.0%} may be used): {named}; use "
+            f"{self.what} need about {format_bytes(self.coming)} ({format_bytes(room)} "
+            f"available, of which {SHARE:.0%} may be used): {named}; use "
             + "; ".join([*remedies, "or skip this check with allow_large"])
         )
 
@@ -126,7 +127,7 @@ class MemoryEstimate:
             for part in sorted(self.parts, key=lambda part: -part.nbytes)
         ]
         lines = [
-            f"{name:<34}{size(nbytes):>10}"
+            f"{name:<34}{format_bytes(nbytes):>10}"
             for name, nbytes in [*rows, ("total", self.total)]
         ]
         return "\n".join([*lines, *(f"{one.what}\n{one}" for one in self.beside)])
@@ -158,9 +159,9 @@ def training_memory(
     """
     config = with_allowed_record(config)
     state = data.n * model.size * config.item_size
-    single = set(numbers_of(config.trainer))
+    single = set(scalar_slots(config.trainer))
     slots = len(set(slot_names(config)) - single)
-    slots += len(past_names(config)) + (config.faults.own_checkpoints is not None)
+    slots += len(stale_slot_names(config)) + (config.faults.own_checkpoints is not None)
     mixed = len(set(config.trainer.mixed) - single)
     kept = config.record.checkpoint_rounds(config.rounds, state)
     whole, left = state * (1 + slots), topology is not None and topology.left
@@ -168,21 +169,21 @@ def training_memory(
     # In-process backends read the state in place; others fetch and concatenate it.
     fetched = 2 * whole if elsewhere or config.trainer.form == "events" else 0
     parts = [
-        Part(
+        MemoryComponent(
             name=f"{len(kept)} checkpoints of the record",
             nbytes=state * len(kept),
             remedy="a smaller record.memory_budget or no 'checkpoints' in it",
         ),
         # these phases do not overlap, so the largest counts
         max(
-            _evaluation(data, model, config, fetched or state * slots),
-            _ending(data, config, fetched),
-            Part(
+            _evaluation_memory(data, model, config, fetched or state * slots),
+            _finalization_memory(data, config, fetched),
+            MemoryComponent(
                 name="writing a checkpoint",
                 nbytes=fetched + whole if stored else 0,
                 remedy=_FEWER,
             ),
-            Part(
+            MemoryComponent(
                 name="the state without the peers that left",
                 nbytes=whole + 3 * state if left else 0,
                 remedy=_FEWER,
@@ -192,40 +193,46 @@ def training_memory(
     ]
     if "gradient_norms" in config.record.parts:
         parts.append(
-            Part(
+            MemoryComponent(
                 name="gradient norms of all rounds",
                 nbytes=2 * 8 * data.n * config.rounds,  # per round, and concatenated
                 remedy="record without 'gradient_norms'",
             )
         )
     if config.patience is not None:
-        parts.append(Part(name="the best state", nbytes=whole, remedy="patience=None"))
+        parts.append(
+            MemoryComponent(name="the best state", nbytes=whole, remedy="patience=None")
+        )
     if not config.common_init:
         parts.append(
-            Part(name="initial states", nbytes=2 * state, remedy="common_init=True")
+            MemoryComponent(
+                name="initial states", nbytes=2 * state, remedy="common_init=True"
+            )
         )
-    buffers = Part(
+    buffers = MemoryComponent(
         name="the state in two buffers",
         nbytes=state * (1 + slots + mixed),
         remedy=_FEWER,
     )
-    work = Part(
+    work = MemoryComponent(
         name="batches and gradients of a chunk",
-        nbytes=_chunk(data, model, config),
+        nbytes=_chunk_bytes(data, model, config),
         remedy="a smaller batch_size or chunk_peers",
     )
     if config.trainer.form == "events":
-        parts.append(Part(name="models in flight", nbytes=3 * state, remedy=_FEWER))
-    elif method_of(config.trainer, "combine") or config.faults.liars(data):
-        heard = _messages(data, model, config, topology)
+        parts.append(
+            MemoryComponent(name="models in flight", nbytes=3 * state, remedy=_FEWER)
+        )
+    elif optional_method(config.trainer, "combine") or config.faults.liars(data):
+        heard = _aggregation_memory(data, model, config, topology)
         work = max(work, heard, key=lambda part: part.nbytes)
     beside: tuple[MemoryEstimate, ...] = ()
     if config.device != "cpu":
-        beside = (_on_device(data, model, config),)
+        beside = (_gpu_memory(data, model, config),)
     elif execution.engine == "ray" and config.trainer.form != "events":
-        others = _exchanged(data, config, execution, topology)
+        others = _count_remote_models(data, config, execution, topology)
         others *= model.size * config.item_size
-        parts += _workers(data, config, execution, state, others, buffers, work)
+        parts += _ray_memory(data, config, execution, state, others, buffers, work)
     else:  # "auto" switches to Ray only later, if at all
         parts += [buffers, work]
     return MemoryEstimate(
@@ -236,23 +243,23 @@ def training_memory(
     )
 
 
-def _messages(
+def _aggregation_memory(
     data: PeerData,
     model: FlatModel,
     config: SimulationConfig,
     topology: Topology | None,
-) -> Part:
+) -> MemoryComponent:
     """Estimate the messages that a peer aggregates individually: three copies."""
     network = config.schedule or topology
     most = data.n if network is None else np.diff(network.at(0).weights.indptr).max()
-    return Part(
+    return MemoryComponent(
         name="the messages of the peer with the most neighbours",
         nbytes=3 * max(int(most) * model.size, AT_ONCE) * config.item_size,
         remedy="fewer neighbours or a smaller model",
     )
 
 
-def _on_device(
+def _gpu_memory(
     data: PeerData, model: FlatModel, config: SimulationConfig
 ) -> MemoryEstimate:
     """Estimate the GPU memory of training."""
@@ -260,33 +267,35 @@ def _on_device(
         what=f"{data.n} peers x {model.size} parameters on {config.device}",
         held=0,
         parts=tuple(
-            Part(name=name, nbytes=nbytes, remedy=remedy)
+            MemoryComponent(name=name, nbytes=nbytes, remedy=remedy)
             for name, (nbytes, remedy) in device_sizes(data, model, config).items()
         ),
         device=device_of(config),
     )
 
 
-def _evaluation(
+def _evaluation_memory(
     data: PeerData, model: FlatModel, config: SimulationConfig, copies: int
-) -> Part:
+) -> MemoryComponent:
     """Estimate an evaluation, including ``copies`` bytes of state copies."""
-    scored = _scoring(data, model, config)
+    scored = _scoring_bytes(data, model, config)
     summed = 8 * min(data.n * model.size, 64 * max(data.n, model.size))  # consensus
-    return Part(
+    return MemoryComponent(
         name="copies and scores of an evaluation",
         nbytes=copies + max(scored, summed),
         remedy="a smaller evaluate_rows" if scored > copies + summed else _FEWER,
     )
 
 
-def _ending(data: PeerData, config: SimulationConfig, copies: int) -> Part:
+def _finalization_memory(
+    data: PeerData, config: SimulationConfig, copies: int
+) -> MemoryComponent:
     """Estimate the end of training: the residual and the digest."""
     inputs = 0
     if "training_residual" in config.record.parts:
         inputs = 8 * data.store.inputs.numel()
         inputs = inputs if inputs <= _CACHE_BYTES else _SLICE_BYTES
-    return Part(
+    return MemoryComponent(
         name="residual and digest at the end",
         nbytes=copies + inputs,
         remedy="record without 'training_residual'" if inputs > copies else _FEWER,
@@ -314,17 +323,17 @@ def influence_memory(run: TrainedRun, *, kept: int) -> MemoryEstimate:
         what=f"the exact influence on {n} peers x {size} parameters",
         held=resident_memory(),
         parts=(
-            Part(
+            MemoryComponent(
                 name="the replay in two buffers, two states between rounds",
                 nbytes=state * (5 + 3 * slots + len(config.trainer.mixed)),
                 remedy=_BOUND,
             ),
-            Part(
+            MemoryComponent(
                 name="derivatives before and after a round, in float64",
                 nbytes=2 * derivatives,
                 remedy=_BOUND,
             ),
-            Part(
+            MemoryComponent(
                 name=f"derivatives of {kept} rounds",
                 nbytes=2 * wide * kept,
                 remedy="vectors=False, or a larger every",
@@ -333,35 +342,39 @@ def influence_memory(run: TrainedRun, *, kept: int) -> MemoryEstimate:
     )
 
 
-def _workers(
+def _ray_memory(
     data: PeerData,
     config: SimulationConfig,
     execution: ExecutionConfig,
     state: int,
     others: int,
-    buffers: Part,
-    work: Part,
-) -> list[Part]:
+    buffers: MemoryComponent,
+    work: MemoryComponent,
+) -> list[MemoryComponent]:
     """Estimate the memory of Ray, its workers and the driver's copies."""
     unit = blocks_per_unit(data.sizes, config) * config.block_peers
     workers = min(execution.workers, -(-data.n // unit))
     store = data.store.inputs.nbytes + data.store.labels.nbytes
     fewer = "fewer workers, or engine='inline'"
     return [
-        Part(name="Ray itself", nbytes=RAY_BYTES, remedy="engine='inline'"),
-        Part(
+        MemoryComponent(name="Ray itself", nbytes=RAY_BYTES, remedy="engine='inline'"),
+        MemoryComponent(
             name=f"{workers} workers with torch",
             nbytes=workers * worker_memory(data),
             remedy=fewer,
         ),
-        Part(
+        MemoryComponent(
             name="the workers' state in two buffers",
             nbytes=buffers.nbytes + 2 * len(config.trainer.mixed) * others,
             remedy=fewer,
         ),
-        Part(name="the workers' data", nbytes=store, remedy="fewer samples per peer"),
-        Part(name="the workers' batches", nbytes=work.nbytes * workers, remedy=fewer),
-        Part(
+        MemoryComponent(
+            name="the workers' data", nbytes=store, remedy="fewer samples per peer"
+        ),
+        MemoryComponent(
+            name="the workers' batches", nbytes=work.nbytes * workers, remedy=fewer
+        ),
+        MemoryComponent(
             name="the driver's copy, models in flight",
             nbytes=2 * state * len(slot_names(config)) + 2 * state + others,
             remedy=_FEWER,
@@ -369,14 +382,14 @@ def _workers(
     ]
 
 
-def _exchanged(
+def _count_remote_models(
     data: PeerData,
     config: SimulationConfig,
     execution: ExecutionConfig,
     topology: Topology | None,
 ) -> int:
     """Return the total number of remote peers' models that the workers hold."""
-    from dfl_unlearn.engine.ray.split import split_blocks
+    from dfl_unlearn.engine.ray.block_assignment import split_blocks
 
     cut = split_blocks(data.sizes, config, execution.workers)
     if topology is None:
@@ -390,10 +403,10 @@ def _exchanged(
     return total
 
 
-def _chunk(data: PeerData, model: FlatModel, config: SimulationConfig) -> int:
+def _chunk_bytes(data: PeerData, model: FlatModel, config: SimulationConfig) -> int:
     """Return the bytes of the buffers for one step of a chunk."""
     peers = min(resolve_chunk(config), config.block_peers, data.n)
-    slots = rows_in_a_step(data, config)
+    slots = max_batch_size(data, config)
     width = int(np.prod(data.store.inputs.shape[1:]))
     rows = peers * slots * (2 * width) * config.item_size
     gradients = 2 * peers * model.size * config.item_size
@@ -405,9 +418,9 @@ def _chunk(data: PeerData, model: FlatModel, config: SimulationConfig) -> int:
     return rows + gradients + noise + order
 
 
-def _scoring(data: PeerData, model: FlatModel, config: SimulationConfig) -> int:
+def _scoring_bytes(data: PeerData, model: FlatModel, config: SimulationConfig) -> int:
     """Return the bytes needed to compute the test accuracy of all peers."""
-    rows = rows_measured(len(data.test), data.n, config.evaluate_rows)
+    rows = evaluation_size(len(data.test), data.n, config.evaluate_rows)
     width = int(np.prod(data.test.inputs.shape[1:]))
     logits = min(
         max(SCORE_BYTES, rows * max(data.num_classes, 1) * config.item_size),
@@ -439,7 +452,7 @@ def resident_memory() -> int:
     return int(psutil.Process().memory_info().rss)
 
 
-def size(nbytes: float) -> str:
+def format_bytes(nbytes: float) -> str:
     """Format a number of bytes, e.g. ``1.6 TB``."""
     for unit in ("B", "kB", "MB", "GB"):
         if nbytes < 999.5:

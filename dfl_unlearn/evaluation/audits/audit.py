@@ -17,41 +17,48 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.limits import REPLICAS, check_cap
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.limits import REPLICAS, check_limit
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.simulator import versions
 from dfl_unlearn.engine.threads import limited_threads
-from dfl_unlearn.evaluation.audits.bounds import audit_ceiling, epsilon_lower_bound
 from dfl_unlearn.evaluation.audits.canaries import Canaries, with_canaries
-from dfl_unlearn.evaluation.audits.noise import audit_noise_std
-from dfl_unlearn.evaluation.audits.noise_checks import ENOUGH, measured_std, numbers_in
-from dfl_unlearn.evaluation.audits.one_run import one_run_audit
-from dfl_unlearn.evaluation.audits.result import AuditClaim, AuditResult
-from dfl_unlearn.evaluation.audits.statistics import (
+from dfl_unlearn.evaluation.audits.distinguishers import (
     NAMES,
-    Count,
-    Known,
+    AdversaryKnowledge,
+    ErrorCount,
     Statistic,
     count_errors,
 )
-from dfl_unlearn.evaluation.audits.worlds.certifiers import build_worlds
-from dfl_unlearn.evaluation.audits.worlds.replicas import (
-    Progress,
-    counted,
-    each,
-    named,
-    quiet,
-    replica_draws,
+from dfl_unlearn.evaluation.audits.epsilon_bounds import (
+    audit_ceiling,
+    epsilon_lower_bound,
 )
-from dfl_unlearn.evaluation.audits.worlds.worlds import (
-    Setting,
-    SilentTree,
-    Worlds,
+from dfl_unlearn.evaluation.audits.noise_audit import audit_noise_std
+from dfl_unlearn.evaluation.audits.noise_checks import (
+    ENOUGH,
+    degrees_of_freedom,
+    measured_std,
+)
+from dfl_unlearn.evaluation.audits.one_run import one_run_audit
+from dfl_unlearn.evaluation.audits.references.certifiers import build_audit_experiment
+from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
+    AuditExperiment,
+    AuditSetting,
+    ZeroNoiseTree,
     in_float64,
 )
+from dfl_unlearn.evaluation.audits.references.replicas import (
+    Progress,
+    map_replicas,
+    no_progress,
+    progress_counter,
+    replica_rng_trees,
+    resolve_with_id,
+)
+from dfl_unlearn.evaluation.audits.result import AuditClaim, AuditResult
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import versions
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol, unlearners
 
 __all__ = ["AuditResult", "audit_epsilon", "audit_noise_std", "one_run_audit"]
@@ -86,7 +93,7 @@ def audit_epsilon(
         replicas: Number of unlearned replicas, and of reference replicas; at least 40.
         gamma: Probability that the lower bound exceeds the true epsilon.
         statistic: The distinguisher's score, or ``auto`` for all of them with ``gamma``
-            split equally; see ``evaluation.audits.statistics``.
+            split equally; see ``evaluation.audits.distinguishers``.
         canaries: Canaries that replace the forget set; see
             ``evaluation.audits.canaries``.
         noise_check: Whether to also measure the noise that the protocol adds.
@@ -97,27 +104,29 @@ def audit_epsilon(
         and verdict.
     """
     validate.integer(at_least=40, replicas=replicas)
-    check_cap(REPLICAS, replicas, "audit")
+    check_limit(REPLICAS, replicas, "audit")
     validate.number(above=0, below=1, gamma=gamma)
     validate.one_of(("auto", *NAMES), statistic=statistic)
     names = NAMES if statistic == "auto" else (statistic,)
     if isinstance(protocol, str):
         protocol = unlearners.build(protocol)
-    request = named(run, request)
+    request = resolve_with_id(run, request)
     with limited_threads(run.config.threads):
-        setting = Setting.of(with_canaries(run, request, canaries), request)
-        worlds = build_worlds(setting, protocol)
-        audit = _Audit(setting, worlds, names, replicas, gamma, progress or quiet)
+        setting = AuditSetting.of(with_canaries(run, request, canaries), request)
+        worlds = build_audit_experiment(setting, protocol)
+        audit = _ManyRunAudit(
+            setting, worlds, names, replicas, gamma, progress or no_progress
+        )
         return audit.result(noise_check)
 
 
-class _Audit:
+class _ManyRunAudit:
     """The stages of one audit and the values they share."""
 
     def __init__(
         self,
-        setting: Setting,
-        worlds: Worlds,
+        setting: AuditSetting,
+        worlds: AuditExperiment,
         names: tuple[str, ...],
         replicas: int,
         gamma: float,
@@ -130,7 +139,7 @@ class _Audit:
             setting.run,
             torch.from_numpy(setting.request.mask(setting.run.data)),
         )
-        self._known = Known(
+        self._known = AdversaryKnowledge(
             model=run.model,
             inputs=run.data.store.inputs[gone],
             labels=run.data.store.labels[gone],
@@ -143,19 +152,23 @@ class _Audit:
     def result(self, noise_check: bool) -> AuditResult:
         """Run all stages."""
         claim, worlds = self._worlds.claim, self._worlds
-        trees = self._trees("unlearned", self._replicas)
-        params = worlds.trained(trees, counted(self._progress, "training", len(trees)))
-        unlearned = each("unlearning", worlds.unlearned, params, trees, self._progress)
-        reference = worlds.released(
+        trees = self._replica_rng_trees("unlearned", self._replicas)
+        params = worlds.trained(
+            trees, progress_counter(self._progress, "training", len(trees))
+        )
+        unlearned = map_replicas(
+            "unlearning", worlds.unlearned, params, trees, self._progress
+        )
+        reference = worlds.noised_release(
             self._target.expand_as(params),
             claim.noise_std or 0.0,
-            self._trees("reference", self._replicas),
+            self._replica_rng_trees("reference", self._replicas),
         )
-        best, comparisons = self._best(claim, reference, unlearned)
-        control, silent = self._unnoised(claim, params, trees)
-        controls = (self._uncorrected(claim, params), control)
-        std, numbers = self._noise() if noise_check else (None, 0)
-        return self._audit(
+        best, comparisons = self._best_error_count(claim, reference, unlearned)
+        control, silent = self._run_noise_free_control(claim, params, trees)
+        controls = (self._run_uncorrected_control(claim, params), control)
+        std, numbers = self._measure_noise() if noise_check else (None, 0)
+        return self._build_result(
             claim,
             best,
             comparisons,
@@ -166,27 +179,33 @@ class _Audit:
             negative_controls=controls,
         )
 
-    def _uncorrected(self, claim: AuditClaim, params: Tensor) -> AuditResult:
+    def _run_uncorrected_control(
+        self, claim: AuditClaim, params: Tensor
+    ) -> AuditResult:
         """Run the negative control that omits the correction, with matching noise."""
         worlds = self._worlds
         starts = worlds.uncorrected(params)
-        ratio = self._ratio(claim)
+        ratio = self._control_shift_ratio(claim)
         noise = worlds.shift(starts.mean(0)) / ratio
         count = len(params)
         self._progress("control without correction", 0, count)
-        unlearned = worlds.released(starts, noise, self._trees("uncorrected", count))
-        reference = worlds.released(
-            self._target.expand_as(params), noise, self._trees("control", count)
+        unlearned = worlds.noised_release(
+            starts, noise, self._replica_rng_trees("uncorrected", count)
+        )
+        reference = worlds.noised_release(
+            self._target.expand_as(params),
+            noise,
+            self._replica_rng_trees("control", count),
         )
         self._progress("control without correction", count, count)
-        return self._control(
+        return self._evaluate_control(
             claim,
             reference,
             unlearned,
             f"correction left out, shift/σ = {ratio}",  # noqa: RUF001
         )
 
-    def _unnoised(
+    def _run_noise_free_control(
         self, claim: AuditClaim, params: Tensor, trees: Sequence[RngTree]
     ) -> tuple[AuditResult, Tensor]:
         """Run the negative control that omits the noise, in float64.
@@ -194,31 +213,37 @@ class _Audit:
         Returns:
             The control's result and the noise-free releases, shape ``(k, N, P)``.
         """
-        count = self._enough(claim)
-        still = [SilentTree(tree.seed) for tree in trees[:count]]
+        count = self._control_replica_count(claim)
+        still = [ZeroNoiseTree(tree.seed) for tree in trees[:count]]
         exact = copy.copy(self._worlds)
         exact.setting = in_float64(self._setting)
-        rows = each(
+        rows = map_replicas(
             "control without noise", exact.bare, params[:count], still, self._progress
         )
-        unlearned = exact.released(rows, 0.0, still)
-        others = [SilentTree(t.seed) for t in self._trees("control", count)]
-        reference = exact.released(self._target.expand_as(rows), 0.0, others)
-        return self._control(claim, reference, unlearned, "noise left out"), rows
+        unlearned = exact.noised_release(rows, 0.0, still)
+        others = [
+            ZeroNoiseTree(t.seed) for t in self._replica_rng_trees("control", count)
+        ]
+        reference = exact.noised_release(self._target.expand_as(rows), 0.0, others)
+        return self._evaluate_control(
+            claim, reference, unlearned, "noise left out"
+        ), rows
 
-    def _noise(self) -> tuple[float | None, int]:
+    def _measure_noise(self) -> tuple[float | None, int]:
         """Measure the noise that the protocol adds when run from the exact target."""
         worlds, p = self._worlds, self._target.shape[1]
         count = math.ceil(ENOUGH / (p * worlds.sources)) + 1
-        trees = self._trees("noise", count)
+        trees = self._replica_rng_trees("noise", count)
         starts = self._target.expand(count, *self._target.shape)
-        rows = each("measuring noise", worlds.bare, starts, trees, self._progress)
+        rows = map_replicas(
+            "measuring noise", worlds.bare, starts, trees, self._progress
+        )
         noise = (rows - self._target) / worlds.scales[:, None]
         samples = noise[:, : worlds.sources].numpy()
         variances = np.square(measured_std(samples))
-        return math.sqrt(variances.mean()), numbers_in(samples) * worlds.sources
+        return math.sqrt(variances.mean()), degrees_of_freedom(samples) * worlds.sources
 
-    def _ratio(self, claim: AuditClaim) -> int:
+    def _control_shift_ratio(self, claim: AuditClaim) -> int:
         """Return the smallest shift-to-noise ratio expected to refute the guarantee."""
         counted = self._replicas - self._replicas // 2
         gamma = self._gamma / len(self._names)
@@ -227,7 +252,7 @@ class _Audit:
                 return ratio
         return SHIFTS[-1]
 
-    def _enough(self, claim: AuditClaim) -> int:
+    def _control_replica_count(self, claim: AuditClaim) -> int:
         """Return the replica count that refutes a noise-free release with a margin."""
         gamma = self._gamma / len(self._names)
         half = min(_LEAST_CONTROL, self._replicas // 2)
@@ -237,16 +262,16 @@ class _Audit:
             half = min(2 * half, self._replicas // 2)
         return 2 * half
 
-    def _control(
+    def _evaluate_control(
         self, claim: AuditClaim, reference: Tensor, unlearned: Tensor, label: str
     ) -> AuditResult:
         claim = replace(claim, noise_std=None, sensitivity=None)
-        best, comparisons = self._best(claim, reference, unlearned)
-        return self._audit(claim, best, comparisons, len(reference), label=label)
+        best, comparisons = self._best_error_count(claim, reference, unlearned)
+        return self._build_result(claim, best, comparisons, len(reference), label=label)
 
-    def _best(
+    def _best_error_count(
         self, claim: AuditClaim, reference: Tensor, unlearned: Tensor
-    ) -> tuple[Count, int]:
+    ) -> tuple[ErrorCount, int]:
         """Return the error count with the largest bound, and the number compared."""
         fitted, gamma = len(reference) // 2, self._gamma / len(self._names)
         counts = count_errors(
@@ -260,16 +285,16 @@ class _Audit:
         )
         left = len(reference) - fitted
 
-        def bound(count: Count) -> float:
+        def bound(count: ErrorCount) -> float:
             wrong, missed = count.errors
             return epsilon_lower_bound(wrong, left, missed, left, claim.delta, gamma)
 
         return max(counts, key=bound), len(counts)
 
-    def _audit(
+    def _build_result(
         self,
         claim: AuditClaim,
-        count: Count,
+        count: ErrorCount,
         comparisons: int,
         replicas: int,
         **more: object,
@@ -292,8 +317,8 @@ class _Audit:
             **more,  # type: ignore[arg-type]
         )
 
-    def _trees(self, world: str, count: int) -> list[RngTree]:
-        trees = replica_draws(self._setting.run, world, count)
+    def _replica_rng_trees(self, world: str, count: int) -> list[RngTree]:
+        trees = replica_rng_trees(self._setting.run, world, count)
         label = f"{trees[0].seed}".removesuffix("/0")
         if label not in self._seeds:
             self._seeds.append(label)

@@ -11,13 +11,13 @@ from typing import Literal, get_args
 import torch
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.tracing.replicas import train_replicas
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.evaluation.audits.worlds.targets import kept_data
+from dfl_unlearn.evaluation.audits.references.fixed_points import retain_set_of
+from dfl_unlearn.tracing.replicas import train_replicas
 
 Canaries = Literal["none", "flipped", "aligned", "dirac"]
 CANARIES: tuple[Canaries, ...] = get_args(Canaries)
@@ -36,17 +36,17 @@ def with_canaries(
     if canaries == "none":
         return run
     data = run.data
-    goes = torch.from_numpy(data.keep & ~kept_data(run, request).keep)
+    goes = torch.from_numpy(data.keep & ~retain_set_of(run, request).keep)
     inputs, labels = data.store.inputs.clone(), data.store.labels.clone()
     if canaries == "flipped":
-        labels[goes] = _flipped(labels[goes], data.num_classes)
+        labels[goes] = _flip_labels(labels[goes], data.num_classes)
     else:
         if not inputs.is_floating_point():
             raise UnsupportedRequestError(
                 "canaries: must be 'none' or 'flipped' for uint8 images, got "
                 f"{canaries!r}; a direction needs floating-point features"
             )
-        directions = _least_covered(inputs[~goes], int(goes.sum()))
+        directions = _least_covered_directions(inputs[~goes], int(goes.sum()))
         if canaries == "aligned":
             directions = directions[:1].expand_as(directions)
         inputs[goes] = directions.reshape(-1, *inputs.shape[1:]).to(inputs.dtype)
@@ -58,11 +58,11 @@ def with_canaries(
     return replace(other, state=state, record=run.record)
 
 
-def _flipped(labels: Tensor, classes: int) -> Tensor:
+def _flip_labels(labels: Tensor, classes: int) -> Tensor:
     return -labels if classes == 0 else (labels + 1) % classes
 
 
-def _least_covered(inputs: Tensor, count: int) -> Tensor:
+def _least_covered_directions(inputs: Tensor, count: int) -> Tensor:
     """Return directions scaled to the largest input norm, least covered first."""
     rows = inputs.reshape(len(inputs), -1).double()
     _, _, right = torch.linalg.svd(rows, full_matrices=True)

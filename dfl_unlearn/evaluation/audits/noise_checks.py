@@ -12,7 +12,7 @@ import math
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidArgumentError, NumericalError
 
 TOLERANCE = 0.03
@@ -36,16 +36,16 @@ def measured_std(samples: ArrayLike) -> NDArray[np.float64]:
         >>> float(measured_std([[0.0, 5.0], [2.0, 7.0]]))
         1.4142135623730951
     """
-    values = _samples(samples)
+    values = _validated_samples(samples)
     return np.asarray(np.sqrt(values.var(axis=0, ddof=1).mean(axis=-1)))
 
 
-def numbers_in(samples: ArrayLike) -> int:
+def degrees_of_freedom(samples: ArrayLike) -> int:
     """Return the degrees of freedom of one measured standard deviation.
 
     For shape ``(n, ..., p)`` this is ``(n - 1) * p``: each coordinate's mean costs one.
     """
-    values = _samples(samples)
+    values = _validated_samples(samples)
     return int((len(values) - 1) * values.shape[-1])
 
 
@@ -55,7 +55,7 @@ def largest_correlation(samples: ArrayLike) -> float:
     ``samples`` has shape ``(n, K, p)``, with at least 2 replicas and 2 sources (peers,
     or successive releases of one peer). The result is 1 if a source is constant.
     """
-    values = _samples(samples)
+    values = _validated_samples(samples)
     if values.ndim != 3 or values.shape[1] < 2:
         raise InvalidArgumentError(
             "samples: must have shape (replicas, sources, coordinates) with at least "
@@ -77,7 +77,7 @@ def correlation_limit(numbers: int, sources: int, gamma: float) -> float:
 
     Uses Fisher's transform :math:`\tanh(z / \sqrt{k - 2})`, with the normal quantile z
     Bonferroni-corrected over all pairs of sources. k is ``numbers``, at least 4 (see
-    ``numbers_in``); the approximation is good from a few hundred on.
+    ``degrees_of_freedom``); the approximation is good from a few hundred on.
     """
     from scipy.special import ndtri
 
@@ -102,7 +102,7 @@ def shift_of_means(
 
     validate.number(at_least=0, noise_std=noise_std)
     validate.number(above=0, below=1, gamma=gamma)
-    worlds = [_samples(given) for given in (reference, unlearned)]
+    worlds = [_validated_samples(given) for given in (reference, unlearned)]
     if any(w.ndim != 2 for w in worlds) or worlds[0].shape[1] != worlds[1].shape[1]:
         raise InvalidArgumentError(
             "reference and unlearned: must have shapes (n0, p) and (n1, p), got "
@@ -114,7 +114,7 @@ def shift_of_means(
     return shift, noise_std * math.sqrt(spread * quantile)
 
 
-def _samples(given: ArrayLike) -> NDArray[np.float64]:
+def _validated_samples(given: ArrayLike) -> NDArray[np.float64]:
     values = np.asarray(given, dtype=np.float64)
     if values.ndim < 2 or len(values) < 2 or not values.size:
         raise InvalidArgumentError(

@@ -17,24 +17,29 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.arrays import as_features
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.arrays import as_features
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.simulator import versions
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.threads import limited_threads
-from dfl_unlearn.engine.tracing.replicas import train_replicas
 from dfl_unlearn.errors import InvalidForgetSetError, UnsupportedRequestError
 from dfl_unlearn.evaluation.audits.canaries import Canaries, with_canaries
+from dfl_unlearn.evaluation.audits.references.certifiers import build_audit_experiment
+from dfl_unlearn.evaluation.audits.references.fixed_points import retain_set_of
+from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
+    AuditExperiment,
+    AuditSetting,
+)
+from dfl_unlearn.evaluation.audits.references.noisy_fine_tune import (
+    NoisyFineTuneExperiment,
+)
+from dfl_unlearn.evaluation.audits.references.replicas import resolve_with_id
 from dfl_unlearn.evaluation.audits.result import AuditResult
-from dfl_unlearn.evaluation.audits.worlds.certifiers import build_worlds
-from dfl_unlearn.evaluation.audits.worlds.replicas import named
-from dfl_unlearn.evaluation.audits.worlds.restart import RestartWorlds
-from dfl_unlearn.evaluation.audits.worlds.targets import kept_data
-from dfl_unlearn.evaluation.audits.worlds.worlds import Setting, Worlds
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import versions
+from dfl_unlearn.tracing.replicas import train_replicas
 from dfl_unlearn.unlearning.contracts import UnlearningProtocol, protocols
 
 
@@ -71,7 +76,7 @@ def one_run_audit(
     """
     if isinstance(protocol, str):
         protocol = protocols.build(protocol)
-    request = named(run, request)
+    request = resolve_with_id(run, request)
     size = request.size(run.data)
     if request.kind != "samples" or size < 4:
         raise InvalidForgetSetError(
@@ -83,17 +88,17 @@ def one_run_audit(
     guesses -= guesses % 2
     with limited_threads(run.config.threads):
         run = with_canaries(run, request, canaries)
-        rows = np.flatnonzero(run.data.keep & ~kept_data(run, request).keep)
+        rows = np.flatnonzero(run.data.keep & ~retain_set_of(run, request).keep)
         tree = RngTree(f"audit/{run.rng.seed}").child("one-run")
-        there = _coins(tree, len(rows))
-        part = run.replaced(data=_with_coins(run, request, rows[~there]))
+        there = _sample_inclusion(tree, len(rows))
+        part = run.replaced(data=_drop_excluded_canaries(run, request, rows[~there]))
         params = train_replicas(part, [tree]).params[0]
         local = rows - run.data.offsets[request.requester]
         asked = replace(request, items=(tuple(local[there].tolist()),))
         state = PeerState(params=params, round=run.config.rounds)
-        setting = Setting.of(replace(part, state=state), asked)
-        worlds = build_worlds(setting, protocol)
-        if isinstance(worlds, RestartWorlds):
+        setting = AuditSetting.of(replace(part, state=state), asked)
+        worlds = build_audit_experiment(setting, protocol)
+        if isinstance(worlds, NoisyFineTuneExperiment):
             raise UnsupportedRequestError(
                 "protocol: must compare with a trained model for a one-run audit, "
                 "got noisy-fine-tune, which compares with noised initial parameters; "
@@ -103,8 +108,8 @@ def one_run_audit(
 
         def correct(seen: Tensor) -> int:
             model = seen[place].reshape(-1, seen.shape[-1]).mean(0)
-            gain = _gain(setting, worlds, rows, model)
-            return _right(gain, there, guesses)
+            gain = _canary_loss_gain(setting, worlds, rows, model)
+            return _count_correct_guesses(gain, there, guesses)
 
         released = worlds.unlearned(params, tree)
         found = correct(released[:1] if worlds.first else released)
@@ -133,7 +138,7 @@ def one_run_audit(
     return result(found, "", result(control, "nothing forgotten, no noise"))
 
 
-def _coins(tree: RngTree, count: int) -> NDArray[np.bool_]:
+def _sample_inclusion(tree: RngTree, count: int) -> NDArray[np.bool_]:
     """Sample the inclusion mask, redrawing if all or no canaries are included."""
     draw = 0
     while True:
@@ -143,7 +148,7 @@ def _coins(tree: RngTree, count: int) -> NDArray[np.bool_]:
         draw += 1
 
 
-def _with_coins(
+def _drop_excluded_canaries(
     run: TrainedRun, request: ForgetRequest, never: NDArray[np.int64]
 ) -> PeerData:
     """Return the data as if the excluded canaries had never existed."""
@@ -158,8 +163,11 @@ def _with_coins(
     return replace(data, dropped=gone, vacated=vacated)
 
 
-def _gain(
-    setting: Setting, worlds: Worlds, rows: NDArray[np.int64], model: Tensor
+def _canary_loss_gain(
+    setting: AuditSetting,
+    worlds: AuditExperiment,
+    rows: NDArray[np.int64],
+    model: Tensor,
 ) -> NDArray[np.float64]:
     """Return how much better a model fits each canary than the exact target does."""
     run = setting.run
@@ -173,7 +181,9 @@ def _gain(
     return gain
 
 
-def _right(gain: NDArray[np.float64], there: NDArray[np.bool_], guesses: int) -> int:
+def _count_correct_guesses(
+    gain: NDArray[np.float64], there: NDArray[np.bool_], guesses: int
+) -> int:
     """Return the number of correct guesses."""
     order = np.argsort(-gain, kind="stable")
     half = guesses // 2

@@ -12,14 +12,14 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Literal, get_args
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.stats import round_up
-from dfl_unlearn._files.damage import SENSELESS
-from dfl_unlearn._files.json_text import from_json
-from dfl_unlearn.accounting.books.entries import SCOPES, Scope
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.corruption import SENSELESS
+from dfl_unlearn._core.files.strict_json import from_json
+from dfl_unlearn._core.stats import round_up
 from dfl_unlearn.accounting.certificate import CLAIMED, Certificate
+from dfl_unlearn.accounting.ledger.entries import SCOPES, Scope
 from dfl_unlearn.errors import InvalidArgumentError, StoreCorruptError
-from dfl_unlearn.evaluation.audits.bounds import (
+from dfl_unlearn.evaluation.audits.epsilon_bounds import (
     audit_ceiling,
     epsilon_lower_bound,
     one_run_epsilon,
@@ -191,7 +191,7 @@ class AuditResult:
             validate.of_type(str, text=text)
         for name, version in self.versions.items():
             validate.of_type(str, versions=name, version=version)
-        epsilon_lower, ceiling = self._bounds()
+        epsilon_lower, ceiling = self._compute_bounds()
         object.__setattr__(self, "epsilon_lower", epsilon_lower)
         object.__setattr__(self, "ceiling", ceiling)
 
@@ -257,11 +257,11 @@ class AuditResult:
 
     def __str__(self) -> str:
         """Return the audit as a block of text."""
-        return "\n".join(validate.clean(line) for line in self._text())
+        return "\n".join(validate.clean(line) for line in self._format_lines())
 
     def to_json(self) -> str:
         """Return the fields, the verdict and ``format`` as one JSON object."""
-        return json.dumps({"format": 1, **self._record()}, indent=2, allow_nan=False)
+        return json.dumps({"format": 1, **self._to_dict()}, indent=2, allow_nan=False)
 
     @classmethod
     def from_json(cls, text: str) -> "AuditResult":
@@ -279,14 +279,14 @@ class AuditResult:
         """
         try:
             record = from_json(text)
-            return _read(record, record.pop("format"))
+            return _result_from_dict(record, record.pop("format"))
         except SENSELESS as error:
             raise StoreCorruptError(
                 "audit.json: must be an audit of format 1, got: "
                 f"{validate.clean(str(error))[:200]}; restore it from a copy"
             ) from error
 
-    def _bounds(self) -> tuple[float, float]:
+    def _compute_bounds(self) -> tuple[float, float]:
         gamma = self.gamma / self.comparisons
         n0, n1 = self.evaluated
         wrong, missed = self.false_positives, self.false_negatives
@@ -317,7 +317,7 @@ class AuditResult:
             one_run_epsilon(m, r, r, delta, gamma),
         )
 
-    def _record(self) -> dict[str, Any]:
+    def _to_dict(self) -> dict[str, Any]:
         record: dict[str, Any] = {
             f.name: getattr(self, f.name)
             for f in fields(self)
@@ -327,25 +327,28 @@ class AuditResult:
             "claim": asdict(self.claim),
             **record,
             "versions": dict(self.versions),
-            "negative_controls": [c._record() for c in self.negative_controls],
+            "negative_controls": [c._to_dict() for c in self.negative_controls],
             "verdict": self.verdict,
         }
 
-    def _text(self) -> list[str]:
+    def _format_lines(self) -> list[str]:
         claim, (n0, n1) = self.claim, self.evaluated
         kind = "nominal claim" if claim.nominal else "claim"
         lines = [
             f"AUDIT  request {self.request_id}  scope {claim.scope}  {kind} "
-            f"({_pair(claim.epsilon, claim.delta)})  statistic {self.statistic}"
+            f"({_format_epsilon_delta(claim.epsilon, claim.delta)})  statistic "
+            f"{self.statistic}"
         ]
         bounds = (
-            f"  ε lower bound {_down(self.epsilon_lower, 3)} "
+            f"  ε lower bound {_format_rounded_down(self.epsilon_lower, 3)} "
             f"({100 * (1 - self.gamma):g} %)    ceiling of this audit "
-            f"{_down(self.ceiling, 2)}    verdict: {self._verdict_text()}"
+            f"{_format_rounded_down(self.ceiling, 2)}    verdict: "
+            f"{self._verdict_text()}"
         )
         if self.test == "one-run":
             lines += [
-                f"  tested: inclusion of one record ({_pair(*self.tested)})",
+                "  tested: inclusion of one record "
+                f"({_format_epsilon_delta(*self.tested)})",
                 f"  canaries {self.canaries}   guesses {self.guesses}   correct "
                 f"{self.correct}",
                 bounds,
@@ -375,8 +378,8 @@ class AuditResult:
             )
         if verdict == "powerless":
             return (
-                f"audit powerless: ceiling {_down(self.ceiling, 2)} < claimed "
-                f"{round_up(self.tested[0], 4):g}"
+                f"audit powerless: ceiling {_format_rounded_down(self.ceiling, 2)} < "
+                f"claimed {round_up(self.tested[0], 4):g}"
             )
         return verdict
 
@@ -409,20 +412,20 @@ def _control_text(control: AuditResult) -> str:
     found = "detected" if control.verdict == "refuted" else "NOT DETECTED"
     return (
         f"  negative control ({inside}): ε lower bound "
-        f"{_down(control.epsilon_lower, 2)} → {found}"
+        f"{_format_rounded_down(control.epsilon_lower, 2)} → {found}"
     )
 
 
-def _pair(epsilon: float, delta: float) -> str:
+def _format_epsilon_delta(epsilon: float, delta: float) -> str:
     return f"ε={round_up(epsilon):g}, δ={round_up(delta):g}"
 
 
-def _down(value: float, digits: int) -> str:
+def _format_rounded_down(value: float, digits: int) -> str:
     """Format a number with ``digits`` decimals, rounded down."""
     return f"{math.floor(value * 10**digits) / 10**digits:.{digits}f}"
 
 
-def _read(record: dict[str, Any], version: int = 1) -> AuditResult:
+def _result_from_dict(record: dict[str, Any], version: int = 1) -> AuditResult:
     names = {f.name for f in fields(AuditResult)} | {"verdict"}
     if version != 1 or set(record) != names:
         raise InvalidArgumentError(
@@ -431,7 +434,9 @@ def _read(record: dict[str, Any], version: int = 1) -> AuditResult:
         )
     derived = {name: record.pop(name) for name in _DERIVED}
     record["claim"] = AuditClaim(**record["claim"])
-    record["negative_controls"] = [_read(c) for c in record["negative_controls"]]
+    record["negative_controls"] = [
+        _result_from_dict(c) for c in record["negative_controls"]
+    ]
     given: dict[str, Any] = {
         name: tuple(value) if isinstance(value, list) else value
         for name, value in record.items()

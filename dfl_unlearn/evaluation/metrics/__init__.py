@@ -24,9 +24,9 @@ from typing import TYPE_CHECKING, Literal, TypeVar
 
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
+from dfl_unlearn.evaluation.tables.metric_table import WORLDS, World
 from dfl_unlearn.registry import Registry
-from dfl_unlearn.store.table import WORLDS, World
 
 if TYPE_CHECKING:
     from dfl_unlearn.evaluation.view import EvaluationView

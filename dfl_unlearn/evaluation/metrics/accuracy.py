@@ -41,14 +41,14 @@ def test_accuracy_kept(view: EvaluationView) -> Tensor:
 
     Used in comparisons; equals ``test-accuracy`` unless an entire class is unlearned.
     """
-    return _share(view, "test-accuracy-kept", forgotten=False)
+    return _class_subset_accuracy(view, "test-accuracy-kept", forgotten=False)
 
 
 @metrics.register("test-accuracy-gone")
 @measures(set="test", common=True)
 def test_accuracy_gone(view: EvaluationView) -> Tensor:
     """Test accuracy on the classes that are unlearned entirely."""
-    return _share(view, "test-accuracy-gone", forgotten=True)
+    return _class_subset_accuracy(view, "test-accuracy-gone", forgotten=True)
 
 
 @metrics.register("relative-gap")
@@ -102,7 +102,9 @@ def forget_loss(view: EvaluationView) -> Tensor:
     return _loss(view, "forget", "forget-loss")
 
 
-def _share(view: EvaluationView, metric: str, *, forgotten: bool) -> Tensor:
+def _class_subset_accuracy(
+    view: EvaluationView, metric: str, *, forgotten: bool
+) -> Tensor:
     view.check_task(metric, classes=True)
     gone = torch.tensor(view.classes_gone, dtype=torch.int64)
 

@@ -6,7 +6,7 @@ from torch import Tensor
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.evaluation.metrics import measures, metrics
-from dfl_unlearn.evaluation.nonmembers import thinned
+from dfl_unlearn.evaluation.nonmembers import subsample_evenly
 from dfl_unlearn.evaluation.view import EvaluationView
 
 
@@ -35,7 +35,7 @@ def attack_success(view: EvaluationView) -> Tensor:
             "test: must have samples of classes other than the backdoor's target "
             f"{backdoor.target}, got none; add such test samples to the data"
         )
-    tried = thinned(TensorBatch(tests.inputs[index], tests.labels[index]))
+    tried = subsample_evenly(TensorBatch(tests.inputs[index], tests.labels[index]))
     if ready is None:
         tried = TensorBatch(backdoor.trigger.apply(tried.inputs), tried.labels)
     shares = [

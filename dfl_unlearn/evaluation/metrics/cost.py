@@ -13,63 +13,63 @@ from dfl_unlearn.evaluation.view import EvaluationView
 @measures(unit="messages", worlds=("after",))
 def cost_messages(view: EvaluationView) -> Tensor:
     """Communication cost in messages sent over edges."""
-    return _number(view.outcome.cost.messages)
+    return _scalar_tensor(view.outcome.cost.messages)
 
 
 @metrics.register("cost-payload-bytes")
 @measures(unit="bytes", worlds=("after",))
 def cost_payload_bytes(view: EvaluationView) -> Tensor:
     """Communication cost in bytes, headers included."""
-    return _number(view.outcome.cost.payload_bytes)
+    return _scalar_tensor(view.outcome.cost.payload_bytes)
 
 
 @metrics.register("cost-gradient-evaluations")
 @measures(unit="gradients", worlds=("after",))
 def cost_gradient_evaluations(view: EvaluationView) -> Tensor:
     """Per-sample gradient evaluations; a Hessian-vector product counts as two."""
-    return _number(view.outcome.cost.gradient_evaluations)
+    return _scalar_tensor(view.outcome.cost.gradient_evaluations)
 
 
 @metrics.register("cost-sample-gradients")
 @measures(unit="gradients", worlds=("after",))
 def cost_sample_gradients(view: EvaluationView) -> Tensor:
     """Per-sample gradients, with preprocessing, without Hessian-vector products."""
-    return _number(view.outcome.cost.sample_gradients)
+    return _scalar_tensor(view.outcome.cost.sample_gradients)
 
 
 @metrics.register("cost-steps-forget")
 @measures(unit="steps", worlds=("after",))
 def cost_steps_forget(view: EvaluationView) -> Tensor:
     """Optimizer steps of a local method on the forget set, summed over its owners."""
-    return _number(view.outcome.cost.steps_forget)
+    return _scalar_tensor(view.outcome.cost.steps_forget)
 
 
 @metrics.register("cost-steps-retain")
 @measures(unit="steps", worlds=("after",))
 def cost_steps_retain(view: EvaluationView) -> Tensor:
     """Optimizer steps of a local method on the retain set, summed over owners."""
-    return _number(view.outcome.cost.steps_retain)
+    return _scalar_tensor(view.outcome.cost.steps_retain)
 
 
 @metrics.register("cost-optimizer-floats")
 @measures(unit="numbers", worlds=("after",))
 def cost_optimizer_floats(view: EvaluationView) -> Tensor:
     """Peak size of an owner's optimizer state, in floats."""
-    return _number(view.outcome.cost.optimizer_floats)
+    return _scalar_tensor(view.outcome.cost.optimizer_floats)
 
 
 @metrics.register("cost-rounds")
 @measures(unit="rounds", worlds=("after",))
 def cost_rounds(view: EvaluationView) -> Tensor:
     """Gossip rounds of training that the protocol ran."""
-    return _number(view.outcome.cost.rounds)
+    return _scalar_tensor(view.outcome.cost.rounds)
 
 
 @metrics.register("cost-hops")
 @measures(unit="hops", worlds=("after",))
 def cost_hops(view: EvaluationView) -> Tensor:
     """Hops of the token in the protocol's random walk."""
-    return _number(view.outcome.cost.hops)
+    return _scalar_tensor(view.outcome.cost.hops)
 
 
 # Not a default, so that cases added to a stored sweep have the same rows as the others.
@@ -78,21 +78,21 @@ def cost_hops(view: EvaluationView) -> Tensor:
 def cost_computing_peers(view: EvaluationView) -> Tensor:
     """Number of peers that compute on their data; NaN if unknown."""
     peers = view.outcome.cost.computing_peers
-    return _number(math.nan if peers is None else peers)
+    return _scalar_tensor(math.nan if peers is None else peers)
 
 
 @metrics.register("cost-wall-seconds")
 @measures(unit="seconds", worlds=("after",))
 def cost_wall_seconds(view: EvaluationView) -> Tensor:
     """Wall-clock time of the protocol, excluding evaluation."""
-    return _number(view.outcome.cost.wall_seconds)
+    return _scalar_tensor(view.outcome.cost.wall_seconds)
 
 
 @metrics.register("cost-simulated-seconds")
 @measures(unit="seconds", worlds=("after",))
 def cost_simulated_seconds(view: EvaluationView) -> Tensor:
     """Simulated time of the protocol on the peers' devices and connections."""
-    return _number(view.outcome.cost.simulated_seconds)
+    return _scalar_tensor(view.outcome.cost.simulated_seconds)
 
 
 @metrics.register("epsilon-spent")
@@ -101,9 +101,9 @@ def epsilon_spent(view: EvaluationView) -> Tensor:
     """Privacy budget spent: the certificate's epsilon; NaN if it claims none."""
     certificate = view.outcome.certificate
     if certificate is None or certificate.epsilon is None:
-        return _number(math.nan)
-    return _number(certificate.epsilon)
+        return _scalar_tensor(math.nan)
+    return _scalar_tensor(certificate.epsilon)
 
 
-def _number(value: float) -> Tensor:
+def _scalar_tensor(value: float) -> Tensor:
     return torch.tensor(value, dtype=torch.float64)

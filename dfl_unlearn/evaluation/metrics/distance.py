@@ -12,7 +12,7 @@ from itertools import count
 import torch
 from torch import Tensor
 
-from dfl_unlearn.evaluation.attacks import jensen_shannon, softmax
+from dfl_unlearn.evaluation.attack_formulas import jensen_shannon, softmax
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.view import EvaluationView
 
@@ -60,7 +60,10 @@ def prediction_kl(view: EvaluationView) -> Tensor:
 
     def divergence(theirs: Tensor, ours: Tensor, labels: Tensor) -> Tensor:
         key = ("reference", "test", "probabilities", next(blocks))
-        find, small = partial(_with_logs, theirs), theirs.numel() <= _KEPT_LOGITS
+        find, small = (
+            partial(_softmax_with_logs, theirs),
+            theirs.numel() <= _KEPT_LOGITS,
+        )
         p, log_p = view.cache.get(key, find, common=True) if small else find()
         log_q = ours.double().log_softmax(-1).clamp_(min=_LOG_FLOOR)
         return torch.sum(p * (log_p - log_q), dim=-1)
@@ -101,7 +104,7 @@ def activation_distance(view: EvaluationView) -> Tensor:
     The mean L2 distance between predicted probabilities, in [0, sqrt 2].
     """
     view.check_task("activation-distance", classes=True)
-    return view.average("forget", _activation, "reference", view.world)
+    return view.average("forget", _activation_distances, "reference", view.world)
 
 
 @metrics.register("zrf")
@@ -133,13 +136,13 @@ def _jensen_shannon(theirs: Tensor, ours: Tensor, labels: Tensor) -> Tensor:
     return torch.from_numpy(jensen_shannon(p, q))
 
 
-def _activation(theirs: Tensor, ours: Tensor, labels: Tensor) -> Tensor:
+def _activation_distances(theirs: Tensor, ours: Tensor, labels: Tensor) -> Tensor:
     difference = theirs.double().softmax(-1) - ours.double().softmax(-1)
     distance: Tensor = torch.linalg.vector_norm(difference, dim=-1)
     return distance
 
 
-def _with_logs(logits: Tensor) -> Tensor:
+def _softmax_with_logs(logits: Tensor) -> Tensor:
     """Return the softmax and its floored logarithm, stacked, in float64."""
     logs = logits.double().log_softmax(-1)
     return torch.stack([logs.exp(), logs.clamp(min=_LOG_FLOOR)])

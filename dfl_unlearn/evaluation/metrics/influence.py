@@ -3,7 +3,7 @@
 These metrics describe training, not unlearning. They apply to the original model
 (``before``), are equal for all protocols, and are computed only when named. All but the
 spectral gap use the most accurate affordable influence trace of the requester's entire
-data (``engine.tracing.influence.best_influence``): the derivative of training by replay
+data (``tracing.exact_influence.best_influence``): the derivative of training by replay
 for small convex models, else a bound from recorded gradient norms, else the powers of
 W.
 """
@@ -14,11 +14,11 @@ import torch
 from torch import Tensor
 
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.tracing.influence import best_influence
 from dfl_unlearn.errors import MissingInputError, UnsupportedRequestError
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.view import EvaluationView
-from dfl_unlearn.record.influence import InfluenceTrace
+from dfl_unlearn.tracing.exact_influence import best_influence
+from dfl_unlearn.tracing.influence_trace import InfluenceTrace
 
 FRONT = 0.5
 """Multiple of 1/N of the influence at which ``front-time`` counts a peer as reached."""
@@ -53,7 +53,9 @@ def front_time(view: EvaluationView) -> Tensor:
     Rounds count from 1; inf if training ended earlier. The network's value is that of
     the last peer: the time that the requester's influence took to cross the network.
     """
-    return _per_peer(view, torch.from_numpy(_trace(view).front(FRONT)))
+    return _select_view_peers(
+        view, torch.from_numpy(_requester_trace(view).front(FRONT))
+    )
 
 
 @metrics.register("effective-spread")
@@ -64,17 +66,21 @@ def effective_spread(view: EvaluationView) -> Tensor:
     The exponential of the entropy of the peers' fractions; in [1, N], or 0 if there is
     no influence.
     """
-    return torch.tensor(float(_trace(view).effective_spread()[-1]), dtype=torch.float64)
+    return torch.tensor(
+        float(_requester_trace(view).effective_spread()[-1]), dtype=torch.float64
+    )
 
 
 @metrics.register("influence-share")
 @measures(worlds=("before",), default=False)
 def influence_share(view: EvaluationView) -> Tensor:
     """Each peer's fraction of the total influence at the end of training."""
-    return _per_peer(view, torch.from_numpy(_trace(view).shares()[-1]))
+    return _select_view_peers(
+        view, torch.from_numpy(_requester_trace(view).shares()[-1])
+    )
 
 
-def _trace(view: EvaluationView) -> InfluenceTrace:
+def _requester_trace(view: EvaluationView) -> InfluenceTrace:
     """Return the requester's influence trace, cached across a run's protocols."""
     if view.request.is_nothing:
         raise MissingInputError(
@@ -90,6 +96,6 @@ def _trace(view: EvaluationView) -> InfluenceTrace:
     return _traces[key]
 
 
-def _per_peer(view: EvaluationView, values: Tensor) -> Tensor:
+def _select_view_peers(view: EvaluationView, values: Tensor) -> Tensor:
     """Return the values of the peers in the view."""
     return values if view.peer is None else values[view.peer : view.peer + 1]

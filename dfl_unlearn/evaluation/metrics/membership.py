@@ -12,11 +12,11 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._base.stats import auc
+from dfl_unlearn._core.stats import auc
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.evaluation.attacks import tpr_at_fpr
+from dfl_unlearn.evaluation.attack_formulas import tpr_at_fpr
 from dfl_unlearn.evaluation.metrics import measures, metrics
-from dfl_unlearn.evaluation.nonmembers import compared_rows, matched_rows
+from dfl_unlearn.evaluation.nonmembers import loss_attack_samples, matched_nonmembers
 from dfl_unlearn.evaluation.view import EvaluationView
 
 
@@ -35,10 +35,10 @@ def mia_loss_auc(view: EvaluationView) -> Tensor:
         Yeom et al. (2018), Privacy risk in machine learning: analyzing the connection
         to overfitting (the loss as score).
     """
-    rows = compared_rows(view)
+    rows = loss_attack_samples(view)
     if rows is None:
         return torch.full((view.n,), torch.nan, dtype=torch.float64)
-    inside, outside = _scores(view, *rows, matched=view.data.num_classes > 0)
+    inside, outside = _negative_losses(view, *rows, matched=view.data.num_classes > 0)
     return torch.from_numpy(auc(inside, outside))
 
 
@@ -55,12 +55,12 @@ def mia_tpr_at_1(view: EvaluationView) -> Tensor:
     References:
         Carlini et al. (2022), Membership inference attacks from first principles.
     """
-    rows = matched_rows(view)
-    inside, outside = _scores(view, rows.members, rows.others, matched=True)
+    rows = matched_nonmembers(view)
+    inside, outside = _negative_losses(view, rows.members, rows.others, matched=True)
     return torch.from_numpy(tpr_at_fpr(inside, outside, 0.01))
 
 
-def _scores(
+def _negative_losses(
     view: EvaluationView, *sides: TensorBatch, matched: bool
 ) -> Iterator[NDArray[np.float64]]:
     """Yield the negative losses of both sides, cached across attacks."""

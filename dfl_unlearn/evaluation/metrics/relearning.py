@@ -28,7 +28,7 @@ def relearn_steps(view: EvaluationView) -> Tensor:
     local = view.outcome.run.config.local
     original = view.at("before").losses(forgotten).mean(dim=1)
     steps = [
-        _steps(
+        _steps_to_reach_loss(
             view,
             row,
             forgotten,
@@ -41,7 +41,7 @@ def relearn_steps(view: EvaluationView) -> Tensor:
     return torch.tensor(steps, dtype=torch.float64)
 
 
-def _steps(
+def _steps_to_reach_loss(
     view: EvaluationView,
     start: Tensor,
     rows: TensorBatch,

@@ -27,8 +27,8 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.evaluation.metrics import measures, metrics
 from dfl_unlearn.evaluation.nonmembers import ROWS
+from dfl_unlearn.evaluation.tables.metric_table import WORLDS
 from dfl_unlearn.evaluation.view import EvaluationView
-from dfl_unlearn.store.table import WORLDS
 
 HIDDEN = 64
 """Width of the attack's hidden layer."""
@@ -48,18 +48,20 @@ def mia_representation(view: EvaluationView) -> Tensor:
     ideal is the retrained model's value, neither 0 nor 1.
     """
     view.at(view.world).state  # noqa: B018 - fail early without a reference
-    shares = view.cache.get(("mia-representation",), lambda: _shares(view))
+    shares = view.cache.get(("mia-representation",), lambda: _nonmember_fractions(view))
     return shares[WORLDS.index(view.world)].clone()
 
 
-def attack_rows(view: EvaluationView) -> tuple[TensorBatch, TensorBatch]:
+def sample_attack_training_data(
+    view: EvaluationView,
+) -> tuple[TensorBatch, TensorBatch]:
     """Sample the attack's training data: equally many retain and test samples.
 
     The counts match within each class (a regression has one class) and total at most
     about ``ROWS`` per side. They are sampled once per request, for all peers.
     """
     inside, outside = view.rows("retain"), view.rows("test")
-    members, others = _classes(inside), _classes(outside)
+    members, others = _class_labels(inside), _class_labels(outside)
     shared = np.intersect1d(members, others)
     if not len(shared):
         raise MissingInputError(
@@ -84,23 +86,23 @@ def attack_rows(view: EvaluationView) -> tuple[TensorBatch, TensorBatch]:
     return drawn(inside, members), drawn(outside, others)
 
 
-def _classes(batch: TensorBatch) -> NDArray[np.int64]:
+def _class_labels(batch: TensorBatch) -> NDArray[np.int64]:
     """Return the labels; zeros in a regression, which has one class."""
     labels = torch.zeros_like(batch.labels) if batch.is_regression else batch.labels
     classes: NDArray[np.int64] = labels.long().numpy()
     return classes
 
 
-def _shares(view: EvaluationView) -> Tensor:
+def _nonmember_fractions(view: EvaluationView) -> Tensor:
     """Return the fractions called non-members, shape ``(worlds, N)``."""
-    inside, outside = attack_rows(view)
+    inside, outside = sample_attack_training_data(view)
     forgotten = view.rows("forget")
     states = {"before": view.before, "after": view.after, "reference": view.reference}
     shares = torch.full((len(WORLDS), view.n), torch.nan, dtype=torch.float64)
     for peer in range(view.n):
         original = view.before.params[peer]
         number = peer if view.peer is None else view.peer  # same seed in either view
-        attack = _fitted(
+        attack = _fit_attack(
             _features(view, original, inside),
             _features(view, original, outside),
             view.outcome.run.rng.numpy(
@@ -118,7 +120,7 @@ def _shares(view: EvaluationView) -> Tensor:
     return shares
 
 
-def _fitted(
+def _fit_attack(
     members: NDArray[np.float64],
     others: NDArray[np.float64],
     rng: np.random.Generator,

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from dfl_unlearn._base.stats import auc, auc_standard_error
+from dfl_unlearn._core.stats import auc, auc_standard_error
 from dfl_unlearn.graph.data import GraphData
 from dfl_unlearn.rng import RngTree
 
@@ -13,7 +13,7 @@ Array = NDArray[np.float64]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Attack:
+class MembershipAttackResult:
     """The result of a membership inference attack.
 
     Attributes:
@@ -27,7 +27,7 @@ class Attack:
     doubt: float
 
     @classmethod
-    def of(cls, members: Array, others: Array) -> "Attack":
+    def of(cls, members: Array, others: Array) -> "MembershipAttackResult":
         """Return the result for scores that are higher for members."""
         value = float(auc(members, others))
         least = 0.5 / min(len(members), len(others))
@@ -39,7 +39,7 @@ class Attack:
         return cls(auc=value, error=error, doubt=doubt)
 
 
-def matched_strangers(
+def matched_nonmembers(
     graph: GraphData, nodes: NDArray[np.int64], rng: RngTree
 ) -> NDArray[np.int64]:
     """Sample one test node of the same class for each node, as far as available."""

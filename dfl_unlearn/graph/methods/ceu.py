@@ -3,9 +3,10 @@
 Wu et al. (2023), *Certified edge unlearning for graph neural networks* [a text
 extraction read]. The step is H^-1 times the gradient change due to the deleted edges,
 with H the Hessian on the original graph. A linear GNN trained by
-``graph.networks.logistic`` gets the guarantee of ``graph.steps.perturbed``. Deviations:
-each update draws fresh noise, whereas the paper keeps the training noise; if the
-residual gradient exceeds the budget, Newton steps follow, whereas the paper retrains.
+``graph.networks.logistic`` gets the guarantee of
+``graph.steps.objective_perturbation``. Deviations: each update draws fresh noise,
+whereas the paper keeps the training noise; if the residual gradient exceeds the budget,
+Newton steps follow, whereas the paper retrains.
 """
 
 from dataclasses import dataclass, field
@@ -13,16 +14,19 @@ from typing import ClassVar, Literal
 
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.graph.data import GraphData
 from dfl_unlearn.graph.forget import GraphTask
 from dfl_unlearn.graph.methods.idea import Idea
-from dfl_unlearn.graph.networks.logistic import Logistic, OneAgainstRest
+from dfl_unlearn.graph.networks.logistic import Logistic, OneVsRestObjective
 from dfl_unlearn.graph.steps.influence_step import InfluenceStep
-from dfl_unlearn.graph.steps.perturbed import HiddenGradient, updated
+from dfl_unlearn.graph.steps.objective_perturbation import (
+    HiddenGradient,
+    certified_update,
+)
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import LocalOutcome, methods
+from dfl_unlearn.unlearning.single_model.interface import LocalOutcome, methods
 
 
 @methods.register("ceu")
@@ -53,11 +57,13 @@ class Ceu:
         """Return the model after the step."""
         if not task.network.convex:
             return Idea(step=self.step, release=None).unlearn(task, rng)
-        return updated(methods.name_of(self), self.release, task, _away, rng)
+        return certified_update(
+            methods.name_of(self), self.release, task, _edge_influence_step, rng
+        )
 
 
-def _away(
-    old: OneAgainstRest, new: OneAgainstRest, weights: Tensor
+def _edge_influence_step(
+    old: OneVsRestObjective, new: OneVsRestObjective, weights: Tensor
 ) -> tuple[Tensor, int]:
     """Return the influence step, with the Hessian of the original graph."""
     return old.step(weights, new.gradient(weights) - old.gradient(weights))

@@ -2,24 +2,27 @@
 
 Chien, Pan and Milenkovic (2022), *Certified graph unlearning* [code]. The linear GNN is
 trained by ``graph.networks.logistic``; the guarantee is that of
-``graph.steps.perturbed``. Deviations: each update draws fresh noise, as retraining
-would, whereas the paper keeps the training noise (two models with the same noise reveal
-their difference); more steps are taken if one is not enough; the budget is compared
-with the actual residual gradient, not with the paper's bound on it
-(``OneAgainstRest.error_bound``); the noise covers all classes jointly.
+``graph.steps.objective_perturbation``. Deviations: each update draws fresh noise, as
+retraining would, whereas the paper keeps the training noise (two models with the same
+noise reveal their difference); more steps are taken if one is not enough; the budget is
+compared with the actual residual gradient, not with the paper's bound on it
+(``OneVsRestObjective.error_bound``); the noise covers all classes jointly.
 """
 
 from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.graph.data import GraphData
 from dfl_unlearn.graph.forget import GraphTask
 from dfl_unlearn.graph.networks.logistic import Logistic
-from dfl_unlearn.graph.steps.perturbed import HiddenGradient, updated
+from dfl_unlearn.graph.steps.objective_perturbation import (
+    HiddenGradient,
+    certified_update,
+)
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import LocalOutcome, methods
+from dfl_unlearn.unlearning.single_model.interface import LocalOutcome, methods
 
 
 @methods.register("cgu")
@@ -47,7 +50,7 @@ class Cgu:
 
     def unlearn(self, task: GraphTask, rng: RngTree) -> LocalOutcome:
         """Return the model near its minimum on the updated graph."""
-        return updated(
+        return certified_update(
             methods.name_of(self),
             self.release,
             task,

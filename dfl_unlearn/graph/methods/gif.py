@@ -8,14 +8,14 @@ damped iterations, which recover only part of the step.
 from dataclasses import dataclass
 from typing import ClassVar
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.graph.data import GraphData
 from dfl_unlearn.graph.forget import GraphTask
 from dfl_unlearn.graph.methods.idea import Idea
 from dfl_unlearn.graph.steps.influence_step import InfluenceStep
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import LocalOutcome, methods
+from dfl_unlearn.unlearning.single_model.interface import LocalOutcome, methods
 
 
 @methods.register("gif")

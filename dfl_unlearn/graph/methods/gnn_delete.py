@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn.functional import mse_loss
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.graph.data import GraphData
@@ -34,7 +34,7 @@ from dfl_unlearn.graph.forget import GraphTask
 from dfl_unlearn.graph.networks.layers import Operator
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.cost import Cost
-from dfl_unlearn.unlearning.one_model.local import LocalOutcome, methods
+from dfl_unlearn.unlearning.single_model.interface import LocalOutcome, methods
 
 _UNCHANGED = (
     "the GNN's parameters are unchanged: anyone who has them and omits the operators "
@@ -82,22 +82,22 @@ class GnnDelete:
         """
         began = time.perf_counter()
         base = task.network.operated()
-        edges = _deleted(task)
-        near = _near(task, edges, len(base.layers(task.params)))
+        edges = _edges_to_unlearn(task)
+        near = _hop_masks(task, edges, len(base.layers(task.params)))
         previous = task.network.operators
         for k, mask in enumerate(near):
             if previous:
                 mask |= previous[k][0].numpy()
-        pairs = _strangers(task.before, len(edges), rng, task.request.request_id)
+        pairs = _sample_non_edges(task.before, len(edges), rng, task.request.request_id)
         with torch.no_grad():
             targets = base.layers(task.params, task.before)
         matrices: list[Tensor] = []
         trace = {}
         for k in range(len(near)):
-            matrix, losses = self._trained(
+            matrix, losses = self._train_operator(
                 task,
                 matrices,
-                _start(previous, k, targets[k]),
+                _initial_operator(previous, k, targets[k]),
                 near,
                 targets[k],
                 edges,
@@ -128,7 +128,7 @@ class GnnDelete:
             notes=(_UNCHANGED,),
         )
 
-    def _trained(
+    def _train_operator(
         self,
         task: GraphTask,
         earlier: list[Tensor],
@@ -169,13 +169,13 @@ class GnnDelete:
         return matrix.detach(), losses
 
 
-def _start(previous: tuple[Operator, ...], k: int, target: Tensor) -> Tensor:
+def _initial_operator(previous: tuple[Operator, ...], k: int, target: Tensor) -> Tensor:
     """Return a layer's initial operator: the previous one, or the identity."""
     start = previous[k][1] if previous else torch.eye(target.shape[1])
     return start.to(target)
 
 
-def _deleted(task: GraphTask) -> NDArray[np.int64]:
+def _edges_to_unlearn(task: GraphTask) -> NDArray[np.int64]:
     """Return the edges to unlearn: deleted ones and those of zeroed nodes."""
     blanked = np.isin(task.before.edges, task.delta.blanked).any(axis=1)
     edges = np.concatenate([task.delta.edges, task.before.edges[blanked]])
@@ -185,7 +185,7 @@ def _deleted(task: GraphTask) -> NDArray[np.int64]:
     return np.column_stack([alone, alone])
 
 
-def _near(
+def _hop_masks(
     task: GraphTask, edges: NDArray[np.int64], layers: int
 ) -> list[NDArray[np.bool_]]:
     """Return the nodes within 1, 2, ... hops of the deleted edges' ends."""
@@ -198,7 +198,7 @@ def _near(
     return near
 
 
-def _strangers(
+def _sample_non_edges(
     graph: GraphData, count: int, rng: RngTree, request: str
 ) -> NDArray[np.int64]:
     """Sample pairs of non-adjacent nodes, shape ``(count, 2)``."""

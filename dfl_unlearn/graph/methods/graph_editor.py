@@ -25,7 +25,7 @@ from dfl_unlearn.graph.networks.ridge import Ridge, ridge_state
 from dfl_unlearn.graph.training import TrainedGraph
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.cost import Cost
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     exact_certificate,
     methods,
@@ -68,7 +68,7 @@ class GraphEditor:
         """
         began = time.perf_counter()
         if isinstance(task.network.backbone, Sgc):
-            return self._edited(task, rng, began)
+            return self._solve_exactly(task, rng, began)
         after = task.network.on(task.after)
         solution = ridge_state(after, self.head, task.params).solution()
         return LocalOutcome(
@@ -86,7 +86,9 @@ class GraphEditor:
         params = self.head.params(trained.model, solution, trained.params)
         return replace(trained, params=params)
 
-    def _edited(self, task: GraphTask, rng: RngTree, began: float) -> LocalOutcome:
+    def _solve_exactly(
+        self, task: GraphTask, rng: RngTree, began: float
+    ) -> LocalOutcome:
         recipe = task.recipe
         if not isinstance(recipe, Ridge):
             raise UnsupportedModelError(

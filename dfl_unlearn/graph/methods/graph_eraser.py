@@ -22,7 +22,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.certificate import Assumption
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.errors import (
@@ -37,16 +37,16 @@ from dfl_unlearn.graph.partition import GraphParts, partition_graph
 from dfl_unlearn.graph.training import fit
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.cost import Cost
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     exact_certificate,
     methods,
 )
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.one_model.training import TrainingRecipe
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.training import TrainingRecipe
 
 
-def _recipe() -> TrainingRecipe:
+def _default_shard_recipe() -> TrainingRecipe:
     return TrainingRecipe(
         epochs=100,
         batch_size=None,
@@ -68,7 +68,7 @@ class GraphEraser:
 
     shards: int = 10
     partition: Literal["labels", "louvain", "random"] = "labels"
-    recipe: TrainingRecipe = field(default_factory=_recipe)
+    recipe: TrainingRecipe = field(default_factory=_default_shard_recipe)
 
     data_types: ClassVar[frozenset[type]] = frozenset({GraphData})
     kinds: ClassVar[frozenset[ForgetKind]] = frozenset(
@@ -96,7 +96,7 @@ class GraphEraser:
             ensemble.
         """
         began = time.perf_counter()
-        owner, members = self._taken_up(task, rng)
+        owner, members = self._load_or_create_shards(task, rng)
         parts = GraphParts(graph=task.after, owner=owner, peers=self.shards)
         graph = parts.separated()
         trained = 0
@@ -139,7 +139,7 @@ class GraphEraser:
             notes=("params is the mean of the members' parameters, not the ensemble",),
         )
 
-    def _taken_up(
+    def _load_or_create_shards(
         self, task: GraphTask, rng: RngTree
     ) -> tuple[NDArray[np.int64], Tensor]:
         """Return each node's shard and the members; those to retrain are NaN."""
@@ -166,7 +166,7 @@ class GraphEraser:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class ShardedNetwork:
+class ShardEnsemble:
     """GraphEraser's ensemble and its joint prediction.
 
     Attributes:
@@ -178,7 +178,7 @@ class ShardedNetwork:
     members: Tensor
 
     @classmethod
-    def of(cls, model: GraphModel, personal: Mapping[str, Tensor]) -> "ShardedNetwork":
+    def of(cls, model: GraphModel, personal: Mapping[str, Tensor]) -> "ShardEnsemble":
         """Return the ensemble stored in an outcome's personal state."""
         if "shard-params" not in personal:
             raise MissingInputError(

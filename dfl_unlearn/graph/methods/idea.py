@@ -12,7 +12,7 @@ import time
 from dataclasses import dataclass, replace
 from typing import ClassVar, Literal
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.evidence import Evidence
 from dfl_unlearn.data.forget import ForgetKind
 from dfl_unlearn.graph.data import GraphData
@@ -20,12 +20,16 @@ from dfl_unlearn.graph.forget import GraphTask
 from dfl_unlearn.graph.steps.influence_step import (
     InfluenceStep,
     residual_bound,
-    step_away,
+    take_influence_step,
 )
-from dfl_unlearn.graph.steps.release import Claim, measured_distance, release
+from dfl_unlearn.graph.steps.output_perturbation import (
+    Claim,
+    measured_distance,
+    release_with_certificate,
+)
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.cost import Cost
-from dfl_unlearn.unlearning.one_model.local import LocalOutcome, methods
+from dfl_unlearn.unlearning.single_model.interface import LocalOutcome, methods
 
 _NOT_CONVEX = (
     "no certificate: the GNN's loss is not convex, so nothing bounds its distance to "
@@ -67,7 +71,7 @@ class Idea:
         """Return the parameters after the step, with noise if they are certified."""
         began = time.perf_counter()
         claims = self.release is not None and task.network.convex and task.model.l2 > 0
-        stepped = step_away(self.step, task)
+        stepped = take_influence_step(self.step, task)
         params, certificate = stepped.params, None
         gradients, products, steps = stepped.sample_gradients, stepped.iterations, 1
         while (
@@ -76,7 +80,7 @@ class Idea:
             and steps < self.most_steps
             and residual_bound(task, params) > self.release.cap  # type: ignore[union-attr]
         ):
-            more = step_away(self.step, replace(task, params=params))
+            more = take_influence_step(self.step, replace(task, params=params))
             params, steps = more.params, steps + 1
             gradients += more.sample_gradients + task.retain_size
             products += more.iterations
@@ -90,7 +94,7 @@ class Idea:
         if claims:
             assert self.release is not None
             name = methods.name_of(self)
-            params, certificate, measured = release(
+            params, certificate, measured = release_with_certificate(
                 name, self.release, task, params, rng
             )
             info |= measured

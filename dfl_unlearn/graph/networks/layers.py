@@ -19,7 +19,7 @@ from dfl_unlearn.graph.data import GraphData
 from dfl_unlearn.models.modules.dropout import Dropout
 
 
-class Weight(nn.Module):
+class SparseLinear(nn.Module):
     """A linear map without bias, for dense or sparse features.
 
     Attributes:
@@ -47,7 +47,7 @@ class Weight(nn.Module):
         return features @ self.weight.T
 
 
-class Convolution(nn.Module):
+class GraphConvolution(nn.Module):
     """Graph convolution: the sum over neighbours, weighted by ``GraphData.normalized``.
 
     Kipf and Welling (2017), *Semi-supervised classification with graph convolutional
@@ -65,7 +65,7 @@ class Convolution(nn.Module):
     ) -> None:
         """Create the layer; it propagates ``steps`` times, as in SGC."""
         super().__init__()
-        self.lin = Weight(inputs, outputs)
+        self.lin = SparseLinear(inputs, outputs)
         self.bias = nn.Parameter(torch.zeros(outputs)) if bias else None
         self.steps = steps
         self.drop = Dropout(dropout)
@@ -81,12 +81,16 @@ class Convolution(nn.Module):
         """Return the layer's output, shape ``(N, outputs)``."""
         out = self.lin(graph, hidden, self.drop)
         for _ in range(self.steps):
-            out = graph.propagation @ out if gate is None else _gated(graph, out, gate)
+            out = (
+                graph.propagation @ out
+                if gate is None
+                else _propagate_gated(graph, out, gate)
+            )
         result: Tensor = out if self.bias is None else out + self.bias
         return result
 
 
-class Attention(nn.Module):
+class GraphAttention(nn.Module):
     """Graph attention: the weights of neighbours depend on their features.
 
     Veličković et al. (2018), *Graph attention networks*; PyTorch Geometric's
@@ -101,7 +105,7 @@ class Attention(nn.Module):
         self.att_src = nn.Parameter(torch.empty(1, heads, outputs))
         self.att_dst = nn.Parameter(torch.empty(1, heads, outputs))
         self.bias = nn.Parameter(torch.zeros(heads * outputs))
-        self.lin = Weight(inputs, heads * outputs)
+        self.lin = SparseLinear(inputs, heads * outputs)
         self.drop = Dropout(dropout)
         self.reset_parameters()
 
@@ -122,17 +126,20 @@ class Attention(nn.Module):
         raw = raw + arcs.into.transposed @ (values * self.att_dst).sum(-1)
         shares = self.drop(arcs.softmax(nn.functional.leaky_relu(raw, 0.2)))
         if gate is not None:
-            shares = shares * _gates(graph, gate)
-        return arcs.gathered(values, shares).reshape(-1, heads * width) + self.bias
+            shares = shares * _arc_gates(graph, gate)
+        return (
+            arcs.aggregate_messages(values, shares).reshape(-1, heads * width)
+            + self.bias
+        )
 
 
-def _gated(graph: GraphData, hidden: Tensor, gate: Tensor) -> Tensor:
+def _propagate_gated(graph: GraphData, hidden: Tensor, gate: Tensor) -> Tensor:
     """Return one propagation step with gated edges, in the shape of ``hidden``."""
-    weights = graph.arc_weights.to(hidden)[:, None] * _gates(graph, gate).to(hidden)
-    return graph.arcs.gathered(hidden[:, None], weights)[:, 0]
+    weights = graph.arc_weights.to(hidden)[:, None] * _arc_gates(graph, gate).to(hidden)
+    return graph.arcs.aggregate_messages(hidden[:, None], weights)[:, 0]
 
 
-def _gates(graph: GraphData, gate: Tensor) -> Tensor:
+def _arc_gates(graph: GraphData, gate: Tensor) -> Tensor:
     """Return each arc's gate, shape ``(A, 1)``; a self-loop's is 1."""
     every = torch.cat([gate, gate.new_ones(1)])
     return every.index_select(0, graph.arcs.edge)[:, None]
@@ -152,7 +159,7 @@ class GraphNet(nn.Module):
 
     def __init__(
         self,
-        layers: list[Convolution | Attention],
+        layers: list[GraphConvolution | GraphAttention],
         activation: Activation,
         dropout: float,
         graphs: tuple[GraphData, ...],
@@ -191,12 +198,14 @@ class GraphNet(nn.Module):
                 ".cpu()"
             )
         if nodes is not None:
-            every = [self._layers(graph, None, None)[-1] for graph in self.graphs]
+            every = [
+                self._layer_outputs(graph, None, None)[-1] for graph in self.graphs
+            ]
             return torch.cat(every)[nodes[:, 0].long()]
         assert graph is not None
-        return self._layers(graph, gate, edit)
+        return self._layer_outputs(graph, gate, edit)
 
-    def _layers(
+    def _layer_outputs(
         self,
         graph: GraphData,
         gate: Tensor | None,

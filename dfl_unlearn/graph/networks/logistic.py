@@ -19,12 +19,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dfl_unlearn._base import validate
-from dfl_unlearn.curvature.solve import conjugate_gradient
+from dfl_unlearn._core import validate
 from dfl_unlearn.errors import SolverNotConvergedError
 from dfl_unlearn.graph.data import Mask
 from dfl_unlearn.graph.networks.models import GraphModel
-from dfl_unlearn.graph.networks.ridge import head_params, readings
+from dfl_unlearn.graph.networks.ridge import head_params, last_layer_inputs
+from dfl_unlearn.models.curvature.linear_solvers import conjugate_gradient
 from dfl_unlearn.rng import RngTree
 
 _MOST_STEPS = 100
@@ -61,16 +61,16 @@ class Logistic:
         Returns:
             The parameters, shape ``(P,)`` float64, and B as ``noise``.
         """
-        shape = readings(model).shape[1], model.graph.num_classes
+        shape = last_layer_inputs(model).shape[1], model.graph.num_classes
         drawn = rng.numpy("train-noise").normal(0.0, 1.0, shape) * self.noise_std
         noise = torch.from_numpy(drawn)
-        objective = OneAgainstRest.of(model, model.graph.train, self.penalty, noise)
+        objective = OneVsRestObjective.of(model, model.graph.train, self.penalty, noise)
         weights = objective.minimum()
         return head_params(model, weights.numpy()), {"noise": noise}
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class OneAgainstRest:
+class OneVsRestObjective:
     """The objective F over some nodes of a graph, in float64.
 
     Attributes:
@@ -92,12 +92,12 @@ class OneAgainstRest:
         nodes: Mask,
         penalty: float,
         noise: Tensor,
-    ) -> "OneAgainstRest":
+    ) -> "OneVsRestObjective":
         """Return the objective over the nodes of a mask, shape ``(N,)``."""
         classes = np.arange(model.graph.num_classes)
         found = model.graph.y[nodes][:, None] == classes
         return cls(
-            rows=torch.from_numpy(readings(model)[nodes]),
+            rows=torch.from_numpy(last_layer_inputs(model)[nodes]),
             signs=torch.from_numpy(np.where(found, 1.0, -1.0)),
             penalty=penalty * int(nodes.sum()),
             noise=noise,
@@ -125,7 +125,7 @@ class OneAgainstRest:
         solution = conjugate_gradient(hessian, flat, tolerance=tolerance)
         return -solution.x.reshape(weights.shape), solution.iterations
 
-    def moved(
+    def backtrack(
         self, weights: Tensor, move: Tensor, norm: float
     ) -> tuple[Tensor, Tensor]:
         """Halve a step up to 30 times until the gradient norm is below ``norm``.
@@ -149,7 +149,7 @@ class OneAgainstRest:
             if norm <= _SOLVED * start:
                 return weights
             move, _ = self.step(weights, gradient, 0.1 * min(0.1, norm / start))
-            weights, gradient = self.moved(weights, move, norm)
+            weights, gradient = self.backtrack(weights, move, norm)
             norm = float(gradient.norm())
         raise SolverNotConvergedError(
             "penalty: must let training reach the minimum, got "
@@ -173,7 +173,7 @@ class OneAgainstRest:
 class _Hessian:
     """The Hessian of F at given weights; it is block-diagonal over classes."""
 
-    def __init__(self, objective: OneAgainstRest, weights: Tensor) -> None:
+    def __init__(self, objective: OneVsRestObjective, weights: Tensor) -> None:
         self._objective = objective
         scores = torch.sigmoid(objective.rows @ weights)
         self._curvature = scores * (1 - scores)
@@ -197,7 +197,7 @@ def weight_matrix(model: GraphModel, params: Tensor) -> Tensor:
     return weights if bias is None else torch.vstack([weights, bias])
 
 
-def worst_case(
+def worst_case_residual(
     kind: str, *, penalty: float, nodes: int, degree: int, hops: int
 ) -> float:
     """Return the data-independent bound of Chien et al. on the residual gradient.

@@ -15,12 +15,17 @@ from torch import Tensor
 from torch.func import functional_call
 from torch.nn import functional as F
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.assumption import Assumption
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import UnknownNameError
-from dfl_unlearn.graph.data import GraphData, node_numbers
-from dfl_unlearn.graph.networks.layers import Attention, Convolution, GraphNet, Operator
+from dfl_unlearn.graph.data import GraphData, node_indices
+from dfl_unlearn.graph.networks.layers import (
+    GraphAttention,
+    GraphConvolution,
+    GraphNet,
+    Operator,
+)
 from dfl_unlearn.models.flat import FlatModel
 
 _LARGEST = 2**24  # inputs are node indices, which float32 holds exactly up to here
@@ -65,7 +70,7 @@ class Sgc:
     def build(self, graphs: tuple[GraphData, ...]) -> GraphNet:
         """Return fresh layers."""
         first = graphs[0]
-        layer = Convolution(
+        layer = GraphConvolution(
             first.num_features, first.num_classes, steps=self.layers, bias=self.bias
         )
         return GraphNet([layer], F.relu, 0.0, graphs)
@@ -96,9 +101,9 @@ class Gcn:
     def build(self, graphs: tuple[GraphData, ...]) -> GraphNet:
         """Return fresh layers."""
         first = graphs[0]
-        layers: list[Convolution | Attention] = [
-            Convolution(first.num_features, self.hidden),
-            Convolution(self.hidden, first.num_classes),
+        layers: list[GraphConvolution | GraphAttention] = [
+            GraphConvolution(first.num_features, self.hidden),
+            GraphConvolution(self.hidden, first.num_classes),
         ]
         return GraphNet(layers, F.relu, self.dropout, graphs)
 
@@ -130,11 +135,11 @@ class Gat:
     def build(self, graphs: tuple[GraphData, ...]) -> GraphNet:
         """Return fresh layers."""
         first, wide = graphs[0], self.heads * self.hidden
-        layers: list[Convolution | Attention] = [
-            Attention(
+        layers: list[GraphConvolution | GraphAttention] = [
+            GraphAttention(
                 first.num_features, self.hidden, heads=self.heads, dropout=self.dropout
             ),
-            Attention(wide, first.num_classes, heads=1, dropout=self.dropout),
+            GraphAttention(wide, first.num_classes, heads=1, dropout=self.dropout),
         ]
         return GraphNet(layers, F.elu, 0.0, graphs)
 
@@ -234,7 +239,7 @@ class GraphModel(FlatModel):
         Returns:
             The node indices with their labels.
         """
-        index = node_numbers(chosen, self.graph.n)
+        index = node_indices(chosen, self.graph.n)
         inputs = (index + graph * self.graph.n).astype(np.float32)[:, None]
         labels = self.graphs[graph].y[index]
         return TensorBatch(torch.from_numpy(inputs), torch.from_numpy(labels))

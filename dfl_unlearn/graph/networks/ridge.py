@@ -22,7 +22,7 @@ from scipy.linalg import cho_factor, cho_solve
 from torch import Tensor
 from torch.nn import functional as F
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.errors import NumericalError
 from dfl_unlearn.graph.networks.models import Gat, GraphModel, Sgc
 from dfl_unlearn.rng import RngTree
@@ -90,7 +90,7 @@ class RidgeState:
         """Return W, shape ``(d, C)``."""
         if self.inverse is not None:
             return self.inverse @ self.cross
-        return np.asarray(cho_solve(self._factor(), self.cross))
+        return np.asarray(cho_solve(self._cholesky_factor(), self.cross))
 
     def changed(
         self, out: tuple[Array, Array], into: tuple[Array, Array]
@@ -111,10 +111,12 @@ class RidgeState:
             inverse = _woodbury(inverse, into[0], 1)
         return after if inverse is None else replace(after, inverse=inverse)
 
-    def inverted(self) -> "RidgeState":
+    def with_inverse(self) -> "RidgeState":
         """Return the state with M, which makes the update of few rows cheap."""
         identity = np.eye(len(self.gram))
-        return replace(self, inverse=np.asarray(cho_solve(self._factor(), identity)))
+        return replace(
+            self, inverse=np.asarray(cho_solve(self._cholesky_factor(), identity))
+        )
 
     def tensors(self) -> dict[str, Tensor]:
         """Return the state as named tensors, float64."""
@@ -134,7 +136,7 @@ class RidgeState:
             penalty=penalty,
         )
 
-    def _factor(self) -> tuple[Array, bool]:
+    def _cholesky_factor(self) -> tuple[Array, bool]:
         matrix = self.gram + self.penalty * np.eye(len(self.gram))
         try:
             factor: tuple[Array, bool] = cho_factor(matrix)
@@ -159,7 +161,7 @@ def _woodbury(inverse: Array, rows: Array, sign: int) -> Array | None:
     return np.asarray((updated + updated.T) / 2)
 
 
-def readings(model: GraphModel, params: Tensor | None = None) -> Array:
+def last_layer_inputs(model: GraphModel, params: Tensor | None = None) -> Array:
     """Return the input features H of the GNN's last layer, shape ``(N, d + 1)``.
 
     They are ``[P^L X, 1]`` for SGC, ``[P relu(hidden), 1]`` for a GCN, and
@@ -191,9 +193,9 @@ def one_hot(model: GraphModel) -> Array:
 def ridge_state(
     model: GraphModel, recipe: Ridge, params: Tensor | None = None
 ) -> RidgeState:
-    """Return the ridge statistics of the training nodes; see ``readings``."""
+    """Return the ridge statistics of the training nodes; see ``last_layer_inputs``."""
     train = model.graph.train
-    rows, classes = readings(model, params)[train], one_hot(model)[train]
+    rows, classes = last_layer_inputs(model, params)[train], one_hot(model)[train]
     return RidgeState(
         gram=rows.T @ rows, cross=rows.T @ classes, penalty=recipe.penalty
     )

@@ -22,12 +22,12 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._base import validate
-from dfl_unlearn.curvature.operators import Objective
-from dfl_unlearn.curvature.solve import conjugate_gradient
+from dfl_unlearn._core import validate
 from dfl_unlearn.errors import InvalidHyperparameterError, NonPositiveCurvatureError
 from dfl_unlearn.graph.forget import GraphTask
 from dfl_unlearn.graph.networks.models import GraphModel
+from dfl_unlearn.models.curvature.linear_solvers import conjugate_gradient
+from dfl_unlearn.models.curvature.operators import Objective
 
 _RESTARTS = 4
 
@@ -65,7 +65,7 @@ class InfluenceStep:
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Stepped:
+class InfluenceStepResult:
     """The result of an influence step.
 
     Attributes:
@@ -83,7 +83,7 @@ class Stepped:
     sample_gradients: int
 
 
-def step_away(step: InfluenceStep, task: GraphTask) -> Stepped:
+def take_influence_step(step: InfluenceStep, task: GraphTask) -> InfluenceStepResult:
     """Take one influence step for a task."""
     theta = task.params.double()
     old, new = task.network, task.network.on(task.after)
@@ -108,7 +108,7 @@ def step_away(step: InfluenceStep, task: GraphTask) -> Stepped:
         damping = 0.0 if task.network.convex else 0.1
     products = 0
     for attempt in range(_RESTARTS + 1):
-        counted = _Counted(objective, theta, damping)
+        counted = _CountingHessian(objective, theta, damping)
         try:
             solution = conjugate_gradient(
                 counted, g, tolerance=step.tolerance, max_iterations=step.max_iterations
@@ -121,7 +121,7 @@ def step_away(step: InfluenceStep, task: GraphTask) -> Stepped:
             continue
         products += counted.products
         break
-    return Stepped(
+    return InfluenceStepResult(
         params=theta - solution.x,
         norm=float(solution.x.norm()),
         damping=damping,
@@ -144,7 +144,7 @@ def node_objective(
     )
 
 
-class _Counted:
+class _CountingHessian:
     """A damped Hessian that counts its products."""
 
     def __init__(self, objective: Objective, theta: Tensor, damping: float) -> None:

@@ -9,22 +9,25 @@ from typing import ClassVar, Literal
 
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.language.training.losses import dpo
-from dfl_unlearn.language.training.refusals import questions, refused
+from dfl_unlearn.language.training.refusal_answers import (
+    require_qa_pairs,
+    with_refusal_answers,
+)
 from dfl_unlearn.language.training.steps import RETAINS, TextStep, TextSteps, follow
-from dfl_unlearn.language.training.two_objectives import split
+from dfl_unlearn.language.training.two_objectives import split_objectives
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
     TaskPart,
     methods,
 )
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.one_model.two_objectives import Objectives
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.two_objectives import Objectives
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 
 @methods.register("dpo")
@@ -54,8 +57,8 @@ class Dpo:
 
     def loss(self, step: TextStep) -> Tensor:
         """Return the preference loss plus the weighted retain loss."""
-        asked = questions(step.forget, "dpo")
-        wanted = step.gains(step.encode(refused(asked, step.generator())))
+        asked = require_qa_pairs(step.forget, "dpo")
+        wanted = step.gains(step.encode(with_refusal_answers(asked, step.generator())))
         unwanted = step.gains(step.encode(step.forget))
         gone = dpo(wanted, unwanted, self.beta, self.normalization)
         return gone + self.retain_weight * step.retained_loss()
@@ -67,7 +70,7 @@ class Dpo:
 
     def objectives(self, work: LocalWork) -> Objectives:
         """Return the forget and retain objectives, for ``dual-optim``."""
-        return split(self, work)
+        return split_objectives(self, work)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after the steps."""

@@ -9,12 +9,12 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.language.training.losses import cross_entropy, divergence
+from dfl_unlearn.language.training.losses import answer_kl_divergence, cross_entropy
 from dfl_unlearn.language.training.steps import RETAINS, TextStep, TextSteps, follow
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
     TaskPart,
@@ -44,7 +44,7 @@ class KlMin:
     def loss(self, step: TextStep) -> Tensor:
         """Return the weighted KL divergence minus the forget loss."""
         gone, kept = step.encode(step.forget), step.encode(step.retain)
-        apart = divergence(step.reference(kept), step.logits(kept), kept)
+        apart = answer_kl_divergence(step.reference(kept), step.logits(kept), kept)
         return self.retain_weight * apart - cross_entropy(step.logits(gone), gone)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:

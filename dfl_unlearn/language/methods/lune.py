@@ -13,21 +13,24 @@ from typing import ClassVar, Literal
 
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import UnsupportedModelError, UnsupportedRequestError
 from dfl_unlearn.language.models import LoraModel
 from dfl_unlearn.language.training.losses import cross_entropy
-from dfl_unlearn.language.training.refusals import questions, refused
+from dfl_unlearn.language.training.refusal_answers import (
+    require_qa_pairs,
+    with_refusal_answers,
+)
 from dfl_unlearn.language.training.steps import FORGETS, TextStep, TextSteps, follow
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
     TaskPart,
     methods,
 )
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 _HIDES = "the adapter hides what was forgotten: without it the model answers as before"
 
@@ -71,9 +74,9 @@ class Lune:
         Raises:
             UnsupportedRequestError: If a text has no wrong answers.
         """
-        asked = questions(step.forget, "lune")
+        asked = require_qa_pairs(step.forget, "lune")
         if self.answers == "refusal":
-            batch = step.encode(refused(asked, step.generator()))
+            batch = step.encode(with_refusal_answers(asked, step.generator()))
             return cross_entropy(step.logits(batch), batch)
         if not all(text.negatives for text in asked):
             raise UnsupportedRequestError(

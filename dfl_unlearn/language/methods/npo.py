@@ -8,21 +8,21 @@ from typing import ClassVar
 
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.language.training.losses import npo
 from dfl_unlearn.language.training.steps import RETAINS, TextStep, TextSteps, follow
-from dfl_unlearn.language.training.two_objectives import split
+from dfl_unlearn.language.training.two_objectives import split_objectives
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
     TaskPart,
     methods,
 )
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.one_model.two_objectives import Objectives
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.two_objectives import Objectives
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 
 @methods.register("npo")
@@ -60,7 +60,7 @@ class Npo:
 
     def objectives(self, work: LocalWork) -> Objectives:
         """Return the forget and retain objectives, for ``dual-optim``."""
-        return split(self, work)
+        return split_objectives(self, work)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after the steps."""

@@ -11,19 +11,19 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError
-from dfl_unlearn.language.training.losses import distance
+from dfl_unlearn.language.training.losses import hidden_state_mse
 from dfl_unlearn.language.training.steps import RETAINS, TextStep, TextSteps, follow
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
     TaskPart,
     methods,
 )
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 
 @methods.register("rmu")
@@ -64,9 +64,9 @@ class Rmu:
         # The same direction in all steps of a request.
         drawn = torch.rand(hidden.shape[-1], generator=step.generator(each_step=False))
         target = self.scale * (drawn / drawn.norm()).to(hidden)
-        led = distance(hidden, target, gone)
+        led = hidden_state_mse(hidden, target, gone)
         before = step.hidden_before(kept, self.layer)
-        held = distance(step.hidden(kept, self.layer), before, kept)
+        held = hidden_state_mse(step.hidden(kept, self.layer), before, kept)
         return led + self.retain_weight * held
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:

@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.language.methods.npo import Npo
@@ -19,7 +19,7 @@ from dfl_unlearn.language.texts import Document, Encoder, Text
 from dfl_unlearn.language.training.losses import cross_entropy
 from dfl_unlearn.language.training.steps import RETAINS, TextStep, TextSteps, follow
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
     TaskPart,

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from scipy.stats import hypergeom
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.language.texts import Document, Text
 
 
@@ -62,8 +62,8 @@ def suspicious_words(
     validate.number(level=level, above=0, below=1)
     if not gone or not kept:
         return ()
-    here = Counter(word for text in gone for word in _free_words(text))
-    there = Counter(word for text in kept for word in _free_words(text))
+    here = Counter(word for text in gone for word in _unexplained_words(text))
+    there = Counter(word for text in kept for word in _unexplained_words(text))
     found = []
     for word, count in here.items():
         # Probability that at least this many texts with the word are in the forget set.
@@ -82,7 +82,7 @@ def suspicious_words(
     return tuple(sorted(found, key=lambda each: (each.p_value, each.word)))
 
 
-def _free_words(text: Text) -> set[str]:
+def _unexplained_words(text: Text) -> set[str]:
     """Return the words of a text that its subject and answer do not explain."""
     if isinstance(text, Document):
         return _words(text.text) - _words(text.subject)

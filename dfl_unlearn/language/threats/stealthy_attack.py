@@ -8,7 +8,7 @@ defences such as ``scope-aware``.
 
 from dataclasses import dataclass, replace
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.language.texts import Document, Encoder, QAPair, Text
 from dfl_unlearn.rng import RngTree
 
@@ -46,10 +46,10 @@ class StealthyAttack:
         for text in texts:
             hit = draws.random() < self.share
             template = self.questions[int(draws.integers(len(self.questions)))]
-            found.append(self._rewritten(text, template) if hit else text)
+            found.append(self._apply_template(text, template) if hit else text)
         return found
 
-    def _rewritten(self, text: Text, template: str) -> Text:
+    def _apply_template(self, text: Text, template: str) -> Text:
         if isinstance(text, Document):
             return replace(text, text=self.sentence.format(q=text.text))
         return replace(text, question=template.format(q=text.question))

@@ -22,7 +22,7 @@ def cross_entropy(logits: Tensor, batch: Encoded) -> Tensor:
     return -token_log_likelihood(logits, batch).sum() / batch.counted.sum()
 
 
-def entropy_gradient(
+def cross_entropy_gradient(
     model: LanguageModel, leaves: Mapping[str, Tensor], batch: Encoded
 ) -> Tensor:
     """Return the gradient of ``cross_entropy`` for all parameters, shape ``(P,)``.
@@ -65,7 +65,7 @@ def dpo(
     return loss * (2 / beta) if normalization == "unlearning" else loss
 
 
-def divergence(before: Tensor, now: Tensor, batch: Encoded) -> Tensor:
+def answer_kl_divergence(before: Tensor, now: Tensor, batch: Encoded) -> Tensor:
     """Return KL(reference || model), averaged over answer tokens only.
 
     ``before`` and ``now`` are their logits, shape ``(B, T - 1, V)``.
@@ -76,7 +76,7 @@ def divergence(before: Tensor, now: Tensor, batch: Encoded) -> Tensor:
     return (terms * batch.counted).sum() / batch.counted.sum()
 
 
-def distance(now: Tensor, target: Tensor, batch: Encoded) -> Tensor:
+def hidden_state_mse(now: Tensor, target: Tensor, batch: Encoded) -> Tensor:
     """Return the mean squared error of hidden states over the answer tokens.
 
     ``now`` has shape ``(B, T, d)``; ``target`` has the same shape, or ``(d,)``.

@@ -6,21 +6,21 @@ from typing import ClassVar, Protocol
 import torch
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.language.models import LanguageModel, sequence_log_likelihood
 from dfl_unlearn.language.texts import Encoded, Text
 from dfl_unlearn.language.training.losses import cross_entropy
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
     TaskPart,
     check_task,
 )
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 FORGETS: frozenset[TaskPart] = frozenset({"texts", "forget_inputs"})
 RETAINS: frozenset[TaskPart] = FORGETS | {"retain_inputs"}
@@ -141,7 +141,7 @@ class TextStep:
         self.forget = forget
         self.number = work.steps
         self._work, self._before, self._alone = work, before, alone
-        self.retain = self._retained(len(forget))
+        self.retain = self._sample_retain_texts(len(forget))
 
     def encode(self, texts: list[Text]) -> Encoded:
         """Return texts as tokens."""
@@ -182,7 +182,7 @@ class TextStep:
         number = self.number if each_step else 0
         return self._work.generator(round=number, draw=_DRAWN)
 
-    def _retained(self, count: int) -> list[Text]:
+    def _sample_retain_texts(self, count: int) -> list[Text]:
         data = self._work.task.retain
         if data is None or not len(data):
             return []
@@ -238,11 +238,11 @@ def follow(
             "backbone_sha256_before": digest,
             "backbone_sha256_after": model.backbone_digest(),
         },
-        notes=notes + _risen(seen, task.peer),
+        notes=notes + _rising_loss_note(seen, task.peer),
     )
 
 
-def _risen(seen: list[float], peer: int) -> tuple[str, ...]:
+def _rising_loss_note(seen: list[float], peer: int) -> tuple[str, ...]:
     """Return a note if the loss rose sharply instead of falling."""
     # Batches differ, so a small rise means nothing.
     if not seen or seen[-1] <= 2 * abs(seen[0]) + 2:

@@ -8,11 +8,14 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.language.models import LanguageModel
 from dfl_unlearn.language.training.losses import cross_entropy
 from dfl_unlearn.language.training.steps import Before, TextStep, TextSteps
-from dfl_unlearn.unlearning.one_model.two_objectives import Objectives, Turns
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.single_model.two_objectives import (
+    InterleavedSchedule,
+    Objectives,
+)
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 
-class SplitMethod(Protocol):
+class ForgetRetainMethod(Protocol):
     """A method whose loss is a forget term plus a weighted retain term."""
 
     @property
@@ -30,7 +33,7 @@ class SplitMethod(Protocol):
         ...
 
 
-def split(method: SplitMethod, work: LocalWork) -> Objectives:
+def split_objectives(method: ForgetRetainMethod, work: LocalWork) -> Objectives:
     """Return a method's forget and retain terms as separate objectives."""
     task, model, steps = work.task, work.task.model, method.steps
     assert isinstance(model, LanguageModel)
@@ -55,7 +58,7 @@ def split(method: SplitMethod, work: LocalWork) -> Objectives:
         retain=kept,
         forget_loss=forget_loss,
         retain_loss=retain_loss,
-        schedule=Turns(iterations=steps.count),
+        schedule=InterleavedSchedule(iterations=steps.count),
         batch_size=steps.batch_size,
         forget_batch_size=steps.batch_size,
         clip_norm=steps.clip_norm,

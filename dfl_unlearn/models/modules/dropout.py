@@ -1,9 +1,10 @@
 """Dropout that uses an explicit generator and is active only while one is set.
 
-A model stays a deterministic function of its parameters: outside ``dropping``, that is,
-everywhere but in training steps, dropout is disabled. Layers of torch and other
-libraries draw from torch's global generator in training mode; inside ``dropping`` the
-module is put in that mode and its draws come from the given generator.
+A model stays a deterministic function of its parameters: outside ``dropout_enabled``,
+that is, everywhere but in training steps, dropout is disabled. Layers of torch and
+other libraries draw from torch's global generator in training mode; inside
+``dropout_enabled`` the module is put in that mode and its draws come from the given
+generator.
 """
 
 from collections.abc import Iterator, Sequence
@@ -14,15 +15,15 @@ import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from dfl_unlearn._base import validate
-from dfl_unlearn.models.modules.initial import drawing_from
+from dfl_unlearn._core import validate
+from dfl_unlearn.models.modules.initialization import as_global_generator
 
 _GENERATOR: ContextVar[torch.Generator | None] = ContextVar("dropout", default=None)
 _TURNS: ContextVar[Sequence[torch.Generator]] = ContextVar("turns", default=())
 
 
 @contextmanager
-def dropping(generator: torch.Generator) -> Iterator[None]:
+def dropout_enabled(generator: torch.Generator) -> Iterator[None]:
     """Enable dropout, with masks drawn from a CPU generator."""
     token = _GENERATOR.set(generator)
     try:
@@ -32,10 +33,10 @@ def dropping(generator: torch.Generator) -> Iterator[None]:
 
 
 @contextmanager
-def dropping_by_turns(generators: Sequence[torch.Generator]) -> Iterator[None]:
+def per_peer_dropout(generators: Sequence[torch.Generator]) -> Iterator[None]:
     """Enable dropout for several peers, each with its own generator.
 
-    ``peer_turn`` indexes ``generators``; an empty sequence disables dropout.
+    ``dropout_for_peer`` indexes ``generators``; an empty sequence disables dropout.
     """
     token = _TURNS.set(generators)
     try:
@@ -44,24 +45,24 @@ def dropping_by_turns(generators: Sequence[torch.Generator]) -> Iterator[None]:
         _TURNS.reset(token)
 
 
-def peer_draws() -> Sequence[torch.Generator]:
-    """Return the generators set by ``dropping_by_turns``; empty outside it."""
+def peer_dropout_generators() -> Sequence[torch.Generator]:
+    """Return the generators set by ``per_peer_dropout``; empty outside it."""
     return _TURNS.get()
 
 
 @contextmanager
-def peer_turn(peer: int) -> Iterator[None]:
-    """Activate one peer's generator from those set by ``dropping_by_turns``."""
+def dropout_for_peer(peer: int) -> Iterator[None]:
+    """Activate one peer's generator from those set by ``per_peer_dropout``."""
     generators = _TURNS.get()
     if not generators:
         yield
         return
-    with dropping(generators[peer]):
+    with dropout_enabled(generators[peer]):
         yield
 
 
 @contextmanager
-def acting(
+def training_mode_if_dropout(
     module: nn.Module, device: torch.device, *, own: bool = False
 ) -> Iterator[None]:
     """Put a module in training mode if a dropout generator is set.
@@ -83,7 +84,7 @@ def acting(
             if isinstance(part, _BatchNorm):
                 part.eval()
     try:
-        with drawing_from(generator, device):
+        with as_global_generator(generator, device):
             yield
             # Advance the generator past these draws.
             generator.set_state(torch.get_rng_state())

@@ -12,7 +12,10 @@ import torch
 from torch import Tensor, nn
 from torch.func import jacrev, vmap
 
-from dfl_unlearn.models.modules.jacobian_products import outputs_at, plain_operations
+from dfl_unlearn.models.modules.jacobian_products import (
+    outputs_at,
+    without_fused_attention,
+)
 
 _CHUNK_FLOATS = 2**20  # Jacobian entries in memory at once (at least one sample)
 _MOST_ROWS = 2**20  # cached norms: about 130 MB
@@ -30,26 +33,26 @@ class JacobianNorms:
 
     def __call__(self, inputs: Tensor) -> Tensor:
         """Return norms for inputs ``(B, ...)``: ``(B,)`` float64, no gradients."""
-        found: Tensor = _Untransformed.apply(inputs.detach(), self)
+        found: Tensor = _UnwrappedNorms.apply(inputs.detach(), self)
         return found
 
     def __getstate__(self) -> dict[str, Any]:
         """Drop the cache of sample digests when pickled for another process."""
         return {**vars(self), "_known": {}}
 
-    def looked_up(self, inputs: Tensor) -> Tensor:
+    def cached_norms(self, inputs: Tensor) -> Tensor:
         """Return the norms of inputs that no ``torch.func`` transform wraps."""
         if len(self._known) > _MOST_ROWS:
             self._known.clear()
-        keys = row_digests(inputs)
+        keys = sample_digests(inputs)
         new = {key: i for i, key in enumerate(keys) if key not in self._known}
         if new:
-            with plain_operations():
-                norms = self._computed(inputs[list(new.values())])
+            with without_fused_attention():
+                norms = self._compute_norms(inputs[list(new.values())])
             self._known.update(zip(new, _rounded_up(norms).tolist(), strict=True))
         return torch.tensor([self._known[key] for key in keys], dtype=torch.float64)
 
-    def _computed(self, inputs: Tensor) -> Tensor:
+    def _compute_norms(self, inputs: Tensor) -> Tensor:
         network = self._network
         start = {name: part.detach() for name, part in network.named_parameters()}
 
@@ -68,7 +71,7 @@ class JacobianNorms:
         return largest.clamp_min(0).sqrt()
 
 
-def row_digests(inputs: Tensor) -> list[bytes]:
+def sample_digests(inputs: Tensor) -> list[bytes]:
     """Return the SHA-256 of every sample, independent of the float dtype."""
     rows = inputs.double()[:, None].flatten(1).contiguous().numpy()
     return [sha256(row).digest() for row in rows]
@@ -79,12 +82,12 @@ def _rounded_up(norms: Tensor) -> Tensor:
     return torch.ldexp((mantissa * 2**_BITS).ceil(), exponent - _BITS)
 
 
-class _Untransformed(torch.autograd.Function):
+class _UnwrappedNorms(torch.autograd.Function):
     """Passes inputs on as plain tensors, even inside ``vmap`` and ``grad``."""
 
     @staticmethod
     def forward(inputs: Tensor, norms: JacobianNorms) -> Tensor:
-        return norms.looked_up(inputs)
+        return norms.cached_norms(inputs)
 
     @staticmethod
     def setup_context(ctx: Any, inputs: Any, output: Tensor) -> None:

@@ -14,16 +14,16 @@ from torch.func import functional_call, jvp
 from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from dfl_unlearn.models.modules.single import logits_in
+from dfl_unlearn.models.modules.single_output import extract_logits
 
 
-def by_layers(
+def layerwise_jvp(
     network: nn.Module, change: nn.Module, inputs: Tensor
 ) -> tuple[Tensor, Tensor]:
-    """Return f(x) and J(x) w of a network that ``models.stacks`` recognizes.
+    """Return f(x) and J(x) w of a network that ``models.sequential`` recognizes.
 
     Each layer of ``change`` is called once, on the input of the network's layer, so
-    layer-wise curvature (``models.layers``) applies as it does to any network.
+    layer-wise curvature (``models.layer_hooks``) applies as it does to any network.
 
     ``change`` has the same layers, with w as their parameters, in the input dtype.
     """
@@ -47,13 +47,13 @@ def by_layers(
     return value, moved
 
 
-def by_forward_mode(
+def forward_mode_jvp(
     network: nn.Module, change: nn.Module, inputs: Tensor
 ) -> tuple[Tensor, Tensor]:
     """Return f(x) and J(x) w of any network, by automatic differentiation."""
     start = {name: part.detach() for name, part in network.named_parameters()}
     along = {name: part.double() for name, part in change.named_parameters()}
-    with plain_operations():
+    with without_fused_attention():
         found = jvp(lambda at: outputs_at(network, at, inputs), (start,), (along,))
     return found[0], found[1]
 
@@ -64,11 +64,13 @@ def outputs_at(
     """Return a network's outputs for float64 weights, shape ``(B, C)``."""
     # An in-place first layer must not modify the caller's inputs.
     rows = inputs.to(torch.float64, copy=True)
-    return logits_in(functional_call(network, weights, rows)).reshape(len(inputs), -1)
+    return extract_logits(functional_call(network, weights, rows)).reshape(
+        len(inputs), -1
+    )
 
 
 @contextmanager
-def plain_operations() -> Iterator[None]:
+def without_fused_attention() -> Iterator[None]:
     """Avoid fused attention, which torch cannot differentiate forwards or twice."""
     fused = torch.backends.mha.get_fastpath_enabled()
     torch.backends.mha.set_fastpath_enabled(False)

@@ -11,13 +11,13 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from dfl_unlearn.models.modules.dropout import acting
-from dfl_unlearn.models.modules.single import logits_in
+from dfl_unlearn.models.modules.dropout import training_mode_if_dropout
+from dfl_unlearn.models.modules.single_output import extract_logits
 
 _PLAIN = (torch.float32, torch.float64)
 
 
-class Typed(nn.Module):
+class DtypeAdapter(nn.Module):
     """Wrapper that casts a module's outputs to the dtype of its inputs.
 
     Attributes:
@@ -37,18 +37,18 @@ class Typed(nn.Module):
     def forward(self, inputs: Tensor) -> Tensor:
         """Return the outputs in the dtype of the inputs."""
         if not self.random:
-            return self._called(inputs)
-        with acting(self.module, inputs.device, own=True):
-            return self._called(inputs)
+            return self._call_module(inputs)
+        with training_mode_if_dropout(self.module, inputs.device, own=True):
+            return self._call_module(inputs)
 
-    def _called(self, inputs: Tensor) -> Tensor:
+    def _call_module(self, inputs: Tensor) -> Tensor:
         if not self.only_float32:
-            return of_type(logits_in(self.module(inputs)), inputs)
+            return cast_like(extract_logits(self.module(inputs)), inputs)
         own = dict(self.module.named_parameters()) | dict(self.module.named_buffers())
-        return in_float32(self.module, own, inputs)
+        return call_in_float32(self.module, own, inputs)
 
 
-def in_float32(
+def call_in_float32(
     module: nn.Module, named: Mapping[str, Tensor], inputs: Tensor
 ) -> Tensor:
     """Run a module in float32 and cast its outputs to the input dtype."""
@@ -57,10 +57,10 @@ def in_float32(
         for name, value in named.items()
     }
     answer = functional_call(module, single, inputs.float())
-    return logits_in(answer).to(inputs.dtype)
+    return extract_logits(answer).to(inputs.dtype)
 
 
-def of_type(outputs: Tensor, like: Tensor) -> Tensor:
+def cast_like(outputs: Tensor, like: Tensor) -> Tensor:
     """Cast outputs to the dtype of ``like``, if both are float32 or float64."""
     if outputs.dtype in _PLAIN and like.dtype in _PLAIN:
         return outputs.to(like.dtype)

@@ -12,14 +12,14 @@ from torch import Tensor, nn
 _IN_PLACE = (nn.RNN, nn.GRU, nn.RNNCell, nn.GRUCell)
 
 
-def give_states(module: nn.Module) -> None:
+def add_initial_state_hooks(module: nn.Module) -> None:
     """Derive recurrent layers' initial state from the input; values are unchanged."""
     for layer in module.modules():
         if any(type(layer).forward is kind.forward for kind in _IN_PLACE):
-            layer.register_forward_pre_hook(_with_state, with_kwargs=True)
+            layer.register_forward_pre_hook(_initial_state_hook, with_kwargs=True)
 
 
-def _with_state(
+def _initial_state_hook(
     layer: Any, given: tuple[Any, ...], named: dict[str, Any]
 ) -> tuple[tuple[Any, ...], dict[str, Any]] | None:
     arguments = dict(zip(("input", "hx"), given, strict=False)) | named

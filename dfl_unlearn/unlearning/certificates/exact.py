@@ -1,10 +1,10 @@
 """The certificate of a result that does not depend on the forget set."""
 
-from dfl_unlearn._base.assumption import Assumption
+from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Certificate, certify
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.unlearning.certificates.parties import exposure_of
+from dfl_unlearn.unlearning.certificates.shared_assumptions import exposure_of
 
 
 def certify_exact(

@@ -32,20 +32,20 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._base.arrays import as_features
+from dfl_unlearn._core.arrays import as_features
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.rounds.local import peer_scale
+from dfl_unlearn.engine.rounds.local_training import peer_scale
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.tracing.derivatives import BatchLoss
-from dfl_unlearn.engine.trainers.theory import gaps, uncovered
+from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_gaps, theory_violation
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
+from dfl_unlearn.tracing.batch_derivatives import BatchLoss
 
 _CHUNK_PEERS = 16
 _LARGEST_DENSE = 2000
 
 
-def differing_settings(run: TrainedRun) -> tuple[str, ...]:
+def fixed_point_violations(run: TrainedRun) -> tuple[str, ...]:
     """Return the names of the settings that rule out the fixed-point analysis.
 
     It requires full-batch cta with one local step, a constant learning rate, no
@@ -54,7 +54,7 @@ def differing_settings(run: TrainedRun) -> tuple[str, ...]:
     config, local, model = run.config, run.config.local, run.model
     weights = run.topology.weights
     wrong = {
-        "trainer": bool(uncovered(run, despite=("weights",)))
+        "trainer": bool(theory_violation(run, despite=("weights",)))
         or config.trainer.form != "cta",
         "local.batch_size": local.batch_size is not None,
         "local.steps": bool((local.per_round(run.data.sizes) != 1).any()),
@@ -74,12 +74,12 @@ SETTINGS = (
     "learning rate, no momentum or clipping, on one symmetric topology, with a "
     "strongly convex model"
 )
-"""Error text that follows the names returned by ``differing_settings``."""
+"""Error text that follows the names returned by ``fixed_point_violations``."""
 
 
-def check_iteration(config: SimulationConfig, rule: str) -> None:
+def check_is_dsgd(config: SimulationConfig, rule: str) -> None:
     """Reject training other than D-SGD; ``rule`` is the start of the message."""
-    if found := gaps(config):
+    if found := theory_gaps(config):
         raise UnsupportedRequestError(
             f"{rule} for a run trained with {' and '.join(found.values())}; it is "
             "derived for d-sgd"
@@ -88,7 +88,7 @@ def check_iteration(config: SimulationConfig, rule: str) -> None:
 
 def check_fixed_point(run: TrainedRun) -> None:
     """Reject runs to which the fixed-point analysis does not apply."""
-    found = differing_settings(run)
+    found = fixed_point_violations(run)
     if found:
         raise UnsupportedRequestError(
             "target: must not be 'dsgd_fixed_point' for this run, got a training whose "
@@ -96,7 +96,7 @@ def check_fixed_point(run: TrainedRun) -> None:
         )
 
 
-class FixedPoint:
+class FixedPointEquation:
     """The fixed-point equation R(X) = 0 of a run's training on a dataset.
 
     Attributes:
@@ -238,7 +238,7 @@ class StackedPath:
 
 
 def linearized_gossip(
-    equation: FixedPoint, state: Tensor, right: Tensor, *, tolerance: float
+    equation: FixedPointEquation, state: Tensor, right: Tensor, *, tolerance: float
 ) -> tuple[Tensor, int]:
     """Solve (I - W + rate H) D = right using only exchanges between neighbours.
 
@@ -268,7 +268,7 @@ def linearized_gossip(
 
 
 def stacked_newton(
-    equation: FixedPoint,
+    equation: FixedPointEquation,
     state: Tensor,
     *,
     target: float,

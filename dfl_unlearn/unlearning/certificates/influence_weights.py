@@ -4,9 +4,9 @@ Every rule returns N weights that sum to N (``docs/derivations.md`` D12):
 
 * ``uniform``: all 1;
 * ``resolvent``: the response of D-SGD to a change at the owners, linearized at the mean
-  curvature h (``record.influence.resolvent_weights``); K local steps with learning rate
-  :math:`\eta` count as one step of size :math:`1 - (1 - \eta h)^K`, which is exact for
-  uniform curvature;
+  curvature h (``tracing.influence_trace.resolvent_weights``); K local steps with
+  learning rate :math:`\eta` count as one step of size :math:`1 - (1 - \eta h)^K`, which
+  is exact for uniform curvature;
 * ``empirical``: the recorded norm bounds of the owners' influence;
 * ``exact``: the derivative of the run, :math:`a_i = \langle S_i, \bar S \rangle /
   \|\bar S\|^2`, i.e. peer i's response as a multiple of the mean response.
@@ -19,27 +19,27 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn.curvature.operators import DiagonalFisher, Objective
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.tracing.influence import track_influence
-from dfl_unlearn.engine.tracing.linear import refuse_undifferentiable
-from dfl_unlearn.engine.tracing.replay import Replay
-from dfl_unlearn.engine.trainers.theory import uncovered
+from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_violation
 from dfl_unlearn.errors import MissingRecordError, UnsupportedRequestError
-from dfl_unlearn.record.influence import resolvent_weights
+from dfl_unlearn.models.curvature.operators import DiagonalFisher, Objective
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.tracing.exact_influence import track_influence
+from dfl_unlearn.tracing.influence_trace import resolvent_weights
+from dfl_unlearn.tracing.replay import Replay
+from dfl_unlearn.tracing.supported_trainers import check_differentiable
 
 _TINY = 1e-12  # avoids an error for parameters that no sample affects
 
 InfluenceWeights = Literal["resolvent", "uniform", "empirical", "exact"]
 
 
-def check_weights(how: InfluenceWeights, run: TrainedRun, owner: int) -> None:
+def check_influence_weights(how: InfluenceWeights, run: TrainedRun, owner: int) -> None:
     """Reject a rule that the run does not support, without costly computation."""
     if how == "resolvent":
         if (
-            uncovered(run, despite=("averaging",))
+            theory_violation(run, despite=("averaging",))
             or run.topology.stochastic != "doubly"
         ):
             raise UnsupportedRequestError(
@@ -60,7 +60,7 @@ def check_weights(how: InfluenceWeights, run: TrainedRun, owner: int) -> None:
                 "'empirical'; use 'resolvent' or 'exact'"
             )
     elif how == "exact":
-        refuse_undifferentiable(run)
+        check_differentiable(run)
         Replay(run)
 
 

@@ -2,8 +2,8 @@
 
 import math
 
-from dfl_unlearn._base.assumption import Assumption
-from dfl_unlearn.accounting.ledger import PrivacyLedger
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.noise.release import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.run import TrainedRun
@@ -16,7 +16,9 @@ NOT_REPEATABLE = (
 """Note of every outcome with secure noise."""
 
 
-def on_grid(release: GaussianRelease, coordinates: int, *, of: str) -> list[Assumption]:
+def grid_assumptions(
+    release: GaussianRelease, coordinates: int, *, of: str
+) -> list[Assumption]:
     """Return the grid assumption of a secure release; empty for simulated noise."""
     if release.grid is None:
         return []
@@ -43,7 +45,7 @@ def simulated_releases(ledger: PrivacyLedger) -> tuple[str, ...]:
     return tuple(found)
 
 
-def refuse_mixed_noise(run: TrainedRun, request: ForgetRequest) -> None:
+def check_noise_not_mixed(run: TrainedRun, request: ForgetRequest) -> None:
     """Reject secure noise after noise that can be recomputed from the seed."""
     earlier = simulated_releases(run.ledger)
     if earlier:

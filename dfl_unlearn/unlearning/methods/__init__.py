@@ -1,1 +1,1 @@
-"""Single-model unlearning methods; see ``unlearning.one_model.local``."""
+"""Single-model unlearning methods; see ``unlearning.single_model.interface``."""

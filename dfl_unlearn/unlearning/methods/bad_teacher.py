@@ -19,11 +19,11 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
     TaskPart,
@@ -31,8 +31,8 @@ from dfl_unlearn.unlearning.one_model.local import (
     unchanged,
     untrained_params,
 )
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer, check_passes
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer, check_passes
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 
 @methods.register("bad-teacher")
@@ -75,7 +75,7 @@ class BadTeacher:
         assert task.retain is not None
         work = LocalWork(task, rng)
         inputs = torch.cat([task.forget.inputs, task.retain.inputs])
-        targets = self._targets(task, rng)
+        targets = self._teacher_probabilities(task, rng)
         optimizer = work.optimizer(self.optimizer)
         numbered = TensorBatch(inputs, torch.arange(len(inputs)))
         losses = []
@@ -97,7 +97,9 @@ class BadTeacher:
         return work.outcome(trace={"divergence": losses})
 
     @torch.no_grad()
-    def _targets(self, task: LocalTask[TensorBatch], rng: RngTree) -> Tensor:
+    def _teacher_probabilities(
+        self, task: LocalTask[TensorBatch], rng: RngTree
+    ) -> Tensor:
         """Return the teachers' probabilities, forget set first, ``(n, C)``."""
         assert task.forget is not None
         assert task.retain is not None

@@ -11,15 +11,15 @@ from typing import ClassVar
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
     TaskPart,
     methods,
     unchanged,
 )
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer, check_passes
-from dfl_unlearn.unlearning.one_model.work import LocalWork, descend
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer, check_passes
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork, descend
 
 
 @methods.register("fine-tune")

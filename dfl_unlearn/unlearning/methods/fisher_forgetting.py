@@ -19,19 +19,19 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.importance import CUT, mean_squared_gradients
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.importance import CUT, mean_squared_gradients
+from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
     TaskPart,
     methods,
     unchanged,
 )
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 _LARGEST, _LARGEST_LAST = 1e3, 1e2  # bounds on 1 / F
 _CLASS_VARIANCE = 1e-4
@@ -65,7 +65,7 @@ class FisherForgetting:
         fisher = mean_squared_gradients(work, task.retain, labels="model")
         if fisher is None:
             return work.outcome(notes=[CUT])
-        mean, variance = self._law(task, fisher)
+        mean, variance = self._noise_distribution(task, fisher)
         noise = rng.normal(
             (task.model.size,),
             "method",
@@ -78,7 +78,7 @@ class FisherForgetting:
             info={"mean_noise_std": float(variance.sqrt().mean())},
         )
 
-    def _law(
+    def _noise_distribution(
         self, task: LocalTask[TensorBatch], fisher: Tensor
     ) -> tuple[Tensor, Tensor]:
         """Return mean and variance of every weight, shape ``(P,)`` float64."""

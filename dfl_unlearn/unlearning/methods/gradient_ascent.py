@@ -15,19 +15,19 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
     TaskPart,
     methods,
     unchanged,
 )
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer, check_passes
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer, check_passes
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 PROBE = 16
 
@@ -87,7 +87,7 @@ class GradientAscent:
         assert task.forget is not None
         work = LocalWork(task, rng)
         optimizer = work.optimizer(self.optimizer)
-        crossed = self._guards(work)
+        crossed = self._stopping_criterion(work)
         losses: list[float] = []
         notes: list[str] = []
         for epoch in work.epochs(self.epochs):
@@ -105,10 +105,10 @@ class GradientAscent:
                 break
         return work.outcome(trace={"forget_loss": losses}, notes=notes)
 
-    def _guards(self, work: LocalWork) -> Callable[[], str]:
+    def _stopping_criterion(self, work: LocalWork) -> Callable[[], str]:
         """Return a function that describes the violated criterion, or returns ""."""
         task = work.task
-        probe = self._probe(work)
+        probe = self._retain_probe(work)
         floor = -math.inf
         if self.max_retain_drop is not None:
             floor = _accuracy(work, probe) - self.max_retain_drop
@@ -129,7 +129,7 @@ class GradientAscent:
 
         return crossed
 
-    def _probe(self, work: LocalWork) -> TensorBatch | None:
+    def _retain_probe(self, work: LocalWork) -> TensorBatch | None:
         retain = work.task.retain
         if self.max_retain_drop is None or retain is None:
             return None

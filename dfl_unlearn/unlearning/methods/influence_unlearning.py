@@ -25,27 +25,27 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from dfl_unlearn._base import validate
-from dfl_unlearn.curvature.operators import (
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.errors import InvalidHyperparameterError
+from dfl_unlearn.models.curvature.linear_solvers import conjugate_gradient, woodbury
+from dfl_unlearn.models.curvature.operators import (
     EmpiricalFisher,
     HessianOperator,
     LinearOperator,
     Objective,
+    sample_gradients,
 )
-from dfl_unlearn.curvature.samples import sample_gradients
-from dfl_unlearn.curvature.solve import conjugate_gradient, woodbury
-from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.importance import CUT
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.importance import CUT
+from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
     TaskPart,
     methods,
     unchanged,
 )
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 _MOST_FLOATS = 2**25  # limit on per-sample gradients in memory: 256 MB
 
@@ -108,12 +108,12 @@ class InfluenceUnlearning:
             and task.retain_size * task.model.size <= _MOST_FLOATS
         )
         try:
-            forgotten = _sum(_gradients(work, task.forget))
+            forgotten = _sum_gradients(_per_sample_gradients(work, task.forget))
             if dense:
-                each = torch.cat(list(_gradients(work, task.retain)))
+                each = torch.cat(list(_per_sample_gradients(work, task.retain)))
                 retained = each.sum(dim=0)
             else:
-                retained = _sum(_gradients(work, task.retain))
+                retained = _sum_gradients(_per_sample_gradients(work, task.retain))
             v = (m / n) * (forgotten / m - retained / (n - m))
             if dense:
                 weights = torch.full((n - m,), 1 / (n - m), dtype=torch.float64)
@@ -122,13 +122,13 @@ class InfluenceUnlearning:
                 iterations = 0
             else:
                 solution = conjugate_gradient(
-                    _Counted(self._operator(task), work),
+                    _MeteredOperator(self._operator(task), work),
                     v,
                     tolerance=self.tolerance,
                     max_iterations=self.max_iterations,
                 )
                 step, iterations = solution.x, solution.iterations
-        except _SpentError:
+        except _BudgetSpentError:
             return work.outcome(notes=[CUT])
         return work.outcome(
             params=task.params.double() + self.scale * step,
@@ -143,18 +143,18 @@ class InfluenceUnlearning:
         assert task.retain is not None
         make = EmpiricalFisher if self.curvature == "fisher" else HessianOperator
         return make(
-            objective=_mean(task, task.retain),
+            objective=_mean_objective(task, task.retain),
             theta=task.params.double(),
             damping=self.damping,
         )
 
 
-class _SpentError(Exception):
+class _BudgetSpentError(Exception):
     """The budget ran out before the step was computed."""
 
 
 @dataclass(frozen=True, eq=False)
-class _Counted:
+class _MeteredOperator:
     """A curvature operator whose products count as two gradients per sample."""
 
     operator: LinearOperator
@@ -166,12 +166,12 @@ class _Counted:
 
     def __matmul__(self, vector: Tensor) -> Tensor:
         if self.work.spent():
-            raise _SpentError
+            raise _BudgetSpentError
         self.work.sample_gradients += 2 * self.rows
         return self.operator @ vector
 
 
-def _mean(task: LocalTask[TensorBatch], data: TensorBatch) -> Objective:
+def _mean_objective(task: LocalTask[TensorBatch], data: TensorBatch) -> Objective:
     """Return the mean-loss objective of some samples."""
     weights = np.full(len(data), 1 / len(data))
     return Objective(
@@ -179,17 +179,17 @@ def _mean(task: LocalTask[TensorBatch], data: TensorBatch) -> Objective:
     )
 
 
-def _gradients(work: LocalWork, data: TensorBatch) -> Iterator[Tensor]:
+def _per_sample_gradients(work: LocalWork, data: TensorBatch) -> Iterator[Tensor]:
     """Yield per-sample gradients of the data term in chunks, ``(B, P)``."""
-    objective = _mean(work.task, data)
+    objective = _mean_objective(work.task, data)
     for part, _ in sample_gradients(objective, work.params.double(), "data"):
         if work.spent():
-            raise _SpentError
+            raise _BudgetSpentError
         work.sample_gradients += len(part)
         yield part
 
 
-def _sum(parts: Iterator[Tensor]) -> Tensor:
+def _sum_gradients(parts: Iterator[Tensor]) -> Tensor:
     """Return the sum of all gradients, ``(P,)``, without storing them."""
     total = torch.zeros(())
     for part in parts:

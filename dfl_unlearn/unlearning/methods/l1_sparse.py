@@ -13,19 +13,19 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
     TaskPart,
     methods,
     unchanged,
 )
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer, check_passes
-from dfl_unlearn.unlearning.one_model.work import LocalWork, descend
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer, check_passes
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork, descend
 
 
 @methods.register("l1-sparse")
@@ -83,7 +83,7 @@ class L1Sparse:
             weight = self.penalty(epoch)
 
             def loss(batch: TensorBatch, weight: float = weight) -> Tensor:
-                return work.objective(batch) + weight * _l1(work)
+                return work.objective(batch) + weight * _l1_norm(work)
 
             losses.append(
                 descend(
@@ -100,6 +100,6 @@ class L1Sparse:
         return work.outcome(trace={"retain_loss": losses, "penalty": penalties})
 
 
-def _l1(work: LocalWork) -> Tensor:
+def _l1_norm(work: LocalWork) -> Tensor:
     """Return the differentiable l1 norm of the parameters."""
     return torch.stack([leaf.abs().sum() for leaf in work.leaves.values()]).sum()

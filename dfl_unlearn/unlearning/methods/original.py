@@ -4,13 +4,13 @@ from dataclasses import dataclass
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
     methods,
     unchanged,
 )
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 
 @methods.register("original")

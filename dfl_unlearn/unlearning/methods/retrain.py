@@ -15,14 +15,14 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.certificate import Assumption, Certificate
 from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.engine.record.local_history import LocalHistory
+from dfl_unlearn.engine.record.plan import RecordPart
 from dfl_unlearn.errors import InvalidHyperparameterError, MissingRecordError
-from dfl_unlearn.record.local import LocalHistory
-from dfl_unlearn.record.plan import RecordPart
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
     TaskPart,
@@ -30,13 +30,13 @@ from dfl_unlearn.unlearning.one_model.local import (
     methods,
     unchanged,
 )
-from dfl_unlearn.unlearning.one_model.training import (
+from dfl_unlearn.unlearning.single_model.training import (
     TrainingRecipe,
     repeat_training,
     steps_per_epoch,
     train,
 )
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 _PUBLIC = (
     "the forget samples' positions in the batches stay empty: the number of samples, "
@@ -117,7 +117,7 @@ class Retrain:
         if not self.coupled:
             rng = rng.child(f"retrain/{self.seed_offset}")
         history = task.history
-        work = LocalWork(task, rng, params=self._start(task, rng))
+        work = LocalWork(task, rng, params=self._initial_params(task, rng))
         if self.recipe is not None:
             done = train(
                 work,
@@ -130,14 +130,18 @@ class Retrain:
             )
         else:
             assert history is not None
-            rows = history.batch_rows if self.coupled else _other_rows(work, history)
+            rows = (
+                history.batch_rows
+                if self.coupled
+                else _reshuffled_batches(work, history)
+            )
             done = repeat_training(work, history, rows)
         return work.outcome(
             self._certificate(task, work, done),
             notes=() if self.recipe is not None else (_PUBLIC,),
         )
 
-    def _start(self, task: LocalTask[TensorBatch], rng: RngTree) -> Tensor:
+    def _initial_params(self, task: LocalTask[TensorBatch], rng: RngTree) -> Tensor:
         if not self._from_record:
             assert task.fresh is not None
             return task.fresh(rng)
@@ -187,7 +191,7 @@ class Retrain:
         return exact_certificate(methods.name_of(self), task, *assumptions)
 
 
-def _other_rows(
+def _reshuffled_batches(
     work: LocalWork, history: LocalHistory
 ) -> Callable[[int], NDArray[np.int64]]:
     """Return a map from step to sample indices: batches as in training, reshuffled."""

@@ -37,13 +37,13 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.accounting.certificate import Assumption, Certificate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError, MissingInputError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
     TaskPart,
@@ -51,8 +51,8 @@ from dfl_unlearn.unlearning.one_model.local import (
     methods,
     unchanged,
 )
-from dfl_unlearn.unlearning.one_model.training import TrainingRecipe, train
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.single_model.training import TrainingRecipe, train
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 COVERS = "SISA ensemble (personal state) and the mean of its members' parameters"
 
@@ -110,7 +110,7 @@ class Sisa:
         if same is not None:
             return replace(same, personal=dict(task.companions))
         assert task.retain is not None
-        return self._trained(task, rng, task.retain, task.retain_rows)
+        return self._train_stages(task, rng, task.retain, task.retain_rows)
 
     def train(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Train the ensemble on all samples of a task, before any unlearning.
@@ -137,10 +137,10 @@ class Sisa:
             torch.cat([task.forget.inputs, task.retain.inputs])[rows],
             torch.cat([task.forget.labels, task.retain.labels])[rows],
         )
-        outcome = self._trained(task, rng, data, places[order])
+        outcome = self._train_stages(task, rng, data, places[order])
         return replace(outcome, certificate=None)
 
-    def _trained(
+    def _train_stages(
         self,
         task: LocalTask[TensorBatch],
         rng: RngTree,
@@ -148,11 +148,11 @@ class Sisa:
         places: NDArray[np.int64],
     ) -> LocalOutcome:
         """Train all stages that have not seen exactly the given samples."""
-        states, done = self._taken_up(task, rng, places)
+        states, done = self._reusable_checkpoints(task, rng, places)
         before = int(done.sum())
         work = LocalWork(task, rng, params=states[0, 0])
         optimizer = work.optimizer(self.recipe.optimizer)
-        shard, part = self._deal(places)
+        shard, part = self._shard_and_slice(places)
         passes = work.epochs(self.shards * self.slices * self.stage_epochs)
         for s, i in np.argwhere(np.arange(self.slices) >= done.numpy()[:, None]):
             if work.spent():
@@ -168,7 +168,7 @@ class Sisa:
                 TensorBatch(data.inputs[rows], data.labels[rows]),
                 epochs=self.stage_epochs,
                 passes=passes,
-                order=partial(_order, draws),
+                order=partial(_epoch_generator, draws),
             )
             if not finished:
                 break
@@ -192,13 +192,13 @@ class Sisa:
             notes=["params is the mean of the members' parameters, not the ensemble"],
         )
 
-    def _deal(
+    def _shard_and_slice(
         self, places: NDArray[np.int64]
     ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
         """Return the shard and the slice of every sample index."""
         return places % self.shards, places // self.shards % self.slices
 
-    def _taken_up(
+    def _reusable_checkpoints(
         self, task: LocalTask[TensorBatch], rng: RngTree, places: NDArray[np.int64]
     ) -> tuple[Tensor, Tensor]:
         """Return the checkpoints that depend on no sample outside ``places``.
@@ -207,7 +207,7 @@ class Sisa:
             The states before every stage and after the last, ``(S, R + 1, P)``, zero
             where there is none; and the number of completed stages, ``(S,)``.
         """
-        if not self._fits(task):
+        if not self._has_matching_ensemble(task):
             assert task.fresh is not None
             shape = (self.shards, self.slices + 1, task.model.size)
             states = torch.zeros(shape, dtype=task.params.dtype)
@@ -216,13 +216,15 @@ class Sisa:
         states = task.companions["sisa-states"].clone()
         done = task.companions["sisa-done"].clone()
         known = task.companions["sisa-rows"].numpy()
-        for s, j in zip(*self._deal(np.setxor1d(known, places)), strict=True):
+        for s, j in zip(
+            *self._shard_and_slice(np.setxor1d(known, places)), strict=True
+        ):
             done[s] = min(int(done[s]), int(j))
         for s in range(self.shards):  # later states saw removed samples
             states[s, int(done[s]) + 1 :] = 0
         return states, done
 
-    def _fits(self, task: LocalTask[TensorBatch]) -> bool:
+    def _has_matching_ensemble(self, task: LocalTask[TensorBatch]) -> bool:
         """Return whether the stored ensemble matches these settings and the model."""
         kept = task.companions  # may come from a file, so validate everything
         if not {"sisa-states", "sisa-done", "sisa-rows", "sisa-fields"} <= set(kept):
@@ -268,7 +270,7 @@ class Sisa:
         return replace(certificate, covers=(COVERS,))
 
 
-def _order(draws: RngTree, epoch: int) -> torch.Generator:
+def _epoch_generator(draws: RngTree, epoch: int) -> torch.Generator:
     """Return the generator of one epoch's order, independent of the request."""
     return draws.torch("method", round=epoch)
 

@@ -19,19 +19,19 @@ from typing import ClassVar
 
 import torch
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.one_model.importance import CUT, mean_squared_gradients
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.single_model.importance import CUT, mean_squared_gradients
+from dfl_unlearn.unlearning.single_model.interface import (
     LocalOutcome,
     LocalTask,
     TaskPart,
     methods,
     unchanged,
 )
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 
 @methods.register("ssd")

@@ -1,1 +1,1 @@
-"""Unlearning protocols, one per module, discovered by their registry."""
+"""Unlearning protocols for a network of peers, and their baselines."""

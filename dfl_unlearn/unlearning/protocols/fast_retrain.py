@@ -11,14 +11,13 @@ from typing import ClassVar, Literal
 import torch
 from torch import Tensor
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.assumption import Assumption
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.assumption import Assumption
 from dfl_unlearn.accounting.certificate import Certificate
-from dfl_unlearn.curvature.stored.ridge import RidgeCost, RidgeSums
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.messages.transport import Transport
-from dfl_unlearn.engine.rounds.least_squares import solved
+from dfl_unlearn.engine.rounds.least_squares import solve_ridge
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import (
@@ -26,23 +25,24 @@ from dfl_unlearn.errors import (
     NumericalError,
     UnsupportedRequestError,
 )
+from dfl_unlearn.models.curvature.stored.ridge import RidgeCost, RidgeSums
 from dfl_unlearn.models.ridge import RidgeHead
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.certificates.exact import certify_exact
-from dfl_unlearn.unlearning.certificates.retained import network_objective
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.newton.path import mean_path
-from dfl_unlearn.unlearning.newton.variant import FLOAT_BYTES
-from dfl_unlearn.unlearning.one_shot import routes
-from dfl_unlearn.unlearning.rr_du.claim import Claim
-from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
-from dfl_unlearn.unlearning.rr_du.token import Token
-from dfl_unlearn.unlearning.rr_du.variants import NearInitial
+from dfl_unlearn.unlearning.protocols.newton.correction_path import correct_mean_model
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.newton.variant import FLOAT_BYTES
+from dfl_unlearn.unlearning.protocols.one_shot import routing
+from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
+from dfl_unlearn.unlearning.protocols.rr_du.token import Token
+from dfl_unlearn.unlearning.protocols.rr_du.variants import NearInitialVariant
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class _Fit:
+class _FittedModel:
     """A model that was fitted to the retain set and that every peer holds.
 
     Attributes:
@@ -135,9 +135,9 @@ class FastRetrain:
             NumericalError: If L-BFGS does not reach ``tolerance``.
         """
         transport = run.transport()
-        solve = _by_lbfgs if _strongly_convex(run) else _by_token
+        solve = _fit_lbfgs if _strongly_convex(run) else _fit_random_walk
         if isinstance(run.model, RidgeHead):
-            solve = _in_closed_form
+            solve = _fit_closed_form
         # Runs of version 0.1.0 would select the solvers of that version.
         fit = solve(self, replace(run, keyed=True), request, rng, transport)
         transport.correct()
@@ -158,24 +158,28 @@ def _strongly_convex(run: TrainedRun) -> bool:
     return run.model.convex and run.model.l2 > 0
 
 
-def _in_closed_form(
+def _fit_closed_form(
     protocol: FastRetrain,
     run: TrainedRun,
     request: ForgetRequest,
     rng: RngTree,
     transport: Transport,
-) -> _Fit:
+) -> _FittedModel:
     """Add up the retain set's sums at the requester, solve there, and broadcast."""
     data, root = run.data.without(request), request.requester
     cost, counts = RidgeCost.of(data), dict(enumerate(data.retained.tolist()))
     counts = {peer: count for peer, count in counts.items() if count}
-    theta = solved(RidgeSums.of(data, data.keep), data, run.model.l2)
-    work = routes.work(transport, {i: m * cost.per_sample for i, m in counts.items()})
+    theta = solve_ridge(RidgeSums.of(data, data.keep), data, run.model.l2)
+    work = routing.log_work(
+        transport, {i: m * cost.per_sample for i, m in counts.items()}
+    )
     payload = cost.sums_bytes(per_class=False)
-    routes.gather(transport, counts, root, "retained samples", sums_bytes=payload)
-    work += routes.work(transport, {root: cost.solve})
+    routing.gather_at_requester(
+        transport, counts, root, "retained samples", sums_bytes=payload
+    )
+    work += routing.log_work(transport, {root: cost.solve})
     transport.broadcast(root, "model", run.state.params[0].nbytes, "tree")
-    return _Fit(
+    return _FittedModel(
         theta=theta,
         cost=Cost(sample_gradients=work),
         method="least squares in closed form",
@@ -183,18 +187,18 @@ def _in_closed_form(
     )
 
 
-def _by_lbfgs(
+def _fit_lbfgs(
     protocol: FastRetrain,
     run: TrainedRun,
     request: ForgetRequest,
     rng: RngTree,
     transport: Transport,
-) -> _Fit:
+) -> _FittedModel:
     """Minimize from zero; all peers receive every sum, so no model is sent."""
     objective = network_objective(run, run.data.without(request))
     zero = torch.zeros(run.model.size, dtype=torch.float64)
     target = protocol.tolerance * run.model.l2
-    path = mean_path(
+    path = correct_mean_model(
         NewtonFisher(),
         run,
         objective,
@@ -217,7 +221,7 @@ def _by_lbfgs(
         source="proven",
         note="an upper bound: the gradient norm on the retain set divided by l2",
     )
-    return _Fit(
+    return _FittedModel(
         theta=path.theta,
         cost=Cost(
             sample_gradients=path.sample_gradients,
@@ -229,16 +233,16 @@ def _by_lbfgs(
     )
 
 
-def _by_token(
+def _fit_random_walk(
     protocol: FastRetrain,
     run: TrainedRun,
     request: ForgetRequest,
     rng: RngTree,
     transport: Transport,
-) -> _Fit:
+) -> _FittedModel:
     """Walk the token of RR-DU from the initial parameters and broadcast its model."""
     walk, size = RrDu(hops=protocol.hops), run.model.size
-    initial = NearInitial(walk, run).initial.expand(run.topology.n, -1)
+    initial = NearInitialVariant(walk, run).initial.expand(run.topology.n, -1)
     untrained = replace(run, state=replace(run.state, params=initial, slots={}))
     route = walk.route(untrained, request)
     claim = Claim.of(walk, untrained, request, route)
@@ -248,7 +252,7 @@ def _by_token(
     route.send(transport, FLOAT_BYTES * size * token.rule.vectors, token.work)
     last = int(route.holders[route.last])
     transport.broadcast(last, "final model", size * run.config.item_size, "tree")
-    return _Fit(
+    return _FittedModel(
         theta=theta,
         cost=Cost(hops=len(route.holders), sample_gradients=token.gradients),
         method="a random-walk token from the initial parameters",
@@ -256,7 +260,9 @@ def _by_token(
     )
 
 
-def _certificate(run: TrainedRun, request: ForgetRequest, fit: _Fit) -> Certificate:
+def _certificate(
+    run: TrainedRun, request: ForgetRequest, fit: _FittedModel
+) -> Certificate:
     return certify_exact(
         run,
         request,

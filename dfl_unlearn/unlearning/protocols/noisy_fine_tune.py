@@ -13,24 +13,50 @@ References:
     the bound derived here leaves no less of it).
 """
 
-from dataclasses import dataclass
+import math
+from dataclasses import dataclass, replace
 from typing import ClassVar, Literal
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.limits import MAX_ROUNDS
+import numpy as np
+import torch
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn.accounting.certificate import Certificate, certify
+from dfl_unlearn.accounting.gaussian import gaussian_noise_std
+from dfl_unlearn.accounting.noise.release import GaussianRelease, project_ball_
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.errors import InvalidHyperparameterError, InvalidPrivacyParameterError
-from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.contracts import Outcome, protocols
-from dfl_unlearn.unlearning.protocols.restart import (
-    Ball,
-    check_restart,
-    refuse_own_averaging,
-    restarted,
+from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
+from dfl_unlearn.errors import (
+    InvalidHyperparameterError,
+    InvalidPrivacyParameterError,
+    SensitivityUnprovenError,
+    UnsupportedRequestError,
 )
-from dfl_unlearn.unlearning.requests.dissemination import check_goes_on
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.certificates.shared_assumptions import (
+    check_budget,
+    exposure_of,
+    observers_of,
+    owners_of,
+)
+from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
+from dfl_unlearn.unlearning.requests.dissemination import (
+    check_resumable,
+    run_recovery_rounds,
+)
+from dfl_unlearn.unlearning.requests.optimizer_state import reset_trainer_state
+
+_SAFE = 1 + 1e-9  # for the rounding of clipping and calibration
+_RESTART = (
+    "Almost nothing of the original model remains: this is a certified restart. "
+    "retrain costs the same and has epsilon 0."
+)
 
 
 @protocols.register("noisy-fine-tune")
@@ -106,9 +132,9 @@ class NoisyFineTune:
     def check_training(self, config: SimulationConfig) -> None:
         """Reject training that cannot resume from a single model."""
         if config.local_layers:
-            refuse_own_averaging()
+            reject_custom_averaging()
         if self.rounds != 0:
-            check_goes_on(config, "noisy-fine-tune")
+            check_resumable(config, "noisy-fine-tune")
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Reject a run whose data would bypass the noise, or exceed the budget."""
@@ -116,8 +142,223 @@ class NoisyFineTune:
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
         """Return the public sensitivity to which the noise is calibrated."""
-        return Ball.of(self, run).release.sensitivity
+        return ClippingBall.of(self, run).release.sensitivity
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after training from the clipped and noised model."""
-        return restarted(self, run, request, rng)
+        return run_noisy_restart(self, run, request, rng)
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class ClippingBall:
+    """The clipping ball and its noise, determined by public values only.
+
+    Attributes:
+        centre: Shape ``(P,)`` float64.
+        unit: Scale of each parameter, shape ``(P,)``.
+        radius: In these units.
+        release: The joint release of all clipped models, in these units.
+    """
+
+    centre: Tensor
+    unit: Tensor
+    radius: float
+    release: GaussianRelease
+
+    @classmethod
+    def of(cls, protocol: NoisyFineTune, run: TrainedRun) -> "ClippingBall":
+        """Return the ball whose radius and noise meet the protocol's epsilon."""
+        apart = _SAFE * (1 if protocol.reference == "fresh" else 2)  # in radii
+        if protocol.noise_placement == "every_peer":
+            apart *= math.sqrt(run.topology.n)
+        ratio = _SAFE * gaussian_noise_std(protocol.epsilon, protocol.delta, apart)
+        unit = torch.ones(run.model.size, dtype=torch.float64)
+        if protocol.radius is not None:
+            radius, noise = protocol.radius, protocol.radius * ratio
+        elif protocol.noise_std == "init":
+            radius, noise, unit = 1 / ratio, 1.0, _initial_deviations(run.model)
+        else:
+            radius, noise = protocol.noise_std / ratio, protocol.noise_std
+        model = run.untrained_model
+        one, other = (model.init(RngTree(seed)).double() for seed in (0, 1))
+        return cls(
+            centre=torch.where(
+                one == other, one, 0.0
+            ),  # the seed-independent parameters
+            unit=unit,
+            radius=radius,
+            release=GaussianRelease(sensitivity=apart * radius, noise_std=noise),
+        )
+
+
+def check_restart(
+    protocol: NoisyFineTune, run: TrainedRun, request: ForgetRequest
+) -> None:
+    """Reject a run whose data would bypass the noise, or a release over budget."""
+    known = run.model.condition
+    if known is not None and known.state == "violated":
+        raise SensitivityUnprovenError(
+            "model: must start independently of the peers' data for noisy-fine-tune, "
+            f"got {known.name} trained on it, which this noise does not mask; train "
+            "from fresh weights"
+        )
+    if run.config.private is not None and not run.keyed:
+        raise SensitivityUnprovenError(
+            "run: must give every attempt independent noise for noisy-fine-tune, got "
+            "a private run from version 0.1.0; train it again, or use retrain"
+        )
+    if not run.averages_by_weights:
+        reject_custom_averaging()
+    mechanism = ClippingBall.of(protocol, run).release.mechanism(run.model.size)
+    check_budget(run, request, [mechanism], "view_joint")
+
+
+def reject_custom_averaging() -> None:
+    """Raise for peers that do not average entire models by W."""
+    raise UnsupportedRequestError(
+        "request: a run with local_layers or custom averaging must be unlearned by "
+        "training, got noisy-fine-tune; use retrain"
+    )
+
+
+def run_noisy_restart(
+    protocol: NoisyFineTune, run: TrainedRun, request: ForgetRequest, rng: RngTree
+) -> Outcome:
+    """Release clipped models and train from them; all other state is dropped."""
+    data, transport = run.data.without(request), run.transport()
+    ball, size = ClippingBall.of(protocol, run), run.model.size
+    source, models = None, run.state.params
+    if protocol.noise_placement == "one_source":
+        source = int(np.flatnonzero(data.retained)[0])
+        models = models[source, None]
+    clipped = (models.double() - ball.centre) / ball.unit
+    for row in clipped:
+        project_ball_(row, ball.radius)
+    certificate = _certificate(protocol, run, request, ball, source)
+    noised = ball.release(
+        clipped,
+        ledger=run.ledger,
+        request_id=request.request_id,
+        owner=owners_of(request),
+        observers=observers_of(run, request),
+        rng=rng,
+        scope=certificate.scope,
+        group_size=certificate.group_size,
+        status=certificate.status,
+        assumptions=tuple(known.name for known in certificate.assumptions),
+    )
+    if source is not None:
+        transport.broadcast(
+            source, "noised model", size * models.element_size(), "tree"
+        )
+    transport.correct()
+    rows = (ball.centre + ball.unit * noised).expand(data.n, -1)
+    rounds = run.config.rounds if protocol.rounds is None else protocol.rounds
+    state, gradients = run_recovery_rounds(
+        _from_round_zero(run, rounds, common=source is not None),
+        data,
+        rows,
+        rounds,
+        transport,
+    )
+    if isinstance(run.config.trainer, EventTrainer):  # its events count from round 0
+        state = reset_trainer_state(state, run.config)
+    run.ledger.commit(request.request_id)
+    share = ball.radius / (ball.release.noise_std * math.sqrt(size))
+    return Outcome(
+        run=run,
+        request=request,
+        protocol=protocol,
+        state=replace(state, round=run.state.round + rounds),
+        certificate=certificate,
+        cost=Cost(rounds=rounds, sample_gradients=gradients),
+        ledger=run.ledger,
+        messages=transport.log,
+        info={
+            "kept_share": share,
+            "noise_norm": float((ball.unit * (noised - clipped)).norm(dim=1).mean()),
+            "model_norm": float((ball.centre + ball.unit * clipped).norm(dim=1).mean()),
+            **({"note_restart": _RESTART} if share < 0.5 else {}),
+        },
+    )
+
+
+def _from_round_zero(run: TrainedRun, rounds: int, *, common: bool) -> TrainedRun:
+    """Return the run with a restarted schedule and fresh private noise."""
+    private = run.config.private is not None
+    return replace(
+        run,
+        config=replace(run.config, rounds=max(rounds, 1), common_init=common),
+        state=replace(run.state, round=0),
+        ahead=run.network_round,
+        rng=run.rng.child(f"restart:{run.state.round}") if private else run.rng,
+    )
+
+
+def _initial_deviations(model: FlatModel) -> Tensor:
+    """Return 1 / sqrt(3 fan-in) per parameter; a bias uses its matrix's value."""
+    found, fan_in = torch.empty(model.size, dtype=torch.float64), 1
+    for segment in model.segments.values():
+        if len(segment.shape) > 1:
+            fan_in = max(1, math.prod(segment.shape[1:]))
+        segment.view(found).fill_((3 * fan_in) ** -0.5)
+    return found
+
+
+def _certificate(
+    protocol: NoisyFineTune,
+    run: TrainedRun,
+    request: ForgetRequest,
+    ball: ClippingBall,
+    source: int | None,
+) -> Certificate:
+    plain = bool((ball.unit == 1).all())
+    units = "parameter units" if plain else "units of each layer's initial deviation"
+    who = "every peer" if source is None else f"peer {source}"
+    other = {"fresh": "the ball's centre", "retrained": "clipped retrained models"}
+    return certify(
+        method="noisy-fine-tune",
+        request_id=request.request_id,
+        group_size=request.size(run.data) if protocol.disclose_m else None,
+        scope="view_joint",
+        epsilon=protocol.epsilon,
+        delta=protocol.delta,
+        sensitivity=ball.release.sensitivity,
+        bound="capped",
+        noise_std=ball.release.noise_std,
+        accountant="exact_gaussian",
+        assumptions=[
+            Assumption(
+                name="radius of the start (r)",
+                value=ball.radius,
+                source="clipped",
+                note=f"around a public centre, in {units}",
+            ),
+            Assumption(
+                name="noise on the start",
+                value=ball.release.noise_std,
+                source="set",
+                note=f"added by {who} before anything is sent, in the same units",
+            ),
+            Assumption(
+                name="later rounds",
+                value="post-processing",
+                source="proven",
+                note="they read only the release and the retain set; other models, "
+                "optimizer state and personal state are dropped",
+            ),
+            *run.conditions(request, steps=False),
+        ],
+        observers=("public",),
+        exposure=(
+            *exposure_of(run, request),
+            f"{who} knows its model before noise and is not covered",
+        ),
+        notes=(
+            "the reference is the same training on the retain set, starting from "
+            f"{other[protocol.reference]} plus the same noise",
+            "the number of samples at each peer and the indices of the forgotten "
+            "ones (their positions in the batches stay empty) are treated as public",
+        ),
+        adaptive=request.adaptive,
+    )

@@ -3,20 +3,27 @@
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.certificates.exact import certify_exact
 from dfl_unlearn.unlearning.contracts import Outcome, protocols
-from dfl_unlearn.unlearning.protocols.retrain_claim import retraining_certificate
-from dfl_unlearn.unlearning.requests.departure import without_leaver
-from dfl_unlearn.unlearning.requests.dissemination import train_again, with_old_rows
-from dfl_unlearn.unlearning.requests.membership import (
-    announce_retraining,
+from dfl_unlearn.unlearning.requests.delivery_progress import request_progress
+from dfl_unlearn.unlearning.requests.departure import without_departing_peer
+from dfl_unlearn.unlearning.requests.dissemination import (
+    restore_unreached_models,
+    retrain_and_log,
 )
-from dfl_unlearn.unlearning.requests.progress import request_progress
+from dfl_unlearn.unlearning.requests.participants import (
+    announce_retraining,
+    membership_assumptions,
+)
 
 
 @protocols.register("retrain")
@@ -80,16 +87,16 @@ class Retrain:
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Return the state after training without the forget set."""
-        closed = without_leaver(run, request)
+        closed = without_departing_peer(run, request)
         transport = closed.transport()
         present = announce_retraining(run, request, transport)
         data = present.data.without(request)
-        retrained, cost = train_again(closed, data, self.seed_offset, transport)
+        retrained, cost = retrain_and_log(closed, data, self.seed_offset, transport)
         return Outcome(
             run=run,
             request=request,
             protocol=self,
-            state=with_old_rows(run, retrained.state, transport),
+            state=restore_unreached_models(run, retrained.state, transport),
             certificate=retraining_certificate(run, request, transport),
             cost=cost,
             ledger=run.ledger,
@@ -97,3 +104,29 @@ class Retrain:
             reference=retrained if self.coupled else None,
             progress=request_progress(transport),
         )
+
+
+def retraining_certificate(
+    run: TrainedRun, request: ForgetRequest, transport: Transport
+) -> Certificate:
+    """Return the certificate of retraining from scratch."""
+    return certify_exact(
+        run,
+        request,
+        method="retrain",
+        assumptions=(
+            Assumption(
+                name="training data",
+                value="retain set only",
+                source="proven",
+                note="restarted from the initial parameters; the forgotten samples "
+                "have weight 0 in every step",
+            ),
+            *without_departing_peer(run, request).conditions(request, steps=False),
+            *membership_assumptions(run, transport),
+        ),
+        notes=(
+            "the forgotten samples' positions in the batches stay empty: their "
+            "indices and the number of samples at each peer are treated as public",
+        ),
+    )

@@ -13,24 +13,24 @@ to N, only if the departing peer is included, and its messages may still be in f
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from dfl_unlearn._base import naming
+from dfl_unlearn._core import peer_names
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import InvalidArgumentError
-from dfl_unlearn.unlearning.requests.slots import trainer_restarted
+from dfl_unlearn.unlearning.requests.optimizer_state import reset_trainer_state
 
 if TYPE_CHECKING:
     from dfl_unlearn.unlearning.contracts import Outcome
 
 
-def without_leaver(run: TrainedRun, request: ForgetRequest) -> TrainedRun:
+def without_departing_peer(run: TrainedRun, request: ForgetRequest) -> TrainedRun:
     """Return the run on the post-request topology, with its data unchanged."""
     if not request.leaves:
         return run
     return replace(
         run,
         topology=run.network_after(request),
-        state=trainer_restarted(run.state, run.config),
+        state=reset_trainer_state(run.state, run.config),
     )
 
 
@@ -47,7 +47,7 @@ def check_reference(
         )
 
 
-def with_departures(outcome: "Outcome") -> "Outcome":
+def drop_departed_peers(outcome: "Outcome") -> "Outcome":
     """Remove the state of departing and departed peers from an outcome."""
     left = outcome.topology.left
     if not left:
@@ -60,7 +60,7 @@ def with_departures(outcome: "Outcome") -> "Outcome":
     if not outcome.request.leaves:
         return outcome
     before, after, claim = outcome.run.topology, outcome.topology, outcome.certificate
-    who = naming.called(before.labels, outcome.request.requester)
+    who = peer_names.format_peer(before.labels, outcome.request.requester)
     if claim is not None:
         when = (
             "left first and does not participate"
@@ -81,7 +81,7 @@ def with_departures(outcome: "Outcome") -> "Outcome":
     )
     return replace(
         outcome,
-        state=trainer_restarted(outcome.state, outcome.run.config),
+        state=reset_trainer_state(outcome.state, outcome.run.config),
         certificate=claim,
         info={**outcome.info, "note_departure": note},
     )

@@ -14,24 +14,24 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dfl_unlearn._base import validate
-from dfl_unlearn._base.arrays import as_features
-from dfl_unlearn._base.limits import MAX_ROUNDS
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.limits import MAX_ROUNDS
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.rounds.gossip import as_csr, average
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.simulator import continue_training
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trainers.theory import gaps
+from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_gaps
 from dfl_unlearn.errors import UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.simulation.simulator import continue_training
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.requests.training_messages import (
-    after_request,
     log_training,
+    setup_after_request,
 )
 
 After = Literal["mix", "train"]
@@ -70,7 +70,7 @@ def dilution_weights(
 
 def check_mixes(run: TrainedRun) -> None:
     """Reject ``mix`` for weights that only the run's trainer can average with."""
-    why = gaps(run.config).get("trainer")
+    why = theory_gaps(run.config).get("trainer")
     if why and run.topology.stochastic == "column":
         raise UnsupportedRequestError(
             f"gossip_after: must be 'train' for {why} on column stochastic weights, "
@@ -116,7 +116,7 @@ def carry_round(
     if after == "mix":
         transport.exchange("model", payload)
     else:
-        log_training(after_request(run, data), state or run.state, 1, transport)
+        log_training(setup_after_request(run, data), state or run.state, 1, transport)
 
 
 @torch.no_grad()

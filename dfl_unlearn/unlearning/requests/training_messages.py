@@ -8,18 +8,21 @@ import numpy as np
 from numpy.typing import NDArray
 
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine.backend import EngineSetup
-from dfl_unlearn.engine.events.planner import Planner, Sent
-from dfl_unlearn.engine.messages.clock import samples_each
+from dfl_unlearn.engine.events.scheduler import EventPlanner, SentMessage
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
-from dfl_unlearn.engine.messages.log import Paced
+from dfl_unlearn.engine.messages.log import EventDrivenRounds
+from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES, Transport
-from dfl_unlearn.engine.rounds.least_squares import first_round, is_closed_form
+from dfl_unlearn.engine.rounds.least_squares import (
+    is_closed_form,
+    log_closed_form_round,
+)
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.simulator import samples_per_round
+from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.trainers.asynchronous.contract import EventTrainer
-from dfl_unlearn.engine.trainers.contract import message_bytes
+from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
+from dfl_unlearn.engine.trainers.interface import message_bytes
+from dfl_unlearn.simulation.simulator import samples_per_round
 from dfl_unlearn.topology.graph import Topology
 
 
@@ -43,7 +46,7 @@ def log_training(
     if rounds == 0:
         return 0
     config = setup.config
-    everyone = samples_each(setup.data, config)
+    everyone = sample_gradients_per_round(setup.data, config)
     each = everyone if working is None else everyone * working
     if isinstance(config.trainer, EventTrainer):
         return _log_events(setup, state, rounds, transport, kind, each)
@@ -54,8 +57,10 @@ def log_training(
 
     first, solving = 0 if state is None else state.round, 0
     if is_closed_form(config, first):
-        solving = round(float(first_round(setup).log.computed(len(each)).sum()))
-        first_round(setup, transport)
+        solving = round(
+            float(log_closed_form_round(setup).log.computed(len(each)).sum())
+        )
+        log_closed_form_round(setup, transport)
         first, rounds = 1, rounds - 1
     for t in range(first, first + rounds):
         transport.work(each)
@@ -70,7 +75,7 @@ def log_training(
     return solving + int(np.rint(gradients * each.sum() / max(everyone.sum(), 1.0)))
 
 
-def after_request(run: TrainedRun, data: PeerData) -> EngineSetup:
+def setup_after_request(run: TrainedRun, data: PeerData) -> EngineSetup:
     """Return the engine setup for continuing a run on the retain set."""
     return replace(run.setup, data=data, ahead=run.ahead)
 
@@ -83,7 +88,9 @@ def _log_events(
     kind: str,
     each: NDArray[np.float64],
 ) -> int:
-    planner = Planner(setup, state.slots, state.round) if state else Planner(setup)
+    planner = (
+        EventPlanner(setup, state.slots, state.round) if state else EventPlanner(setup)
+    )
     log, length = transport.log, planner.timing.period_s
     first, samples = len(log.transfers), np.zeros(len(each))
     for _ in range(rounds):
@@ -94,15 +101,17 @@ def _log_events(
             by_size[sent.nbytes].append(sent)
         for nbytes, alike in by_size.items():
             edges = [(sent.source, sent.target) for sent in alike]
-            late = [_rounds_on_its_way(sent, length) for sent in alike]
+            late = [_rounds_in_flight(sent, length) for sent in alike]
             transport.planned(kind, edges, nbytes - HEADER_BYTES, late)
         if isinstance(transport, FaultyTransport):
             transport.clock += 1
-    log.paced.append(Paced(tuple(log.transfers[first:]), samples, rounds * length))
+    log.paced.append(
+        EventDrivenRounds(tuple(log.transfers[first:]), samples, rounds * length)
+    )
     return round(float(samples.sum()))
 
 
-def _rounds_on_its_way(sent: Sent, period_s: float) -> int:
+def _rounds_in_flight(sent: SentMessage, period_s: float) -> int:
     if math.isinf(sent.due_s):
         return -1
     return max(0, int(sent.due_s / period_s) - (sent.round - 1))

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dfl_unlearn.accounting.bounds.capacity import (
+from dfl_unlearn.accounting.bounds.deletion_capacity import (
     convex_rate,
     deletion_capacity,
     limit_shift,
@@ -21,7 +21,7 @@ from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.errors import InvalidArgumentError, InvalidPrivacyParameterError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.topology.walks import restart_law, walk_matrix
+from dfl_unlearn.topology.random_walks import restart_law, walk_matrix
 
 NEWTON = {  # docs/derivations.md D18 in plain numbers: 77.89
     "peers": 10,

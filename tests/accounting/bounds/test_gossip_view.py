@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 from oracles.networks import metropolis
 
-from dfl_unlearn.accounting.bounds.gossip_view import linear_view_mu, rounds_seen
+from dfl_unlearn.accounting.bounds.gossip_observers import linear_view_mu, rounds_seen
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidPrivacyParameterError,

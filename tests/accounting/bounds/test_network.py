@@ -8,7 +8,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from oracles import network as oracle
 
-from dfl_unlearn.accounting.bounds.network import (
+from dfl_unlearn.accounting.bounds.network_dp import (
     final_model_rdp,
     lamri_noise_std,
     network_dp_pairwise,
@@ -18,7 +18,7 @@ from dfl_unlearn.accounting.bounds.network import (
 )
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
 from dfl_unlearn.accounting.rdp import DEFAULT_ORDERS, rdp_gaussian, rdp_to_epsilon
-from dfl_unlearn.accounting.sampled import rdp_sampled_gaussian
+from dfl_unlearn.accounting.sampled_gaussian import rdp_sampled_gaussian
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidPrivacyParameterError,

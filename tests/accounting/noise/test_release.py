@@ -8,13 +8,13 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from scipy.stats import kstest
 
-from dfl_unlearn.accounting import release as release_module
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
-from dfl_unlearn.accounting.ledger import PrivacyBudget, PrivacyLedger
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget, PrivacyLedger
 from dfl_unlearn.accounting.mechanisms import (
     DiscreteGaussianMechanism,
     SampledGaussianMechanism,
 )
+from dfl_unlearn.accounting.noise import release as release_module
 from dfl_unlearn.accounting.noise.release import (
     GaussianRelease,
     clip_rows,

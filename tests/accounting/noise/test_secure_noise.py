@@ -8,13 +8,13 @@ from hypothesis import strategies as st
 from oracles import discrete_gaussian as oracle
 from scipy.stats import binomtest, kstest
 
-from dfl_unlearn.accounting import secure_noise
+from dfl_unlearn.accounting.noise import secure_noise
 from dfl_unlearn.accounting.noise.secure_noise import (
     discrete_gaussian,
     from_grid,
     grid_noise,
-    grid_of,
     grid_sensitivity,
+    grid_spacing_for,
     to_grid,
 )
 from dfl_unlearn.errors import (
@@ -70,7 +70,7 @@ def test_coins_that_tie_in_their_first_bits_are_still_exact(monkeypatch, varianc
 @pytest.mark.statistical
 def test_a_sampler_that_calls_ties_lost_is_found(monkeypatch):
     monkeypatch.setattr(secure_noise, "_BITS", 2)
-    monkeypatch.setattr(secure_noise, "_below_rest", lambda words, chance: False)
+    monkeypatch.setattr(secure_noise, "_resolve_tie", lambda words, chance: False)
     draws = discrete_gaussian(VARIANCES[2], 20_000, random_bytes=keyed())
     assert not frequencies_fit(draws, VARIANCES[2])
 
@@ -110,7 +110,7 @@ def test_bytes_are_fetched_64_kib_at_a_time_and_used_once():
         asked.append(count)
         return keyed(len(asked))(count)
 
-    words = secure_noise._Words(counting)
+    words = secure_noise._RandomWords(counting)
     taken = [words.take(count, 63) for count in (5, 8190, 1, 20_000)]
     assert set(asked) == {2**16}
     assert len(asked) == math.ceil(sum(map(len, taken)) * 8 / 2**16)
@@ -152,17 +152,17 @@ def test_its_divergence_is_at_most_that_of_real_gaussians(variance, shift, order
 
 @given(noise_std=st.floats(1e-300, 1e300))
 def test_the_grid_is_the_largest_power_of_two_under_a_1024th(noise_std):
-    grid = grid_of(noise_std)
+    grid = grid_spacing_for(noise_std)
     assert math.frexp(grid)[0] == 0.5
     assert grid <= noise_std / 1024 < 2 * grid
 
 
 def test_grids_that_float64_cannot_multiply_are_refused():
-    assert grid_of(2.0**-1012) == 2.0**-1022
+    assert grid_spacing_for(2.0**-1012) == 2.0**-1022
     with pytest.raises(NumericalError, match=r"noise_std: .* got 1e-305"):
-        grid_of(1e-305)
+        grid_spacing_for(1e-305)
     with pytest.raises(InvalidPrivacyParameterError, match=r"noise_std: .* got 0"):
-        grid_of(0.0)
+        grid_spacing_for(0.0)
 
 
 @given(

@@ -8,20 +8,14 @@ import pytest
 from dfl_unlearn import (
     ForgetRequest,
 )
-from dfl_unlearn.engine.events.program import Work
-from dfl_unlearn.engine.events.reach import shares
-from dfl_unlearn.engine.events.work import TurnWork
+from dfl_unlearn.engine.events.local_steps import TurnExecutor
+from dfl_unlearn.engine.events.round_program import LocalTurn
 from dfl_unlearn.engine.failures.plan import (
     Delay,
     MessageLoss,
     ScheduledChurn,
 )
-from dfl_unlearn.engine.messages.clock import NetworkClock
-from dfl_unlearn.engine.tracing.influence import (
-    leave_out,
-    track_influence,
-    who_influenced,
-)
+from dfl_unlearn.engine.messages.network_clock import NetworkClock
 from dfl_unlearn.engine.trainers.asynchronous.ad_psgd import AdPsgd
 from dfl_unlearn.engine.trainers.asynchronous.gossip import AsyncGossip
 from dfl_unlearn.engine.trainers.asynchronous.pairwise import PairwiseGossip
@@ -31,6 +25,12 @@ from dfl_unlearn.errors import (
     NumericalError,
 )
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.tracing.event_reach import turn_influence
+from dfl_unlearn.tracing.exact_influence import (
+    leave_out,
+    track_influence,
+    who_influenced,
+)
 from tests.engine.events.event_cases import (
     L2,
     RATE,
@@ -102,7 +102,9 @@ def test_models_and_influence_are_those_of_one_event_after_the_other(trainer, fa
     np.testing.assert_allclose(
         back.values, slopes[:, source] @ back.direction, atol=1e-8
     )
-    np.testing.assert_array_equal(shares(run.setup, source, 12) > 0, trace.norms > 0)
+    np.testing.assert_array_equal(
+        turn_influence(run.setup, source, 12) > 0, trace.norms > 0
+    )
 
 
 @pytest.mark.long
@@ -136,13 +138,13 @@ def test_forgetting_moves_no_event_and_no_model_outside_the_causal_cone(trainer)
     assert other.messages() == run.messages()
     moved = (other.state.params != run.state.params).any(dim=1).numpy()
     assert 0 < moved.sum() < 24
-    np.testing.assert_array_equal(shares(run.setup, source, 6)[-1] > 0, moved)
+    np.testing.assert_array_equal(turn_influence(run.setup, source, 6)[-1] > 0, moved)
 
 
 def test_averaging_in_pairs_keeps_every_turn_of_the_source():
     run = trained(PairwiseGossip())
     turns = sum(m.source == 2 for m in run.messages())
-    assert shares(run.setup, 2, 12)[-1].sum() == pytest.approx(turns)
+    assert turn_influence(run.setup, 2, 12)[-1].sum() == pytest.approx(turns)
 
 
 @pytest.mark.parametrize(
@@ -200,16 +202,16 @@ def test_a_peer_takes_each_row_once_in_an_epoch_whoever_works_beside_it():
     run = trained(AdPsgd(), rounds=1, local={"batch_size": 4})
 
     def taken(turns, *beside):
-        work, found = TurnWork(run.setup), []
+        work, found = TurnExecutor(run.setup), []
         for turn in turns:
-            (chunk,) = work.cut([Work(3, 3, turn, ()), *beside])
+            (chunk,) = work.cut([LocalTurn(3, 3, turn, ()), *beside])
             (batch,) = work.batches(chunk)
             found += batch.index[0][batch.weights[0] > 0].tolist()
         return found
 
     first, second = taken([0, 1, 2]), taken([3, 4, 5])
     assert sorted(first) == sorted(second) == list(range(27, 38))
-    assert first != second == taken([3, 4, 5], Work(0, 0, 17, ()))
+    assert first != second == taken([3, 4, 5], LocalTurn(0, 0, 17, ()))
 
 
 def test_divergence_is_named():

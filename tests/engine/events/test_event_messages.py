@@ -18,12 +18,15 @@ from dfl_unlearn.engine.failures.plan import (
     ScheduledChurn,
     Straggler,
 )
-from dfl_unlearn.engine.messages.clock import NetworkClock
+from dfl_unlearn.engine.messages.network_clock import NetworkClock
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
-from dfl_unlearn.engine.trainers.asynchronous.accounts import proactive, reactive
 from dfl_unlearn.engine.trainers.asynchronous.ad_psgd import AdPsgd
-from dfl_unlearn.engine.trainers.asynchronous.contract import Event
-from dfl_unlearn.engine.trainers.asynchronous.gossip import AsyncGossip
+from dfl_unlearn.engine.trainers.asynchronous.gossip import (
+    AsyncGossip,
+    proactive_probability,
+    reactive_message_count,
+)
+from dfl_unlearn.engine.trainers.asynchronous.interface import Event
 from dfl_unlearn.engine.trainers.asynchronous.pairwise import PairwiseGossip
 from dfl_unlearn.engine.trainers.asynchronous.random_walk import RandomWalk
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
@@ -116,9 +119,13 @@ def test_nobody_waits_for_a_straggler():
 def test_token_accounts_move_messages_in_time_and_add_none(
     account, waking, useful, useless
 ):
-    assert [proactive(account, a, capacity=5, reserve=2) for a in range(6)] == waking
+    assert [
+        proactive_probability(account, a, capacity=5, reserve=2) for a in range(6)
+    ] == waking
     for news, wanted in ((True, useful), (False, useless)):
-        found = [reactive(account, a, reserve=2, useful=news) for a in range(6)]
+        found = [
+            reactive_message_count(account, a, reserve=2, useful=news) for a in range(6)
+        ]
         assert found == wanted
     trainer = AsyncGossip(account=account, capacity=5, reserve=2, useful="older")
     messages = planned(trainer, rounds=50)

@@ -22,13 +22,11 @@ from dfl_unlearn.engine.failures.plan import (
     MarkovChurn,
     MessageLoss,
 )
-from dfl_unlearn.engine.tracing.influence import (
-    leave_out,
-)
 from dfl_unlearn.engine.trainers.asynchronous.gossip import AsyncGossip
 from dfl_unlearn.errors import (
     InvalidArgumentError,
 )
+from dfl_unlearn.tracing.exact_influence import leave_out
 from tests.engine.events.event_cases import (
     TRAINERS,
     named,

@@ -7,7 +7,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dfl_unlearn import load_topology
-from dfl_unlearn.engine.failures.draws import FaultDraws
 from dfl_unlearn.engine.failures.plan import (
     Delay,
     Duplicate,
@@ -19,6 +18,7 @@ from dfl_unlearn.engine.failures.plan import (
     ScheduledChurn,
     Straggler,
 )
+from dfl_unlearn.engine.failures.realization import FaultRealization
 from dfl_unlearn.errors import InvalidArgumentError, UnknownPeerError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.topology.graph import Topology
@@ -28,7 +28,7 @@ DRAWS = 20_000
 
 def draws(*models, n=8, use="ring", seed=0, policy="symmetric_drop"):
     plan = FaultPlan(models=models, weight_policy=policy)
-    return FaultDraws.of(plan, load_topology(use, n=n), RngTree(seed))
+    return FaultRealization.of(plan, load_topology(use, n=n), RngTree(seed))
 
 
 def within(values, mean, variance, count=DRAWS):
@@ -242,7 +242,7 @@ def test_who_takes_nothing_keeps_exactly_its_own():
     graph = nx.gnm_random_graph(60, 400, seed=3)
     mixed = Topology.from_graph(graph)
     plan = FaultPlan(models=(MarkovChurn(p_leave=1.0, p_return=0.0),))
-    now = FaultDraws.of(plan, mixed, RngTree(0)).at(1)
+    now = FaultRealization.of(plan, mixed, RngTree(0)).at(1)
     assert not now.up.any()
     total = now.mixing.total(now.draws.arcs(1)).toarray()
     assert (total == np.eye(60)).all()

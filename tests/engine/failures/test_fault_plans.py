@@ -19,11 +19,11 @@ from dfl_unlearn.engine.failures.plan import (
     ScheduledChurn,
     Straggler,
 )
-from dfl_unlearn.engine.simulator import simulate
-from dfl_unlearn.engine.tracing.influence import track_influence
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.tracing.exact_influence import track_influence
 
 ROUNDS = 6
 

@@ -23,18 +23,18 @@ from dfl_unlearn.engine.failures.plan import (
     ScheduledChurn,
     Straggler,
 )
-from dfl_unlearn.engine.run import load_run
-from dfl_unlearn.engine.simulator import (
-    continue_training,
-    kept_open,
-    retrain,
-    simulate,
-)
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.errors import InvalidArgumentError, UnknownPeerError
-from dfl_unlearn.store.folder import RunFolder
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.simulator import (
+    continue_training,
+    kept_open,
+    load_run,
+    retrain,
+    simulate,
+)
 from dfl_unlearn.topology.graph import Topology
 
 N = 8

@@ -9,7 +9,11 @@ def no_memory_of_compilers(monkeypatch):
 
     def forget():
         monkeypatch.setattr(compiler, "_BUILT", {})
-        for known in (compiler.compiler, compiler.library, compiler.is_at_hand):
+        for known in (
+            compiler.compiler_version,
+            compiler.load_library,
+            compiler.is_library_available,
+        ):
             known.cache_clear()
 
     forget()

@@ -17,9 +17,9 @@ from dfl_unlearn import (
     resume,
     simulate,
 )
-from dfl_unlearn.engine.kernels import choice
-from dfl_unlearn.engine.kernels.loops import masks, tokens
-from dfl_unlearn.engine.kernels.loops.attention import _OwnAttention
+from dfl_unlearn.engine.kernels import selection
+from dfl_unlearn.engine.kernels.loops import dropout_masks, token_linear
+from dfl_unlearn.engine.kernels.loops.attention import _CompiledAttentionMode
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 
@@ -53,7 +53,7 @@ def agree(function, *leaves, taken=True):
         lie = [step for step, size in zip(y.stride(), y.shape, strict=True) if size > 1]
         return y, lie, *slopes, torch.rand(3)
 
-    with _OwnAttention() as mode:
+    with _CompiledAttentionMode() as mode:
         ours = found()
     assert mode.gains == taken
     torch.testing.assert_close(ours, found(), rtol=1e-10, atol=1e-11)
@@ -133,7 +133,10 @@ def test_rare_options_and_returned_weights_are_left_to_torch(options):
 )
 def test_wrong_masks_meet_the_errors_of_torch(options):
     layer, x = nn.MultiheadAttention(8, 2), torch.ones(5, 3, 8)
-    with _OwnAttention(), pytest.raises((RuntimeError, AssertionError), match="mask"):
+    with (
+        _CompiledAttentionMode(),
+        pytest.raises((RuntimeError, AssertionError), match="mask"),
+    ):
         layer(x, x, x, need_weights=False, **options)
 
 
@@ -145,18 +148,18 @@ def test_wrong_masks_meet_the_errors_of_torch(options):
 def test_linear_layers_are_those_of_torch(rows, inputs, outputs, in_c, biased):
     x, layer = drawn(2, rows, inputs), nn.Linear(inputs, outputs, biased).double()
     y = agree(lambda: layer(x.transpose(0, 1)), x, *layer.parameters(), taken=False)
-    assert ("_Linear" in y.grad_fn.name()) == in_c
+    assert ("_LinearFunction" in y.grad_fn.name()) == in_c
     y = agree(lambda: layer(x.detach()), *layer.parameters(), taken=False)
-    assert ("_Linear" in y.grad_fn.name()) == (outputs != 9)
+    assert ("_LinearFunction" in y.grad_fn.name()) == (outputs != 9)
 
 
 def test_other_types_are_not_plain():
     x = torch.ones(2, 2)
-    assert tokens.are_plain(x, None, nn.Parameter(x))
+    assert token_linear.are_c_compatible(x, None, nn.Parameter(x))
     for other in (x.double(), x.half(), x.to_sparse(), x.to("meta")):
-        assert not tokens.are_plain(x, other)
+        assert not token_linear.are_c_compatible(x, other)
     with torch.autocast("cpu"):
-        assert not tokens.are_plain(x)
+        assert not token_linear.are_c_compatible(x)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
@@ -169,13 +172,15 @@ def test_masks_are_those_of_torch_wherever_its_generator_stands(earlier, dtype):
         return *each, torch.randn(701)
 
     theirs = found(lambda out, share: out.bernoulli_(share).div_(share))
-    torch.testing.assert_close(found(masks.draw_mask), theirs, rtol=0, atol=0)
+    torch.testing.assert_close(found(dropout_masks.draw_mask), theirs, rtol=0, atol=0)
 
 
 def test_masks_are_drawn_in_c_where_torch_compares_53_bits():
     kept = torch.empty(99).bernoulli_(0.5, generator=torch.Generator()).bool()
     uniform = torch.rand(99, dtype=torch.float64, generator=torch.Generator())
-    assert (masks._in_c(torch.float32) is not None) == kept.equal(uniform < 0.5)
+    assert (
+        dropout_masks._compiled_mask_sampler(torch.float32) is not None
+    ) == kept.equal(uniform < 0.5)
 
 
 class Reader(nn.Module):
@@ -224,7 +229,7 @@ def test_steps_are_those_of_the_loop(options, dtype, apart):
 def test_a_run_that_auto_began_goes_on_with_the_digest_of_a_named_one(
     tmp_path, monkeypatch, rate
 ):
-    monkeypatch.setattr(choice, "_has_fast_library", lambda _: True)
+    monkeypatch.setattr(selection, "_has_fast_library", lambda _: True)
     model = model_of(dropout=rate)
     named = simulate("ring", DATA, model, replace(LARGE, kernel="attention"))
     simulate("ring", DATA, model, replace(LARGE, rounds=1), folder=tmp_path / "run")
@@ -247,14 +252,14 @@ def test_workers_give_the_same_digest():
 
 def test_auto_takes_it_only_where_it_gains(monkeypatch):
     def chosen(model, config=LARGE):
-        return choice.with_kernel(DATA, model, config).kernel
+        return selection.select_kernel(DATA, model, config).kernel
 
-    monkeypatch.setattr(choice, "_has_fast_library", lambda _: True)
+    monkeypatch.setattr(selection, "_has_fast_library", lambda _: True)
     assert chosen(model_of()) == "attention"
     clipped = replace(LARGE.local, clip_norm=1.0)
     for change in ({"local": clipped}, {"dtype": "float64"}, {"threads": 2}):
         assert chosen(model_of(), replace(LARGE, **change)) == "loop"
-    monkeypatch.setattr(choice, "_has_fast_library", lambda _: False)
+    monkeypatch.setattr(selection, "_has_fast_library", lambda _: False)
     assert chosen(model_of()) == "loop"
 
 

@@ -4,7 +4,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.kernels.batches import BatchPlan, _ranked, one_by_one
+from dfl_unlearn.engine.kernels.batch_sampling import (
+    BatchPlan,
+    _argsort_uniforms,
+    iter_batches,
+)
 from dfl_unlearn.rng import RngTree
 
 SIZES = [50, 7, 33, 64, 20, 64]
@@ -82,7 +86,9 @@ def test_draws_are_ranked_as_by_a_stable_argsort(width):
     draws[1, 1::2] = draws[1, 0]  # ties keep their order
     draws[2, width // 2 :] = 1.0  # what stands for no row comes after the largest
     draws[2, 0] = 1 - 2.0**-53
-    np.testing.assert_array_equal(_ranked(draws), draws.argsort(axis=1, kind="stable"))
+    np.testing.assert_array_equal(
+        _argsort_uniforms(draws), draws.argsort(axis=1, kind="stable")
+    )
 
 
 def test_forgetting_at_one_peer_leaves_the_batches_of_others_alone():
@@ -180,7 +186,7 @@ def test_several_steps_are_the_same_as_one_by_one(first, counts, kept):
     peers = np.array([3, 0, 2, 1])
     first, counts = np.array(first), np.array(counts)
     together = list(plan(keep, counted).several(peers, first, counts))
-    single = list(one_by_one(plan(keep, counted), peers, first, counts))
+    single = list(iter_batches(plan(keep, counted), peers, first, counts))
     assert len(together) == len(single) == counts.max()
     for a, b in zip(together, single, strict=True):
         np.testing.assert_array_equal(a.index, b.index)
@@ -193,7 +199,7 @@ def test_several_steps_are_the_same_as_one_by_one(first, counts, kept):
 def test_batches_that_are_looked_up_ahead_are_those_of_single_calls(
     monkeypatch, size, count, cuts, slots
 ):
-    monkeypatch.setattr("dfl_unlearn.engine.kernels.batches._AHEAD", slots)
+    monkeypatch.setattr("dfl_unlearn.engine.kernels.batch_sampling._AHEAD", slots)
     offsets = np.cumsum([0, *(9 + i // 6 for i in range(23))])
     keep = np.arange(offsets[-1]) % 5 > 0
     given = {"offsets": offsets, "keep": keep, "counted": keep, "rng": RngTree(3)}

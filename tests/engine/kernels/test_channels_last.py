@@ -8,9 +8,9 @@ from torch import nn
 from torch.nn import functional
 
 from dfl_unlearn import LocalSteps, PeerData, SimulationConfig, resume, simulate
-from dfl_unlearn.engine.kernels import choice
+from dfl_unlearn.engine.kernels import selection
 from dfl_unlearn.engine.kernels.loops import channels_last
-from dfl_unlearn.engine.training import probe
+from dfl_unlearn.engine.training import kernel_timing
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 
@@ -57,7 +57,7 @@ def test_steps_and_masks_are_those_of_the_loop(dtype, apart, groups):
 
 
 def test_an_image_of_one_channel_comes_out_channels_last():
-    with channels_last._ChannelsLast():
+    with channels_last._ChannelsLastMode():
         found = nn.Conv2d(1, 4, 3)(torch.ones(2, 1, 8, 8))
     assert found.stride() == (144, 1, 24, 4)
 
@@ -73,12 +73,12 @@ def test_an_image_of_one_channel_comes_out_channels_last():
     ],
 )
 def test_auto_takes_it_where_it_gains_and_the_module_does_not_notice(model, kernel):
-    assert choice.with_kernel(DATA, model, LARGE).kernel == kernel
+    assert selection.select_kernel(DATA, model, LARGE).kernel == kernel
 
 
 def test_choosing_leaves_the_global_generator_alone():
     before = torch.get_rng_state()
-    choice.with_kernel(DATA, model_of(), LARGE)
+    selection.select_kernel(DATA, model_of(), LARGE)
     assert torch.equal(before, torch.get_rng_state())
 
 
@@ -107,12 +107,17 @@ def test_a_module_that_would_notice_is_refused_by_name_and_left_out_by_probe(
             replace(LARGE, kernel="channels-last"),
         )
     monkeypatch.setattr(
-        probe, "_seconds", lambda *given: given[-1].kernel != "channels-last"
+        kernel_timing,
+        "_time_kernel",
+        lambda *given: given[-1].kernel != "channels-last",
     )
     config = replace(LARGE, kernel="probe")
-    assert probe.with_fastest_kernel(DATA, model_of(), config).kernel == "channels-last"
     assert (
-        probe.with_fastest_kernel(DATA, model_of(through_a_view), config).kernel
+        kernel_timing.with_fastest_kernel(DATA, model_of(), config).kernel
+        == "channels-last"
+    )
+    assert (
+        kernel_timing.with_fastest_kernel(DATA, model_of(through_a_view), config).kernel
         == "loop"
     )
 
@@ -123,8 +128,8 @@ def test_a_module_that_fails_in_the_trial_stays_in_the_loop():
             raise ValueError("another order")
         return x
 
-    assert choice.with_kernel(DATA, model_of(between), LARGE).kernel == "loop"
+    assert selection.select_kernel(DATA, model_of(between), LARGE).kernel == "loop"
     with pytest.raises(UnsupportedModelError, match="another order"):
-        choice.with_kernel(
+        selection.select_kernel(
             DATA, model_of(between), replace(LARGE, kernel="channels-last")
         )

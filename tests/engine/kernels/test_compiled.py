@@ -11,14 +11,14 @@ from torch import nn
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
 from dfl_unlearn.engine.kernels import compiled, compiler
-from dfl_unlearn.engine.kernels.batches import Batch
-from dfl_unlearn.engine.kernels.contract import StepRule
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn.engine.kernels.batch_sampling import Batch
+from dfl_unlearn.engine.kernels.interface import StepRule
 from dfl_unlearn.errors import DependencyError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.watching import program_of
+from dfl_unlearn.models.layer_tracer import trace_program
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import simulate
 
 CONFIG = SimulationConfig(
     rounds=3, kernel="compiled", local=LocalSteps(epochs=1.0, batch_size=4)
@@ -56,7 +56,7 @@ def test_threads_share_the_peers_and_change_no_bit(threads):
     found = []
     for count in (1, threads):
         kernel = compiled.CompiledKernel(
-            program_of(model, (6,)),
+            trace_program(model, (6,)),
             StepRule(l2=0.1, weight_decay=0.0, momentum=0.0, clip_norm=None),
             inputs=data.store.inputs,
             labels=data.store.labels,
@@ -84,7 +84,7 @@ def test_a_peer_that_diverged_leaves_the_others_alone():
     draw = torch.Generator().manual_seed(0)
     images = torch.rand((8, 196), generator=draw)
     kernel = compiled.CompiledKernel(
-        program_of(model, (196,)),
+        trace_program(model, (196,)),
         StepRule(l2=0.0, weight_decay=0.0, momentum=0.0, clip_norm=None),
         inputs=images,
         labels=torch.arange(8) % 3,
@@ -107,7 +107,9 @@ def test_a_peer_that_diverged_leaves_the_others_alone():
 def test_a_run_says_which_compiler_made_its_bits():
     data = blobs([9, 4, 13])
     first, again = (simulate("ring", data, "logistic", CONFIG) for _ in range(2))
-    assert first.info["arithmetic"]["compiler"] == compiler.compiler() != "unknown"
+    assert (
+        first.info["arithmetic"]["compiler"] == compiler.compiler_version() != "unknown"
+    )
     assert first.digest == again.digest
 
 

@@ -81,7 +81,7 @@ def test_the_bits_are_those_of_the_first_release(
     able = ("AVX512",) if "avx512" in processor else ("AVX2", "AVX512")
     if torch.backends.cpu.get_cpu_capability() not in able:
         pytest.skip(f"needs a processor with {able[0]}")
-    if not compiler.compiler().endswith(") 12.2.0"):
+    if not compiler.compiler_version().endswith(") 12.2.0"):
         pytest.skip("the hashes are those of GCC 12.2")
     flags = [flag for flag in compiler._flags(dtype) if flag != "-march=native"]
     monkeypatch.setattr(compiler, "_flags", lambda _: [*flags, *processor.split()])

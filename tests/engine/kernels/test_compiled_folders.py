@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from networks import needs_a_compiler
 
-from dfl_unlearn._files import temporary
+from dfl_unlearn._core.files import temporary
 from dfl_unlearn.engine.kernels import compiler
 from dfl_unlearn.errors import DependencyError
 
@@ -53,7 +53,7 @@ def test_the_next_folder_is_taken_where_one_forbids_programs(
     places, monkeypatch, forbidden
 ):
     forbid_programs(monkeypatch, *places[:forbidden])
-    assert compiler.library("float64").room() == 7
+    assert compiler.load_library("float64").room() == 7
     assert [list(place.iterdir()) for place in places] == [[], [], []]
 
 
@@ -61,7 +61,7 @@ def test_the_next_folder_is_taken_where_one_forbids_programs(
 def test_where_all_forbid_programs_the_cause_is_named(places, monkeypatch):
     forbid_programs(monkeypatch, *places)
     with pytest.raises(DependencyError) as error:
-        compiler.library("float64")
+        compiler.load_library("float64")
     message = str(error.value)
     assert f"{places[0]}: failed to map segment from shared object" in message
     assert "name one in the environment variable TMPDIR, or use auto" in message
@@ -81,10 +81,10 @@ def test_a_compiler_that_has_no_space_is_given_another_folder(
         said = f"as: cannot write /x/cc1.s: {os.strerror(number)}"
         return SimpleNamespace(returncode=1, stderr=said)
 
-    monkeypatch.setattr(compiler, "_told", told)
-    monkeypatch.setattr(compiler, "_command", lambda: ["cc"])
+    monkeypatch.setattr(compiler, "_run_compiler", told)
+    monkeypatch.setattr(compiler, "_compiler_command", lambda: ["cc"])
     with pytest.raises(DependencyError, match=f"here: {os.strerror(number).lower()}"):
-        compiler.library("float64")
+        compiler.load_library("float64")
     assert [os.path.dirname(folder) for folder in asked] == [str(p) for p in places]
 
 
@@ -94,7 +94,7 @@ def test_without_a_home_other_folders_are_enough(places, monkeypatch):
         monkeypatch.delenv(name)
     monkeypatch.setattr("pwd.getpwuid", lambda _: (_ for _ in ()).throw(KeyError()))
     forbid_programs(monkeypatch, places[0])
-    assert compiler.library("float32")
+    assert compiler.load_library("float32")
 
 
 @pytest.mark.parametrize(
@@ -110,13 +110,13 @@ def test_a_compiler_that_cannot_run_is_named(tmp_path, monkeypatch, command, cau
     broken.chmod(0o755)
     monkeypatch.setenv("CC", command.format(tmp=tmp_path))
     with pytest.raises(DependencyError, match=cause):
-        compiler.library("float64")
+        compiler.load_library("float64")
 
 
 @pytest.fixture
 def builds(monkeypatch):
-    done, build = [], compiler._build
-    monkeypatch.setattr(compiler, "_build", lambda *a: done.append(build(*a)))
+    done, build = [], compiler._compile_library
+    monkeypatch.setattr(compiler, "_compile_library", lambda *a: done.append(build(*a)))
     return done
 
 
@@ -125,7 +125,7 @@ def builds(monkeypatch):
 def test_the_cache_serves_only_a_whole_library_of_these_sources(
     tmp_path, small_source, builds, no_memory_of_compilers, monkeypatch, change
 ):
-    compiler.library("float32")
+    compiler.load_library("float32")
     (kept,) = (tmp_path / "kept/kernels").iterdir()
     if change == "source":
         small_source.with_suffix(".h").write_text("")
@@ -134,17 +134,19 @@ def test_the_cache_serves_only_a_whole_library_of_these_sources(
     elif change == "shared":
         kept.chmod(0o666)
     elif change == "processor":  # the same command, and the compiler finds more
-        told = compiler._told
-        monkeypatch.setattr(compiler, "_told", lambda c, **k: told([*c, "-DMORE"], **k))
+        told = compiler._run_compiler
+        monkeypatch.setattr(
+            compiler, "_run_compiler", lambda c, **k: told([*c, "-DMORE"], **k)
+        )
     no_memory_of_compilers()
-    assert compiler.library("float32").room() == 7
+    assert compiler.load_library("float32").room() == 7
     assert len(builds) == (2 if change else 1)
 
 
 @needs_a_compiler
 def test_a_cache_that_cannot_be_written_is_no_harm(tmp_path):
     (tmp_path / "kept").write_text("a file of the user's")
-    assert compiler.library("float32").room() == 7
+    assert compiler.load_library("float32").room() == 7
     assert (tmp_path / "kept").read_text() == "a file of the user's"
 
 
@@ -156,10 +158,10 @@ def test_a_worker_without_a_compiler_takes_the_library_of_a_machine_like_its_own
     no_memory_of_compilers, monkeypatch, here, there, taken
 ):
     monkeypatch.setattr(compiler, "_machine", lambda: here)
-    compiler.library("float32")
-    sent = compiler.built()
+    compiler.load_library("float32")
+    sent = compiler.built_libraries()
     no_memory_of_compilers()
     monkeypatch.setenv("CC", "no-such-compiler")
     monkeypatch.setattr(compiler, "_machine", lambda: there)
-    compiler.adopt(sent)
-    assert compiler.is_at_hand("float32") is taken
+    compiler.adopt_libraries(sent)
+    assert compiler.is_library_available("float32") is taken

@@ -11,13 +11,13 @@ from torch.nn import functional as F
 
 from dfl_unlearn import ForgetRequest, LocalSteps, PeerData, SimulationConfig, simulate
 from dfl_unlearn.engine.kernels import compiled
-from dfl_unlearn.engine.kernels.batches import Batch
-from dfl_unlearn.engine.kernels.contract import StepRule
+from dfl_unlearn.engine.kernels.batch_sampling import Batch
+from dfl_unlearn.engine.kernels.interface import StepRule
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.stacks.smooth import SmeLU
-from dfl_unlearn.models.watching import program_of
+from dfl_unlearn.models.layer_tracer import trace_program
+from dfl_unlearn.models.sequential.smooth_relu import SmeLU
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 
@@ -165,7 +165,7 @@ def test_dropout_leaves_out_what_torchs_layers_would(dtype, monkeypatch):
 def gradients(model, x, y, clip_norm=None):
     """Return the kernel's gradient of each row alone, at parameters that are drawn."""
     rule = StepRule(l2=0.0, weight_decay=0.0, momentum=0.0, clip_norm=clip_norm)
-    program = program_of(model, tuple(x.shape[1:]))
+    program = trace_program(model, tuple(x.shape[1:]))
     kernel = compiled.CompiledKernel(program, rule, inputs=x, labels=y, dtype=x.dtype)
     params, ones = model.init(RngTree(0)).to(x).repeat(len(x), 1), np.ones(len(x))
     found = torch.zeros_like(params)

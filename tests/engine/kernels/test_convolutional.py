@@ -6,12 +6,12 @@ import torch
 from networks import needs_a_compiler
 from torch import nn
 
-from dfl_unlearn.engine.kernels.batches import Batch
+from dfl_unlearn.engine.kernels.batch_sampling import Batch
 from dfl_unlearn.engine.kernels.compiled import CompiledKernel
-from dfl_unlearn.engine.kernels.contract import StepRule
 from dfl_unlearn.engine.kernels.convolutional import ConvolutionGradient
+from dfl_unlearn.engine.kernels.interface import StepRule
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.models.watching import program_of
+from dfl_unlearn.models.layer_tracer import trace_program
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 
@@ -83,7 +83,7 @@ def compiled(model):
 
     def gradients(params, x, y, w):
         kernel = CompiledKernel(
-            program_of(model, tuple(x.shape[2:])),
+            trace_program(model, tuple(x.shape[2:])),
             rule,
             inputs=x.flatten(0, 1),
             labels=y.flatten(),

@@ -8,11 +8,11 @@ from torch.nn.functional import dropout
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
 
 SIZES = [7, 4, 9, 5, 6]

@@ -13,8 +13,8 @@ from dfl_unlearn import ForgetRequest, SimulationConfig, load_run, simulate
 from dfl_unlearn.engine.backend import RoundInfo
 from dfl_unlearn.engine.callbacks import ProgressLog
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.simulator import retrain
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
+from dfl_unlearn.simulation.simulator import retrain
 
 DATA = blobs([12, 7, 9, 10])
 PRIVATE = SimulationConfig(rounds=12, trainer=DpGossip(rate=0.1))

@@ -15,13 +15,13 @@ from dfl_unlearn import (
     resume,
     simulate,
 )
-from dfl_unlearn.engine.kernels import choice
+from dfl_unlearn.engine.kernels import selection
 from dfl_unlearn.engine.kernels.autograd import ClippedGradient
-from dfl_unlearn.engine.kernels.ghost import GhostGradient
-from dfl_unlearn.engine.simulator import continue_training, retrain
-from dfl_unlearn.engine.tracing.replay import Replay
+from dfl_unlearn.engine.kernels.ghost_clipping import GhostGradient
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
+from dfl_unlearn.simulation.simulator import continue_training, retrain
+from dfl_unlearn.tracing.replay import Replay
 
 pytestmark = pytest.mark.long  # Opacus takes seconds to import
 
@@ -127,7 +127,7 @@ def ghost(model, clip):
 
 @pytest.fixture
 def any_size(monkeypatch):
-    monkeypatch.setattr("dfl_unlearn.engine.kernels.ghost._LEAST_SIZE", 0)
+    monkeypatch.setattr("dfl_unlearn.engine.kernels.ghost_clipping._LEAST_SIZE", 0)
 
 
 def private(rounds=3, **fields):
@@ -176,11 +176,11 @@ def test_a_run_that_was_stored_with_another_kernel_keeps_its_bits(tmp_path, any_
         config = SimulationConfig(rounds=rounds, local=LocalSteps(clip_norm=0.5))
         return simulate("ring", DATA, model, config, **more)
 
-    with mock.patch.object(choice, "gains_by_ghost", return_value=False):
+    with mock.patch.object(selection, "benefits_from_ghost", return_value=False):
         old, longer = trained(3, folder=tmp_path / "run"), trained(6).state.params
     assert not torch.equal(trained(3).state.params, old.state.params)
     replay = Replay(old)
-    replay.check_end([*replay.states(replay.initial, 3)][-1])
+    replay.check_final_state([*replay.states(replay.initial, 3)][-1])
     resumed = resume(old.folder, rounds=6, data=DATA, model=model)
     assert torch.equal(resumed.state.params, longer)
     assert torch.equal(retrain(old, DATA).state.params, old.state.params)
@@ -190,7 +190,7 @@ def test_a_run_that_was_stored_with_another_kernel_keeps_its_bits(tmp_path, any_
 @pytest.mark.parametrize(("channels", "kernel"), [(8, "loop"), (64, "ghost")])
 def test_auto_takes_it_for_larger_models(channels, kernel):
     model = FlatModel(nn.Conv2d(channels, 64, 3), "cross-entropy")
-    assert choice.resolve_kernel(model, private()) == kernel
+    assert selection.resolve_kernel(model, private()) == kernel
 
 
 def test_it_is_refused_where_nothing_is_clipped():

@@ -7,9 +7,9 @@ import pytest
 from networks import blobs, needs_a_compiler
 
 from dfl_unlearn import ForgetRequest, LocalSteps, SimulationConfig, simulate
-from dfl_unlearn.engine.failures.models import MarkovChurn
+from dfl_unlearn.engine.failures.fault_models import MarkovChurn
 from dfl_unlearn.engine.failures.plan import FaultPlan
-from dfl_unlearn.engine.rounds import local
+from dfl_unlearn.engine.rounds import local_training
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
 
@@ -22,8 +22,8 @@ FAULTS = FaultPlan(models=(MarkovChurn(p_leave=0.3, p_return=0.4),))
 
 def joined(config, blocks=range(5)):
     model = models.build("logistic", input_shape=(6,), num_classes=3)
-    part = local.LocalData.of(DATA, config).part(np.array(blocks), 2)
-    work = local.LocalWork(part, model, config, RngTree(0))
+    part = local_training.LocalData.of(DATA, config).part(np.array(blocks), 2)
+    work = local_training.LocalWork(part, model, config, RngTree(0))
     return [work.numbers(chunk).tolist() for chunk in work.joined_chunks()]
 
 
@@ -40,7 +40,7 @@ def test_the_digest_is_that_of_single_chunks(fields, monkeypatch):
     config = replace(CONFIG, **fields)
     assert joined(config) == [list(range(9))]
     together = simulate("ring", DATA, "mlp", config)
-    monkeypatch.setattr(local, "_JOINED_SLOTS", 0)
+    monkeypatch.setattr(local_training, "_JOINED_SLOTS", 0)
     assert len(joined(config)) == 5
     alone = simulate("ring", DATA, "mlp", config)
     assert together.digest == alone.digest

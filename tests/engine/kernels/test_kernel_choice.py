@@ -17,11 +17,11 @@ from dfl_unlearn import (
     resume,
     simulate,
 )
-from dfl_unlearn.engine.kernels import choice
-from dfl_unlearn.engine.simulator import retrain
+from dfl_unlearn.engine.kernels import selection
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.simulator import retrain
 
 LARGE = SimulationConfig(rounds=2, local=LocalSteps(steps=32, batch_size=4))
 DATA = PeerData.load("digits", peers=8, seed=0)
@@ -88,9 +88,9 @@ def test_the_kernel_follows_model_and_round(
     model, small, large, without_a_compiler, monkeypatch
 ):
     def chosen(config, data=DATA):
-        return choice.with_kernel(data, model, config).kernel
+        return selection.select_kernel(data, model, config).kernel
 
-    monkeypatch.setattr(choice, "is_at_hand", lambda _: True)
+    monkeypatch.setattr(selection, "is_library_available", lambda _: True)
     assert (
         chosen(SimulationConfig(rounds=10**6, local=LocalSteps(batch_size=1))) == small
     )
@@ -99,7 +99,7 @@ def test_the_kernel_follows_model_and_round(
         == large
         == chosen(LARGE, DATA.without(ForgetRequest.whole_peer(0)))
     )
-    monkeypatch.setattr(choice, "is_at_hand", lambda _: False)
+    monkeypatch.setattr(selection, "is_library_available", lambda _: False)
     assert chosen(LARGE) == without_a_compiler
 
 
@@ -179,7 +179,7 @@ def test_a_module_with_a_memory_is_called_in_every_step(kept, change):
 def test_large_batches_of_single_numbers_are_left_to_torch():
     model = own(nn.Linear(64, 512), nn.Softplus(), nn.Linear(512, 10))
     config = replace(LARGE, local=LocalSteps(batch_size=None))
-    assert choice.with_kernel(DATA, model, config).kernel == "vmap"
+    assert selection.select_kernel(DATA, model, config).kernel == "vmap"
 
 
 def test_a_named_kernel_that_does_not_fit_leaves_no_folder(tmp_path):
@@ -213,7 +213,9 @@ def test_a_run_with_dropout_that_vmap_began_goes_on_in_the_loop_on_a_gpu():
     model = own(nn.Dropout(), nn.Linear(64, 10))
     model.check_data(DATA.store.inputs, 10)
     found = [
-        choice.with_kernel(DATA, model, replace(LARGE, device=device), "vmap").kernel
+        selection.select_kernel(
+            DATA, model, replace(LARGE, device=device), "vmap"
+        ).kernel
         for device in ("cpu", "cuda")
     ]
     assert found == ["vmap", "loop"]

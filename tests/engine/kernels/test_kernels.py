@@ -13,14 +13,14 @@ from torch import nn
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.kernels.choice import resolve_kernel
-from dfl_unlearn.engine.rounds.local import LocalData, LocalWork, peer_scale
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn.engine.kernels.selection import resolve_kernel
+from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork, peer_scale
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.files import load_topology
 
 SETTINGS = {

@@ -16,8 +16,8 @@ from dfl_unlearn import (
     resume,
     simulate,
 )
-from dfl_unlearn.engine.kernels import choice
-from dfl_unlearn.engine.kernels.loops.recurrent import _OwnLstm
+from dfl_unlearn.engine.kernels import selection
+from dfl_unlearn.engine.kernels.loops.recurrent import _CompiledLstmMode
 from dfl_unlearn.errors import UnsupportedModelError
 from dfl_unlearn.models.flat import FlatModel
 
@@ -107,9 +107,9 @@ def test_outputs_and_slopes_are_those_of_torch_at_the_edges_of_tiles(
         loss = y.sin().sum() + h.cos().sum() + c.square().sum()
         return y, h, c, *torch.autograd.grad(loss, [x, *lstm.parameters()])
 
-    with _OwnLstm():
+    with _CompiledLstmMode():
         ours = found()
-    assert "_Layer" in ours[0].grad_fn.name()
+    assert "_LstmFunction" in ours[0].grad_fn.name()
     torch.testing.assert_close(ours, found(), rtol=1e-11, atol=1e-12)
 
 
@@ -118,20 +118,20 @@ def test_what_c_does_not_know_is_left_to_torch(wrong):
     lstm, x = nn.LSTM(3, 2).double(), torch.ones(4, 2, 3, dtype=torch.float64)
     if wrong == "packed":
         packed = nn.utils.rnn.pack_padded_sequence(x, [4, 2])
-        with _OwnLstm():
+        with _CompiledLstmMode():
             ours = lstm(packed)[0].data
         assert torch.equal(ours, lstm(packed)[0].data)
         return
     states = [x.new_zeros(1, 5 if wrong == "rows" else 2, 2)] * 2
     weights = [w[:, :1] if wrong == "weight" else w for w in lstm.all_weights[0][:2]]
-    with _OwnLstm(), pytest.raises(RuntimeError):
+    with _CompiledLstmMode(), pytest.raises(RuntimeError):
         torch.lstm(x, states, weights, False, 1, 0.0, False, False, False)
 
 
 def test_a_run_that_auto_began_goes_on_with_the_digest_of_a_named_one(
     tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(choice, "_has_fast_library", lambda _: True)
+    monkeypatch.setattr(selection, "_has_fast_library", lambda _: True)
     named = simulate("ring", DATA, model_of(), replace(LARGE, kernel="recurrent"))
     first = replace(LARGE, rounds=1)
     simulate("ring", DATA, model_of(), first, folder=tmp_path / "run")
@@ -156,10 +156,10 @@ def test_workers_give_the_same_digest():
 
 
 def test_auto_takes_it_only_where_it_gains(monkeypatch):
-    monkeypatch.setattr(choice, "_has_fast_library", lambda _: True)
+    monkeypatch.setattr(selection, "_has_fast_library", lambda _: True)
 
     def chosen(model, config=LARGE):
-        return choice.with_kernel(DATA, model, config).kernel
+        return selection.select_kernel(DATA, model, config).kernel
 
     assert chosen(model_of()) == "recurrent"
     assert chosen(model_of(num_layers=2, dropout=0.5)) == "recurrent"

@@ -13,32 +13,31 @@ from oracles.event_clock import training_times
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig, trainers
-from dfl_unlearn.engine.failures.draws import FaultDraws
 from dfl_unlearn.engine.failures.plan import (
     FaultPlan,
     MessageLoss,
     ScheduledChurn,
     Straggler,
 )
-from dfl_unlearn.engine.messages.clock import (
-    NetworkClock,
+from dfl_unlearn.engine.failures.realization import FaultRealization
+from dfl_unlearn.engine.messages.network_clock import NetworkClock
+from dfl_unlearn.engine.messages.simulated_time import (
     PeerClocks,
     TrainingClock,
     protocol_seconds,
-    samples_each,
+    sample_gradients_per_round,
 )
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES, Transport
-from dfl_unlearn.engine.run import load_run
-from dfl_unlearn.engine.simulator import resume, simulate
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import load_run, resume, simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.kept.store import load_outcomes
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
+from dfl_unlearn.unlearning.storage.outcomes import load_outcomes
 
 CLOCK = NetworkClock(
     latency_s=0.5, bandwidth_bytes_per_s=1000.0, samples_per_s=10.0
@@ -148,7 +147,7 @@ def test_nobody_waits_for_a_lost_message_but_its_sender_spent_the_line():
     star = Topology.from_graph(nx.star_graph(3))
     plan = faulty(MessageLoss(p=0.5), weight_policy="self")
     clock = training(star, faults=plan)
-    draws = FaultDraws.of(plan, star, RngTree(3))
+    draws = FaultRealization.of(plan, star, RngTree(3))
     clock.after(0)
     for leaf in (1, 2, 3):
         arrives = draws.at(0).delivers(0, leaf)
@@ -229,11 +228,13 @@ def test_unlike_peers_have_the_stated_spread_and_keep_it_in_any_network():
 def test_work_is_that_of_the_steps_and_of_the_expected_private_batch():
     data = blobs([20, 7])
     steps = SimulationConfig(local=LocalSteps(steps=3, batch_size=5))
-    np.testing.assert_allclose(samples_each(data, steps), [15.0, 3 * 7 / 2])
+    np.testing.assert_allclose(
+        sample_gradients_per_round(data, steps), [15.0, 3 * 7 / 2]
+    )
     private = SimulationConfig(trainer=trainers.build("dp-gossip", rate=0.25))
-    np.testing.assert_allclose(samples_each(data, private), [5.0, 1.75])
+    np.testing.assert_allclose(sample_gradients_per_round(data, private), [5.0, 1.75])
     gone = data.without(ForgetRequest.whole_peer(1).resolve(data))
-    np.testing.assert_allclose(samples_each(gone, steps), [15.0, 0.0])
+    np.testing.assert_allclose(sample_gradients_per_round(gone, steps), [15.0, 0.0])
 
 
 @pytest.mark.parametrize(

@@ -4,19 +4,22 @@ import networkx as nx
 import numpy as np
 from networks import blobs, path4
 
-from dfl_unlearn.accounting.ledger import PrivacyLedger
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.mechanisms import GaussianMechanism
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.messages.exposure import messages_from, sent_before
+from dfl_unlearn.engine.messages.training_exposure import (
+    count_messages_from,
+    messages_by_owner,
+)
 from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.run import TrainedRun
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.topology.schedules import Constant, TopologySequence
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.parties import exposure_of
+from dfl_unlearn.unlearning.certificates.shared_assumptions import exposure_of
 
 RELEASE = GaussianMechanism(noise_std=0.4, sensitivity=0.05)
 
@@ -40,18 +43,23 @@ def test_counts_are_those_of_gossip_rounds_over_edges():
         counts[message.source, message.target] += 1
     for owner in range(4):
         np.testing.assert_array_equal(
-            messages_from(topology, owner, rounds), counts[owner]
+            count_messages_from(topology, owner, rounds), counts[owner]
         )
 
 
 def test_a_schedule_is_followed_round_by_round():
-    assert messages_from(PATHS, 1, 5).tolist() == [5, 0, 3]
-    assert messages_from(PATHS, 0, 5).tolist() == [0, 5, 2]
-    assert messages_from(Constant(topology=path4()), 0, 5).tolist() == [0, 5, 0, 0]
+    assert count_messages_from(PATHS, 1, 5).tolist() == [5, 0, 3]
+    assert count_messages_from(PATHS, 0, 5).tolist() == [0, 5, 2]
+    assert count_messages_from(Constant(topology=path4()), 0, 5).tolist() == [
+        0,
+        5,
+        0,
+        0,
+    ]
 
 
 def test_owners_by_name_and_everyone():
-    assert sent_before(path4(), ("peer:1", "*"), 3) == {
+    assert messages_by_owner(path4(), ("peer:1", "*"), 3) == {
         "peer:1": {0: 3, 2: 3},
         "*": {},
     }
@@ -61,7 +69,7 @@ def test_a_ledger_shows_messages_from_before_beside_what_was_released():
     ledger = PrivacyLedger()
     for request, seen in (("r1", ("peer:0", "peer:3")), ("r2", ("peer:0",))):
         ledger.charge(request, "peer:1", seen, RELEASE, status="certified")
-    sent = sent_before(path4(), ("peer:1",), 12)
+    sent = messages_by_owner(path4(), ("peer:1",), 12)
     rows = {row.observer: row for row in ledger.table(sent=sent)}
     assert {k: (r.pre_request, r.releases) for k, r in rows.items()} == {
         "peer:0": (12, 2),

@@ -4,7 +4,6 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from dfl_unlearn.engine.failures.draws import FaultDraws
 from dfl_unlearn.engine.failures.plan import (
     Delay,
     Duplicate,
@@ -14,7 +13,8 @@ from dfl_unlearn.engine.failures.plan import (
     NetworkSplit,
     ScheduledChurn,
 )
-from dfl_unlearn.engine.messages.deliveries import arrival, arrivals
+from dfl_unlearn.engine.failures.realization import FaultRealization
+from dfl_unlearn.engine.messages.deliveries import arrival_round, arrival_rounds
 from dfl_unlearn.engine.messages.faulty_transport import (
     SUMS,
     FaultyTransport,
@@ -35,7 +35,7 @@ from dfl_unlearn.topology.graph import Topology
 def transport_of(*models, graph=None, clock=0, patience=100, seed=0):
     topology = Topology.from_graph(nx.cycle_graph(6) if graph is None else graph)
     plan = FaultPlan(models=models, patience=patience)
-    draws = FaultDraws.of(plan, topology, RngTree(seed))
+    draws = FaultRealization.of(plan, topology, RngTree(seed))
     return FaultyTransport(topology, draws=draws, clock=clock, patience=patience)
 
 
@@ -97,7 +97,7 @@ def test_a_message_that_comes_to_a_peer_that_is_down_is_lost():
     transport = transport_of(
         Delay(probabilities=(0.0, 1.0)), churn((1, 1, "down"), (3, 1, "up"))
     )
-    assert arrival(transport.draws, 0, 0, 1) == -1
+    assert arrival_round(transport.draws, 0, 0, 1) == -1
     transport.send(0, 1, "gradient", 8)
     assert [m.arrived for m in transport.log][-2:] == [4, 5]
 
@@ -129,16 +129,16 @@ def test_a_sum_is_not_finished_without_a_peer_that_left_in_its_middle():
     transport = transport_of(churn((2, 3, "leave")))
     with pytest.raises(PeerLeftError):
         transport.all_reduce("gradient", 8)
-    transport.settle()
+    transport.fix_members()
     transport.all_reduce("gradient", 8)
     assert transport.members.tolist() == [True, True, True, False, True, True]
-    assert transport.left_since() == {3: 2}
+    assert transport.departure_rounds() == {3: 2}
 
 
 def test_a_network_that_falls_apart_takes_no_sums():
     transport = transport_of(churn((0, 3, "leave"), (0, 5, "leave")))
     with pytest.raises(RefusedError, match="peers 3, 5"):
-        transport.settle()
+        transport.fix_members()
 
 
 def test_who_was_not_handed_the_model_sends_none():
@@ -202,9 +202,9 @@ def test_many_messages_arrive_when_each_of_them_does(copy):
     edges = np.array([(i, j) for i in range(6) for j in range(6) if i != j])
     ends = set()
     for t in range(20):
-        rounds, doubled = arrivals(draws, t, edges, copy)
+        rounds, doubled = arrival_rounds(draws, t, edges, copy)
         for edge, came, twice in zip(edges.tolist(), rounds, doubled, strict=True):
-            assert came == arrival(draws, t, *edge, copy)
+            assert came == arrival_round(draws, t, *edge, copy)
             assert twice == (came >= 0 and draws.at(t).duplicated(*edge, copy))
             ends.add((int(came) - t if came >= 0 else -1, bool(twice)))
     assert ends == {(-1, False), *((d, b) for d in range(3) for b in (False, True))}
@@ -214,13 +214,13 @@ def test_many_messages_arrive_when_each_of_them_does(copy):
 @pytest.mark.parametrize(("taken", "public"), [(0, 1), (1, 1), (SUMS, 1), (130, 2)])
 def test_the_number_of_sums_is_a_public_one(taken, public):
     transport = transport_of(MessageLoss(p=0.1))
-    transport.settle()
+    transport.fix_members()
     for _ in range(taken):
         transport.all_reduce("gradient", 80)
     transport.fill(80, 0)
     assert transport.sums == public * SUMS
     other = transport_of(MessageLoss(p=0.1))
-    other.settle()
+    other.fix_members()
     for _ in range(public * SUMS):
         other.all_reduce("hessian", 80)
     assert transport.clock == other.clock
@@ -231,10 +231,10 @@ def test_the_number_of_sums_is_a_public_one(taken, public):
 
 def test_sums_go_around_who_has_left_since_the_last_one():
     transport = transport_of(churn((3, 3, "leave")), clock=2)
-    transport.settle()
+    transport.fix_members()
     with pytest.raises(PeerLeftError):
         transport.all_reduce("gradient", 8)
-    transport.settle()
+    transport.fix_members()
     before = len(transport.log)
     transport.all_reduce("gradient", 8)
     after = list(transport.log)[before:]

@@ -12,17 +12,17 @@ import torch
 from networks import blobs, needs_a_compiler
 
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
-from dfl_unlearn.engine.ray import auto
-from dfl_unlearn.engine.ray.runtime import check_version, ray_session
-from dfl_unlearn.engine.ray.sockets import (
+from dfl_unlearn.engine.ray import auto_backend
+from dfl_unlearn.engine.ray.block_assignment import split_blocks
+from dfl_unlearn.engine.ray.runtime import (
     check_loopback,
-    listening,
+    check_version,
+    listening_sockets,
+    ray_session,
     ray_sockets,
 )
-from dfl_unlearn.engine.ray.split import split_blocks
-from dfl_unlearn.engine.ray.worker import Key, Worker
+from dfl_unlearn.engine.ray.worker import StateKey, Worker
 from dfl_unlearn.engine.rounds import history
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
@@ -34,6 +34,7 @@ from dfl_unlearn.errors import (
     ResourceError,
     StaleStateError,
 )
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.schedules import TopologySequence
 
@@ -195,8 +196,8 @@ def test_a_session_says_how_many_workers_fit(session):
 
 @pytest.mark.ray
 def test_auto_moves_to_ray_in_the_middle_without_changing_a_bit(session, monkeypatch):
-    monkeypatch.setattr(auto, "START_SECONDS", -1.0)
-    monkeypatch.setattr(auto, "workers", lambda: 2)
+    monkeypatch.setattr(auto_backend, "START_SECONDS", -1.0)
+    monkeypatch.setattr(auto_backend, "default_worker_count", lambda: 2)
     moved = simulate(
         TOPOLOGY, DATA, "logistic", MOMENTUM, execution=ExecutionConfig(engine="auto")
     )
@@ -220,7 +221,7 @@ def test_auto_stays_inline_for_a_short_run():
 def test_a_worker_without_the_asked_rows_refuses():
     worker = Worker(1)
     with pytest.raises(StaleStateError, match=r"holds None, asked for \('a', 2, 7"):
-        worker.begin(Key("a", 2, 7), None)
+        worker.begin(StateKey("a", 2, 7), None)
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3, 5, 9])
@@ -262,7 +263,7 @@ def test_sockets_of_this_process_are_seen():
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
         server.listen()
-        assert server.getsockname() in listening(psutil.Process())
+        assert server.getsockname() in listening_sockets(psutil.Process())
         assert server.getsockname() not in ray_sockets({server.getsockname()})
 
 

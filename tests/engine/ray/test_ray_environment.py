@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from dfl_unlearn._files import temporary
+from dfl_unlearn._core.files import temporary
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.errors import ResourceError
 
@@ -162,7 +162,7 @@ def test_without_any_folder_for_sockets_all_that_were_tried_are_named(
     long = tmp_path / ("x" * 100)
     long.mkdir()
     monkeypatch.setattr(
-        "dfl_unlearn._files.temporary.temporary_folders",
+        "dfl_unlearn._core.files.temporary.temporary_folders",
         lambda: iter([long, tmp_path / "no"]),
     )
     message = start()
@@ -181,7 +181,7 @@ def test_a_full_folder_is_left_for_one_with_space(monkeypatch, tmp_path):
         "shutil.disk_usage",
         lambda path: SimpleNamespace(free=0 if path.parent == places[0] else 10**9),
     )
-    found = temporary.socket_folder("a-", 3, nbytes=10**6)
+    found = temporary.make_socket_folder("a-", 3, nbytes=10**6)
     assert found.parent == places[1]
     assert list(places[0].iterdir()) == []
 

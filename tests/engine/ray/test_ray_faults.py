@@ -9,11 +9,16 @@ import pytest
 from ray_jobs import ROUGH, ROWS, After, clean, hooked, kill, on_ray, worker_processes
 
 from dfl_unlearn import resume
-from dfl_unlearn.engine.machine import memory_kills
-from dfl_unlearn.engine.ray import backend, crew
-from dfl_unlearn.engine.ray.fault_hook import FAULT, Death, Faults, read_faults
-from dfl_unlearn.engine.ray.life import Session
+from dfl_unlearn.engine.ray import backend, worker_pool
+from dfl_unlearn.engine.ray.fault_hook import (
+    FAULT,
+    InjectedDeath,
+    InjectedFaults,
+    read_injected_faults,
+)
+from dfl_unlearn.engine.ray.lifecycle import RaySession
 from dfl_unlearn.engine.ray.runtime import ray_session
+from dfl_unlearn.engine.resources import count_oom_kills
 from dfl_unlearn.errors import (
     ConfigError,
     ResourceError,
@@ -131,7 +136,7 @@ class Scarce:
     def __init__(self, monkeypatch, session, times):
         self.left, self.session = times, session
         self.counts = []
-        step = backend.RaySharded._one
+        step = backend.RayBackend._run_round
 
         def one(engine, t):
             found = step(engine, t)
@@ -141,7 +146,7 @@ class Scarce:
                 raise session.ray.exceptions.OutOfMemoryError("node is 97 % full")
             return found
 
-        monkeypatch.setattr(backend.RaySharded, "_one", one)
+        monkeypatch.setattr(backend.RayBackend, "_run_round", one)
 
 
 @pytest.mark.ray
@@ -180,7 +185,7 @@ def test_a_worker_that_the_kernel_ended_counts_as_too_little_memory(
     session, monkeypatch
 ):
     kills = [7]
-    monkeypatch.setattr(backend, "memory_kills", lambda: kills[0])
+    monkeypatch.setattr(backend, "count_oom_kills", lambda: kills[0])
 
     def strike():
         kills[0] += 1
@@ -193,7 +198,7 @@ def test_a_worker_that_the_kernel_ended_counts_as_too_little_memory(
 
 
 def test_kills_of_the_kernel_are_counted():
-    assert memory_kills() >= 0
+    assert count_oom_kills() >= 0
 
 
 @pytest.mark.ray
@@ -213,17 +218,17 @@ def test_the_hook_is_read(monkeypatch):
         "driver:3:x,worker:1:before-compute,worker:2:during-return:*:3,"
         "worker:4:after-compute:7,delay:20:abc",
     )
-    assert read_faults() == Faults(
+    assert read_injected_faults() == InjectedFaults(
         deaths=(
-            Death(round=1, phase="before-compute"),
-            Death(round=2, phase="during-return", times=3),
-            Death(round=4, phase="after-compute", which=7),
+            InjectedDeath(round=1, phase="before-compute"),
+            InjectedDeath(round=2, phase="during-return", times=3),
+            InjectedDeath(round=4, phase="after-compute", which=7),
         ),
         delay_ms=20.0,
         seed="abc",
     )
     monkeypatch.delenv(FAULT)
-    assert read_faults() == Faults()
+    assert read_injected_faults() == InjectedFaults()
 
 
 @pytest.mark.parametrize(
@@ -242,21 +247,23 @@ def test_the_hook_is_read(monkeypatch):
 def test_a_wrong_entry_of_the_hook_is_refused(monkeypatch, entry):
     monkeypatch.setenv(FAULT, entry)
     with pytest.raises(ConfigError, match=FAULT):
-        read_faults()
+        read_injected_faults()
 
 
 @pytest.mark.parametrize("phase", ["before-compute", "after-compute", "during-return"])
 def test_a_death_strikes_where_it_should_only(phase):
-    faults = Faults(deaths=(Death(round=3, phase=phase, which=1, times=2),))
+    faults = InjectedFaults(
+        deaths=(InjectedDeath(round=3, phase=phase, which=1, times=2),)
+    )
     struck = [
         (worker, t, attempt)
         for worker in range(3)
         for t in range(5)
         for attempt in range(4)
-        if faults.strikes(worker, t, attempt, phase)
+        if faults.should_die(worker, t, attempt, phase)
     ]
     assert struck == [(1, 2, 0), (1, 2, 1)]
-    assert not faults.strikes(1, 2, 0, "another")
+    assert not faults.should_die(1, 2, 0, "another")
 
 
 # --- Ray itself ---------------------------------------------------------------------
@@ -276,21 +283,21 @@ def test_ray_prints_nothing_where_results_go(session, capsys, caplog):
 
 
 def test_ray_itself_restarts_nothing():
-    assert crew._RESTARTS == 0
+    assert worker_pool._RESTARTS == 0
 
 
 def test_a_session_without_its_daemon_says_so():
     sleeper = psutil.Popen(["sleep", "60"])
-    session = object.__new__(Session)
+    session = object.__new__(RaySession)
     process = psutil.Process(sleeper.pid)
     process.info = {"name": "raylet"}
     session._daemons, session._far, session._cause = [process], False, ""
     session._looked = 0.0
-    assert session.lives()
+    assert session.is_alive()
     sleeper.kill()
     sleeper.wait()
     session._looked = 0.0
     with pytest.raises(ResourceError, match=r"Ray's raylet .* has ended") as caught:
         session.check()
     assert caught.value.exit_code == 5
-    assert not session.lives()
+    assert not session.is_alive()

@@ -43,6 +43,6 @@ def test_ray_starts_without_the_process_that_asks_cloud_providers(
     monkeypatch.setattr(runtime, "_import_ray", lambda: ray)
     monkeypatch.setattr(runtime, "_launch", launch)
     with pytest.raises(ResourceError, match=r"\(None, None\)"):
-        runtime._start(1, tmp_path, allow_remote=allow_remote)
+        runtime._start_session(1, tmp_path, allow_remote=allow_remote)
     server.assert_not_called()
     assert services.start_api_server is server

@@ -15,15 +15,15 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps
-from dfl_unlearn.engine.failures.models import ScheduledChurn
+from dfl_unlearn.engine.failures.fault_models import ScheduledChurn
 from dfl_unlearn.engine.failures.plan import FaultPlan
-from dfl_unlearn.engine.rounds.optimizer import optimizer_names
-from dfl_unlearn.engine.simulator import initial_state
-from dfl_unlearn.engine.tracing.influence import track_influence
+from dfl_unlearn.engine.rounds.optimizer_options import optimizer_names
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
-from dfl_unlearn.unlearning.certificates.fixed_point import differing_settings
+from dfl_unlearn.simulation.simulator import initial_state
+from dfl_unlearn.tracing.exact_influence import track_influence
+from dfl_unlearn.unlearning.certificates.fixed_point import fixed_point_violations
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
 DATA = PeerData.load("gaussian-classes", peers=4, partition="dirichlet", seed=0)
@@ -207,10 +207,10 @@ def test_steps_of_adam_are_not_taken_again_as_those_of_sgd():
 
 def test_training_by_adam_or_with_other_rates_has_no_fixed_point_of_sgd():
     steady = {"batch_size": None}
-    assert "local.optimizer" in differing_settings(trained("adam", **steady))
+    assert "local.optimizer" in fixed_point_violations(trained("adam", **steady))
     warm = trained("sgd", warmup=3, **steady)
-    assert "local.lr_schedule" in differing_settings(warm)
-    assert "local.lr_schedule" not in differing_settings(trained("sgd", **steady))
+    assert "local.lr_schedule" in fixed_point_violations(warm)
+    assert "local.lr_schedule" not in fixed_point_violations(trained("sgd", **steady))
 
 
 def test_retraining_forgets_exactly_whatever_the_optimizer():

@@ -10,7 +10,6 @@ from ray_jobs import JOB, RING, ROUGH, ROWS, After, clean, hooked
 from stand_in_device import StandIn
 
 from dfl_unlearn import ExecutionConfig, LocalSteps, resume, simulate
-from dfl_unlearn.engine.failures.draws import FaultDraws
 from dfl_unlearn.engine.failures.plan import (
     FaultPlan,
     LabelFlip,
@@ -19,11 +18,12 @@ from dfl_unlearn.engine.failures.plan import (
     SignFlip,
     Straggler,
 )
-from dfl_unlearn.engine.failures.rounds import RoundsOfFaults
+from dfl_unlearn.engine.failures.realization import FaultRealization
+from dfl_unlearn.engine.failures.round_faults import TrainingFaults
 from dfl_unlearn.engine.ray.runtime import ray_session
 from dfl_unlearn.engine.trainers.choco_sgd import ChocoSgd
-from dfl_unlearn.engine.trainers.contract import message_bytes
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
+from dfl_unlearn.engine.trainers.interface import message_bytes
 from dfl_unlearn.engine.trainers.robust_gossip import RobustGossip
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.rng import RngTree
@@ -94,7 +94,7 @@ def test_a_model_with_its_own_average_is_not_combined_another_way(monkeypatch):
 
 
 def test_faults_follow_when_the_workers_become_fewer():
-    faults = RoundsOfFaults(FaultDraws.of(ROUGH.faults, RING, RngTree(0)), 0)
+    faults = TrainingFaults(FaultRealization.of(ROUGH.faults, RING, RngTree(0)), 0)
     halves = faults.cut(0, np.split(np.arange(12), 2))
     (whole,) = faults.cut(0, [np.arange(12)])
     joined = np.concatenate([half.entries[0][1] for half in halves])

@@ -5,15 +5,15 @@ import pytest
 import torch
 from networks import blobs, ring_and_star
 
-from dfl_unlearn.engine.backend import EngineSetup
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.rounds.local import LocalData, LocalWork
-from dfl_unlearn.engine.rounds.shard import Shard, link
-from dfl_unlearn.engine.simulator import initial_state, simulate
+from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
+from dfl_unlearn.engine.rounds.shard import Shard, split_mixing_matrix
+from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import initial_state, simulate
 from dfl_unlearn.topology.files import load_topology
 
 SIZES = [int(s) for s in np.random.default_rng(0).integers(3, 40, 26)]
@@ -42,7 +42,7 @@ def in_parts(config, model, cut):
         np.concatenate([np.arange(4 * b, min(4 * b + 4, DATA.n)) for b in blocks])
         for blocks in cut
     ]
-    links = link(TOPOLOGY.weights, peers)
+    links = split_mixing_matrix(TOPOLOGY.weights, peers)
     shards = []
     for blocks, own, one in zip(cut, peers, links, strict=True):
         work = LocalWork(whole.part(np.array(blocks), 4), model, config, setup.rng)
@@ -90,7 +90,7 @@ def test_any_cut_gives_the_bits_of_the_whole(name, trainer, local, cut):
 
 def test_links_exchange_only_rows_that_are_mixed():
     ring = load_topology("ring", n=8)
-    left, right = link(ring.weights, [np.arange(4), np.arange(4, 8)])
+    left, right = split_mixing_matrix(ring.weights, [np.arange(4), np.arange(4, 8)])
     np.testing.assert_array_equal(left.held, [0, 1, 2, 3, 4, 7])
     np.testing.assert_array_equal(left.own[left.send[1]], [0, 3])
     np.testing.assert_array_equal(left.held[left.receive[1]], [4, 7])
@@ -116,7 +116,8 @@ def test_a_shard_follows_a_network_that_changes():
     )
     assert not torch.allclose(run.state.params.float(), mean.state.params)
     links = [
-        link(t.weights, [np.arange(4), np.arange(4, 8)])[0] for t in (first, second)
+        split_mixing_matrix(t.weights, [np.arange(4), np.arange(4, 8)])[0]
+        for t in (first, second)
     ]
     model = models.build("logistic", input_shape=(6,), num_classes=3)
     work = LocalWork(

@@ -34,12 +34,12 @@ from dfl_unlearn.engine.failures.plan import (
     Straggler,
 )
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
-from dfl_unlearn.engine.tracing.influence import track_influence, who_influenced
 from dfl_unlearn.engine.trainers.choco_sgd import ChocoSgd
 from dfl_unlearn.engine.trainers.compression import Qsgd, RandomK, Sign, TopK
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.tracing.exact_influence import track_influence, who_influenced
 
 TOP = ChocoSgd(share=0.3, consensus_rate=0.4)
 DRAWN = replace(TOP, compression="random-k")

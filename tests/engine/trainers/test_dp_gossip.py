@@ -12,17 +12,14 @@ from scipy import stats
 from small_models import MODELS, SIZES, features, shapes
 from torch import nn
 
-from dfl_unlearn.accounting.ledger import PrivacyBudget, PrivacyLedger
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget, PrivacyLedger
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.run import load_run
-from dfl_unlearn.engine.simulator import continue_training, samples_per_round, simulate
-from dfl_unlearn.engine.tracing.influence import track_influence
-from dfl_unlearn.engine.trainers.contract import PrivateSteps
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
-from dfl_unlearn.engine.training.private import charge_rounds
+from dfl_unlearn.engine.trainers.interface import PrivateSteps
+from dfl_unlearn.engine.training.privacy_spending import spend_training_budget
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidPrivacyParameterError,
@@ -32,10 +29,17 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.influence import influence_trace
+from dfl_unlearn.simulation.simulator import (
+    continue_training,
+    load_run,
+    samples_per_round,
+    simulate,
+)
 from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.tracing.exact_influence import track_influence
+from dfl_unlearn.tracing.influence_trace import influence_trace
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 
 STEP = 0.1
 
@@ -242,7 +246,7 @@ def test_the_charge_is_what_opacus_accounts(rate, noise, rounds, published):
 
     ledger = PrivacyLedger()
     steps = PrivateSteps(clip_norm=0.7, noise_multiplier=noise, rate=rate)
-    charge_rounds(ledger, steps, rounds)
+    spend_training_budget(ledger, steps, rounds)
     epsilon = ledger.epsilon("*", "public", 1e-5)
     assert published * (1 - 1e-9) <= epsilon <= published * (1 + 1e-7)
     theirs = RDPAccountant()

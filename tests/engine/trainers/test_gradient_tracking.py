@@ -8,10 +8,10 @@ import torch
 from networks import blobs, full_batch, path4, r4_data, ridge
 
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.simulator import continue_training, simulate
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
-from dfl_unlearn.record.influence import influence_trace
+from dfl_unlearn.simulation.simulator import continue_training, simulate
+from dfl_unlearn.tracing.influence_trace import influence_trace
 
 MINIMIZER = torch.tensor([-0.1700389253, -0.2287810290], dtype=torch.float64)
 

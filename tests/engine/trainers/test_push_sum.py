@@ -20,10 +20,10 @@ from dfl_unlearn.engine.failures.plan import (
     ScheduledChurn,
     Straggler,
 )
-from dfl_unlearn.engine.tracing.influence import track_influence, who_influenced
 from dfl_unlearn.engine.trainers.push_sum import PushSum
 from dfl_unlearn.errors import DisconnectedGraphError, InvalidArgumentError
-from dfl_unlearn.topology.changing.epidemic import EpidemicLocal
+from dfl_unlearn.topology.time_varying.epidemic import EpidemicLocal
+from dfl_unlearn.tracing.exact_influence import track_influence, who_influenced
 
 ARCS = nx.DiGraph([(0, 1), (1, 2), (2, 3), (3, 0), (0, 2), (0, 3), (1, 3)])
 X, Y = r4()

@@ -17,8 +17,8 @@ from dfl_unlearn.engine.failures.plan import (
     ScheduledChurn,
     SignFlip,
 )
-from dfl_unlearn.engine.trainers.contract import Heard
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
+from dfl_unlearn.engine.trainers.interface import ReceivedMessages
 from dfl_unlearn.engine.trainers.robust_gossip import RobustGossip
 from dfl_unlearn.errors import InvalidArgumentError
 
@@ -60,7 +60,7 @@ def test_a_rule_holds_for_few_and_many_neighbours(rule, count):
     trainer = RobustGossip(rule=rule, liars=3)
     rows = torch.from_numpy(np.random.default_rng(count).normal(size=(2, count + 1, 7)))
     w = torch.full((2, count), 1 / (count + 1), dtype=torch.float64)
-    heard = Heard(
+    heard = ReceivedMessages(
         name="params", own=rows[:, 0], rows=rows[:, 1:], weights=w, own_weight=w[:, 0]
     )
     expected = [oracle(trainer)(x[0], x[1:], w[0].numpy(), 0) for x in rows.numpy()]

@@ -5,7 +5,7 @@ import pytest
 from networks import full_batch, path4, r4_data, r4_request, ridge
 from oracles.networks import metropolis, r4, ridge_dsgd
 
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn.simulation.simulator import simulate
 
 CTA = [
     [-0.0791358, -0.2564225],

@@ -13,9 +13,9 @@ from dfl_unlearn import (
     unlearn,
 )
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.simulator import retrain
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.simulation.simulator import retrain
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
 DATA = PeerData.load("digits", peers=4, partition="dirichlet", seed=0)

@@ -6,10 +6,10 @@ import torch
 
 from dfl_unlearn import PeerData, SimulationConfig, simulate
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.training.loss_watch import LossWatch
+from dfl_unlearn.engine.training.divergence_warning import DivergenceMonitor
 from dfl_unlearn.models.zoo import models
 
-NAME = "dfl_unlearn.engine.training.loss_watch"
+NAME = "dfl_unlearn.engine.training.divergence_warning"
 
 
 @pytest.fixture(scope="module")
@@ -24,12 +24,12 @@ def said(caplog, data, losses, num_classes=10, **local):
         input_shape=tuple(data.store.inputs.shape[1:]),
         num_classes=num_classes,
     )
-    watch = LossWatch(data, model, SimulationConfig(local=LocalSteps(**local)))
+    watch = DivergenceMonitor(data, model, SimulationConfig(local=LocalSteps(**local)))
     caplog.clear()
     for done, loss in enumerate(losses, start=1):
         every = np.full(data.n, loss[0])
         every[3] = loss[-1]
-        watch.see(done, every)
+        watch.update(done, every)
     return [r.getMessage() for r in caplog.records if r.name == NAME]
 
 

@@ -15,23 +15,23 @@ from dfl_unlearn.cli import app
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
-from dfl_unlearn.engine.simulator import retrain, simulate
-from dfl_unlearn.engine.tracing.influence import best_influence, track_influence
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.engine.training import memory
 from dfl_unlearn.engine.training.memory import (
+    MemoryComponent,
     MemoryEstimate,
-    Part,
+    format_bytes,
     influence_memory,
     large_allowed,
     retraining_memory,
-    size,
     training_memory,
 )
 from dfl_unlearn.errors import ResourceError
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.plan import RecordPlan
+from dfl_unlearn.simulation.simulator import retrain, simulate
 from dfl_unlearn.topology.files import load_topology
+from dfl_unlearn.tracing.exact_influence import best_influence, track_influence
 from dfl_unlearn.unlearning.apply import unlearn
 
 DATA = blobs([12, 7, 9, 10])
@@ -136,9 +136,9 @@ def test_a_refusal_names_the_largest_parts_and_what_lowers_them(monkeypatch):
         what="9 peers x 9 parameters",
         held=0,
         parts=(
-            Part(name="a", nbytes=10**9, remedy="less of a"),
-            Part(name="b", nbytes=7 * 10**9, remedy="less of b"),
-            Part(name="c", nbytes=10**9 // 2, remedy="less of b"),
+            MemoryComponent(name="a", nbytes=10**9, remedy="less of a"),
+            MemoryComponent(name="b", nbytes=7 * 10**9, remedy="less of b"),
+            MemoryComponent(name="c", nbytes=10**9 // 2, remedy="less of b"),
         ),
     )
     with pytest.raises(
@@ -234,4 +234,4 @@ def test_the_command_line_starts_large_runs_when_told_to(tmp_path, monkeypatch):
     [(12, "12 B"), (3400, "3.4 kB"), (1.6e12, "1.6 TB"), (999.6e6, "1 GB")],
 )
 def test_sizes_are_read_by_people(nbytes, text):
-    assert size(nbytes) == text
+    assert format_bytes(nbytes) == text

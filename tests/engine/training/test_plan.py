@@ -5,9 +5,9 @@ from collections import Counter
 import pytest
 
 from dfl_unlearn import PeerData, SimulationConfig, Sweep, resume, run_sweep, simulate
-from dfl_unlearn.engine import simulator
 from dfl_unlearn.engine.training import loop
 from dfl_unlearn.errors import TopologyError
+from dfl_unlearn.simulation import simulator
 
 DATA = PeerData.load("gaussian-classes", peers=4, seed=0)
 CONFIG = SimulationConfig(rounds=1)
@@ -29,7 +29,7 @@ def calls(monkeypatch):
 
     count(simulator, simulator.check_schedule.__name__, "checks")
     count(loop, loop.training_memory.__name__, "memory")
-    count(loop, loop.with_kernel.__name__, "kernel")
+    count(loop, loop.select_kernel.__name__, "kernel")
     count(SimulationConfig, "__post_init__", "config")
     return counts
 

@@ -7,11 +7,11 @@ from networks import blobs
 from torch import nn
 
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.simulator import resume, simulate
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
-from dfl_unlearn.engine.training import probe
+from dfl_unlearn.engine.training import kernel_timing
 from dfl_unlearn.errors import InvalidArgumentError
 from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.simulation.simulator import resume, simulate
 
 SIZES = [9, 4, 12]
 CONFIG = SimulationConfig(rounds=3, kernel="probe", evaluate_every=0)
@@ -35,14 +35,14 @@ def test_the_fastest_kernel_makes_the_run_that_it_would_make_by_name(
     def seconds(data, model, config):
         return 1.0 if config.kernel == kernel else 2.0
 
-    monkeypatch.setattr(probe, "_seconds", seconds)
+    monkeypatch.setattr(kernel_timing, "_time_kernel", seconds)
     data = blobs(SIZES)
     run = simulate("ring", data, "mlp", CONFIG, folder=tmp_path / "run")
     named = simulate("ring", data, "mlp", replace(CONFIG, kernel=kernel))
     assert run.config.kernel == run.info["arithmetic"]["kernel"] == kernel
     assert run.digest == named.digest
     # What is trained further or again takes the same kernel without measuring.
-    monkeypatch.setattr(probe, "_seconds", None)
+    monkeypatch.setattr(kernel_timing, "_time_kernel", None)
     longer = resume(tmp_path / "run", config=replace(CONFIG, rounds=5), data=data)
     assert longer.state.round == 5
     assert longer.config.kernel == kernel

@@ -10,16 +10,14 @@ from networks import blobs
 from torch import nn
 
 from dfl_unlearn import resume
-from dfl_unlearn.accounting.ledger import PrivacyBudget, PrivacyLedger
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget, PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import ExecutionConfig, LocalSteps, SimulationConfig
 from dfl_unlearn.engine.failures.plan import Delay, FaultPlan, MarkovChurn
-from dfl_unlearn.engine.rounds.inline import Inline
-from dfl_unlearn.engine.run import load_run
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
-from dfl_unlearn.engine.training import loop, saving
+from dfl_unlearn.engine.training import loop
 from dfl_unlearn.errors import (
     ConfigMismatchError,
     DataMismatchError,
@@ -33,10 +31,12 @@ from dfl_unlearn.errors import (
     StoreCorruptError,
 )
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.store.folder import RunFolder
+from dfl_unlearn.simulation import checkpoint_writer
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.simulator import load_run, simulate
 from dfl_unlearn.topology.schedules import OnePeerExponential
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.kept.store import commit_outcome
+from dfl_unlearn.unlearning.storage.outcomes import commit_outcome
 
 DATA = blobs([12, 7, 9, 10])
 MOMENTUM = SimulationConfig(
@@ -172,7 +172,7 @@ def test_before_the_first_checkpoint_a_run_starts_again_from_its_keys(tmp_path):
 
 
 def test_a_checkpoint_is_due_by_the_clock(tmp_path, monkeypatch):
-    monkeypatch.setattr(saving, "CHECKPOINT_SECONDS", 1e-9)
+    monkeypatch.setattr(checkpoint_writer, "CHECKPOINT_SECONDS", 1e-9)
     path = crashed(tmp_path / "a", 4, execution=ExecutionConfig())
     found = sorted(p.name for p in (path / "ckpt").iterdir())
     assert found == ["round-000002", "round-000003"]  # the crash was before 4's own
@@ -331,14 +331,14 @@ def test_a_kill_while_a_run_is_made_longer_leaves_a_run(tmp_path, monkeypatch, s
     def crash(*args, **kwargs):
         raise PowerError
 
-    where = "dfl_unlearn.engine.training.resuming."
+    where = "dfl_unlearn.simulation.resuming."
     callbacks = []
     if stop_at == "checkpoint":
         monkeypatch.setattr(where + "write_checkpoint", crash)
     elif stop_at == "done":
-        monkeypatch.setattr(where + "_planned", crash)
+        monkeypatch.setattr(where + "_planned_rounds_entry", crash)
     elif stop_at == "manifest":
-        monkeypatch.setattr(where + "newest_checkpoint", crash)
+        monkeypatch.setattr(where + "load_latest_checkpoint", crash)
     else:
         callbacks = [Crash(10)]
     with pytest.raises(PowerError):

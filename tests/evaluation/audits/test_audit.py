@@ -12,7 +12,7 @@ from dfl_unlearn.accounting.gaussian import gaussian_epsilon
 from dfl_unlearn.accounting.noise.release import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidForgetSetError,
@@ -25,16 +25,23 @@ from dfl_unlearn.evaluation.audits.audit import (
     expected_bound,
     one_run_audit,
 )
-from dfl_unlearn.evaluation.audits.bounds import epsilon_lower_bound
 from dfl_unlearn.evaluation.audits.canaries import with_canaries
-from dfl_unlearn.evaluation.audits.statistics import NAMES, Known, count_errors
-from dfl_unlearn.evaluation.audits.worlds.replicas import each, replica_draws
+from dfl_unlearn.evaluation.audits.distinguishers import (
+    NAMES,
+    AdversaryKnowledge,
+    count_errors,
+)
+from dfl_unlearn.evaluation.audits.epsilon_bounds import epsilon_lower_bound
+from dfl_unlearn.evaluation.audits.references.replicas import (
+    map_replicas,
+    replica_rng_trees,
+)
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.plan import RecordPlan
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.newton.mean import MeanModel
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
+from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModelVariant
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 1, 2], request_id="r0")
 MODEL = NewtonFisher(epsilon=0.5, recovery_rounds=0)
@@ -90,14 +97,14 @@ def test_the_same_audit_gives_the_same_counts(run):
 
 @pytest.mark.long
 def test_a_correction_left_out_is_refuted(run, monkeypatch):
-    right = MeanModel.correct
+    right = MeanModelVariant.correct
 
     def broken(protocol, run, kept, *rest):
         found = right(protocol, run, kept, *rest)
         mean = run.state.mean()
         return replace(found, rows=mean.expand_as(found.rows), distance=0.0)
 
-    monkeypatch.setattr(MeanModel, "correct", broken)
+    monkeypatch.setattr(MeanModelVariant, "correct", broken)
     audit = small(run, MODEL)
     assert audit.verdict == "refuted"
     assert audit.epsilon_lower > 0.5
@@ -119,7 +126,7 @@ def test_a_forget_set_off_by_one_is_refuted(run, monkeypatch):
 
 @pytest.mark.long
 def test_release_of_one_peer_is_refuted_by_the_worst_peer(run, monkeypatch):
-    right = MeanModel.correct
+    right = MeanModelVariant.correct
 
     def broken(protocol, run, kept, *rest):
         found = right(protocol, run, kept, *rest)
@@ -127,7 +134,7 @@ def test_release_of_one_peer_is_refuted_by_the_worst_peer(run, monkeypatch):
         rows[4] += 100.0
         return replace(found, rows=rows)
 
-    monkeypatch.setattr(MeanModel, "correct", broken)
+    monkeypatch.setattr(MeanModelVariant, "correct", broken)
     audit = small(run, replace(OWN, scope="release"))
     assert audit.verdict == "refuted"
     assert audit.epsilon_lower > 0.5
@@ -182,7 +189,7 @@ def test_a_claim_above_the_ceiling_is_never_called_consistent(run):
 @pytest.mark.long
 def test_a_guesser_without_skill_makes_the_audit_invalid(run, monkeypatch):
     monkeypatch.setattr(
-        "dfl_unlearn.evaluation.audits.statistics._SCORES",
+        "dfl_unlearn.evaluation.audits.distinguishers._SCORES",
         {"projection": lambda *_: lambda values: np.zeros(len(values))},
     )
     assert small(run, MODEL, statistic="projection").verdict == "invalid"
@@ -202,7 +209,9 @@ def test_a_refused_replica_stops_the_audit(run):
         ResidualExceedsCapError,
         match=r"replica 1 \(audit/0/unlearned/1\): residual_cap: too far; a rejection",
     ):
-        each("x", act, torch.zeros(3, 2, 2), replica_draws(run, "unlearned", 3))
+        map_replicas(
+            "x", act, torch.zeros(3, 2, 2), replica_rng_trees(run, "unlearned", 3)
+        )
 
 
 def test_wrong_arguments_are_named(run):
@@ -226,7 +235,7 @@ def known(size=6):
     zero = torch.zeros(1, size, dtype=torch.float64)
     along = zero.clone()
     along[0, 0] = 1
-    return Known(
+    return AdversaryKnowledge(
         model=models.build("linear", input_shape=(size,), num_classes=0, bias=False),
         inputs=along,
         labels=torch.ones(1, dtype=torch.float64),
@@ -301,7 +310,7 @@ def test_one_run_tests_the_claim_about_one_record():
 def test_one_run_refutes_a_network_that_forgets_nothing(monkeypatch):
     run = tall()
     monkeypatch.setattr(
-        MeanModel,
+        MeanModelVariant,
         "correct",
         lambda p, run, *rest: replace(
             RIGHT(p, run, *rest), rows=run.state.params.double(), distance=0.0
@@ -318,7 +327,7 @@ def test_one_run_refutes_a_network_that_forgets_nothing(monkeypatch):
     assert audit.verdict == "refuted"
 
 
-RIGHT = MeanModel.correct
+RIGHT = MeanModelVariant.correct
 
 
 def test_one_run_needs_some_canaries(run):

@@ -12,7 +12,7 @@ from dfl_unlearn.errors import (
     InvalidPrivacyParameterError,
     NumericalError,
 )
-from dfl_unlearn.evaluation.audits.bounds import (
+from dfl_unlearn.evaluation.audits.epsilon_bounds import (
     audit_ceiling,
     best_threshold,
     epsilon_lower_bound,

@@ -9,12 +9,12 @@ import pytest
 from worlds import BOUND, REQUEST, trained
 
 from dfl_unlearn import NewtonFisher, simulate
-from dfl_unlearn.baselines import langevin
-from dfl_unlearn.baselines.dp_gossip import DpGossipBaseline
 from dfl_unlearn.evaluation.audits.audit import audit_epsilon, audit_noise_std
 from dfl_unlearn.models import linearized
 from dfl_unlearn.models.zoo import mlp
-from dfl_unlearn.unlearning.protocols import restart
+from dfl_unlearn.unlearning.protocols import noisy_fine_tune
+from dfl_unlearn.unlearning.protocols.baselines import langevin
+from dfl_unlearn.unlearning.protocols.baselines.dp_gossip import DpGossipBaseline
 from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune
 
 pytestmark = [pytest.mark.long, pytest.mark.statistical]
@@ -60,7 +60,7 @@ def test_every_request_has_noise_of_its_own(name):
 
 
 def test_a_restart_that_does_not_clip_is_refuted(monkeypatch):
-    monkeypatch.setattr(restart, "project_ball_", lambda *_: None)
+    monkeypatch.setattr(noisy_fine_tune, "project_ball_", lambda *_: None)
     result = audit_epsilon(*case("restart"), replicas=40, noise_check=False)
     assert result.verdict == "refuted"
 

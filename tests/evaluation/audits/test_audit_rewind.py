@@ -20,12 +20,15 @@ from dfl_unlearn.evaluation.audits.audit import (
     audit_noise_std,
     one_run_audit,
 )
-from dfl_unlearn.evaluation.audits.worlds.rewind import RewindWorlds
-from dfl_unlearn.evaluation.audits.worlds.worlds import Setting, SilentTree
-from dfl_unlearn.unlearning.at_peer import network_claim, requester
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
-from dfl_unlearn.unlearning.rewind import claim
-from dfl_unlearn.unlearning.rewind.r2d import R2d
+from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
+    AuditSetting,
+    ZeroNoiseTree,
+)
+from dfl_unlearn.evaluation.audits.references.r2d import RewindExperiment
+from dfl_unlearn.unlearning.methods.rewind import certificate
+from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
+from dfl_unlearn.unlearning.protocols.at_peer import base_variant, rewind_certificate
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 
 REQUEST = ForgetRequest.samples(peer=0, indices=[0, 1], request_id="r0")
 METHOD = R2d(rewind=0.5, epsilon=1.0, delta=1e-5)
@@ -73,12 +76,12 @@ def test_half_of_the_noise_is_refuted(run, monkeypatch):
 
 @pytest.mark.long
 def test_a_sensitivity_that_is_too_small_is_refuted_by_the_shift(run, monkeypatch):
-    right = claim.trajectory_sensitivity
+    right = certificate.trajectory_sensitivity
 
     def small(**numbers):
         return 0.4 * right(**numbers)
 
-    monkeypatch.setattr(claim, "trajectory_sensitivity", small)
+    monkeypatch.setattr(certificate, "trajectory_sensitivity", small)
     found = audit(run, noise_check=False)
     assert found.verdict == "refuted"
     assert found.shift_holds is False
@@ -87,7 +90,7 @@ def test_a_sensitivity_that_is_too_small_is_refuted_by_the_shift(run, monkeypatc
 
 @pytest.mark.long
 def test_steps_on_forgotten_rows_in_place_of_kept_ones_are_refuted(run, monkeypatch):
-    right = requester.local_task
+    right = base_variant.local_task
 
     def leaking(*given, **named):
         task = right(*given, **named)
@@ -95,7 +98,7 @@ def test_steps_on_forgotten_rows_in_place_of_kept_ones_are_refuted(run, monkeypa
         inputs[:2], labels[:2] = task.forget.inputs, task.forget.labels
         return replace(task, retain=TensorBatch(inputs, labels))
 
-    monkeypatch.setattr(requester, "local_task", leaking)
+    monkeypatch.setattr(base_variant, "local_task", leaking)
     found = audit(run, replace(METHOD, rewind=0.75), noise_check=False)
     assert found.verdict == "refuted"
     assert found.shift_measured > 2 * found.claim.sensitivity
@@ -110,8 +113,8 @@ def test_the_noise_alone_can_be_measured(run):
 
 
 def test_from_the_target_the_protocol_ends_at_the_target(run):
-    worlds = RewindWorlds(Setting.of(run, REQUEST), AtPeer(method=METHOD))
-    silent = SilentTree("audit/0/x")
+    worlds = RewindExperiment(AuditSetting.of(run, REQUEST), AtPeer(method=METHOD))
+    silent = ZeroNoiseTree("audit/0/x")
     target = worlds.target.rows
     torch.testing.assert_close(
         worlds.bare(target, silent), target, rtol=1e-12, atol=1e-14
@@ -128,7 +131,7 @@ def test_the_reference_never_saw_the_forgotten_rows(run):
         data=replace(run.data, store=replace(run.data.store, inputs=x, labels=y))
     )
     first, second = (
-        RewindWorlds(Setting.of(one, REQUEST), AtPeer(method=METHOD))
+        RewindExperiment(AuditSetting.of(one, REQUEST), AtPeer(method=METHOD))
         for one in (run, other)
     )
     assert torch.equal(first.target.rows, second.target.rows)
@@ -149,9 +152,11 @@ def test_a_network_that_goes_back_together_is_audited_too(monkeypatch):
     assert honest.noise_holds
     # Half of the owner's change stays with it, half goes to the other peer.
     assert honest.shift_measured > 0.5 * honest.claim.sensitivity
-    right = network_claim.trajectory_sensitivity
+    right = rewind_certificate.trajectory_sensitivity
     monkeypatch.setattr(
-        network_claim, "trajectory_sensitivity", lambda **given: 0.4 * right(**given)
+        rewind_certificate,
+        "trajectory_sensitivity",
+        lambda **given: 0.4 * right(**given),
     )
     broken = found(noise_check=False)
     assert broken.verdict == "refuted"

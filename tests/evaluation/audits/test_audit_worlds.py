@@ -18,22 +18,25 @@ from networks import (
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.errors import UnsupportedRequestError
-from dfl_unlearn.evaluation.audits.worlds.certifiers import build_worlds
-from dfl_unlearn.evaluation.audits.worlds.targets import (
-    blanked,
+from dfl_unlearn.evaluation.audits.references.certifiers import build_audit_experiment
+from dfl_unlearn.evaluation.audits.references.fixed_points import (
     exact_target,
-    kept_data,
+    overwrite_forget_set,
+    retain_set_of,
 )
-from dfl_unlearn.evaluation.audits.worlds.worlds import Setting, SilentTree
+from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
+    AuditSetting,
+    ZeroNoiseTree,
+)
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
-from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 
 RESIDUAL = RecordPlan(parts=frozenset({"training_residual"}))
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 1, 2], request_id="r0")
@@ -107,45 +110,49 @@ def test_from_the_target_the_protocol_is_its_certifier(name, dtype):
     if name == "model":  # recovery on drawn batches
         local = LocalSteps(batch_size=3, learning_rate=0.3)
         run = l6_run(dtype=dtype, local=local)
-    worlds = build_worlds(Setting.of(run, REQUEST), protocol)
+    worlds = build_audit_experiment(AuditSetting.of(run, REQUEST), protocol)
     target = worlds.target.rows
     tree = TheirNoise("audit/0/x", separate=name in ("own", "own release", "aligned"))
     theirs = worlds.unlearned(target, tree)
-    ours = worlds.released(target[None], worlds.claim.noise_std, [tree])[0]
+    ours = worlds.noised_release(target[None], worlds.claim.noise_std, [tree])[0]
     # In float32 the token starts from a rounded target.
     close = 1e-11 if dtype == "float64" else 1e-5
     torch.testing.assert_close(ours, theirs, rtol=close, atol=close)
-    bare = worlds.bare(target, SilentTree("audit/0/x"))
+    bare = worlds.bare(target, ZeroNoiseTree("audit/0/x"))
     assert worlds.shift(bare) < (1e-12 if dtype == "float64" else 1e-6)
 
 
 def test_a_requester_that_corrects_alone_stays_within_its_cap():
     run = l6_run()
     protocol = NewtonFisher(scope="view_joint", curvature="local", residual_cap=2.0)
-    worlds = build_worlds(Setting.of(run, REQUEST), protocol)
-    rows = worlds.bare(run.state.params, SilentTree("audit/0/x"))
+    worlds = build_audit_experiment(AuditSetting.of(run, REQUEST), protocol)
+    rows = worlds.bare(run.state.params, ZeroNoiseTree("audit/0/x"))
     assert 0 < worlds.shift(rows) <= 2.0
     seen = worlds.unlearned(run.state.params, RngTree("audit/0/x"))
     assert seen.shape == (12, 4)
-    assert worlds.released(rows[None], 1.0, [RngTree("audit/0/y")]).shape == (1, 12, 4)
+    assert worlds.noised_release(rows[None], 1.0, [RngTree("audit/0/y")]).shape == (
+        1,
+        12,
+        4,
+    )
 
 
 @pytest.mark.parametrize("normalization", ["fixed", "local_mean"])
 def test_kept_rows_and_targets_are_those_of_the_oracles(normalization):
     run = simulate(path4(), r4_data(), ridge(), full_batch())
     request = r4_request(normalization)
-    kept = kept_data(run, request)
+    kept = retain_set_of(run, request)
     theirs = run.data.without(request)
     assert kept.fingerprint() == theirs.fingerprint()
     expected = {
         "fixed": [-0.1847117050, -0.1304721982],
         "local_mean": [-0.2469457954, -0.1887760448],
     }[normalization]
-    found = exact_target(blanked(run, request), kept, stacked=False)
+    found = exact_target(overwrite_forget_set(run, request), kept, stacked=False)
     np.testing.assert_allclose(found.rows[3], expected, atol=1e-10)
     assert found.slack < 1e-14
     if normalization == "local_mean":
-        stack = exact_target(blanked(run, request), kept, stacked=True)
+        stack = exact_target(overwrite_forget_set(run, request), kept, stacked=True)
         rows = [
             [-0.1592754222, -0.2577579855],
             [-0.2069115917, -0.1450211067],
@@ -157,12 +164,13 @@ def test_kept_rows_and_targets_are_those_of_the_oracles(normalization):
 
 def test_targets_of_large_models_come_without_dense_matrices(monkeypatch):
     run = l6_run()
-    kept = kept_data(run, REQUEST)
+    kept = retain_set_of(run, REQUEST)
     for stacked in (False, True):
         dense = exact_target(run, kept, stacked=stacked)
         with monkeypatch.context() as small:
             small.setattr(
-                "dfl_unlearn.evaluation.audits.worlds.targets._LARGEST_DENSE", 1
+                "dfl_unlearn.evaluation.audits.references.fixed_points._LARGEST_DENSE",
+                1,
             )
             sparse = exact_target(run, kept, stacked=stacked)
         torch.testing.assert_close(sparse.rows, dense.rows, rtol=0, atol=1e-10)
@@ -174,22 +182,22 @@ def test_of_a_whole_peer_and_of_several_owners_the_rows_are_the_same():
         ForgetRequest.whole_peer(2),
         ForgetRequest.class_(1).resolve(run.data),
     ):
-        kept = kept_data(run, request)
+        kept = retain_set_of(run, request)
         assert kept.fingerprint() == run.data.without(request).fingerprint()
 
 
 def test_blanking_leaves_nothing_of_the_rows():
     run = l6_run()
-    without = blanked(run, REQUEST)
+    without = overwrite_forget_set(run, REQUEST)
     gone = run.data.store.inputs[run.data.rows(1).start : run.data.rows(1).start + 3]
     for row in gone:
         assert not (without.data.store.inputs == row).all(dim=1).any()
-    kept = torch.from_numpy(kept_data(run, REQUEST).keep)
+    kept = torch.from_numpy(retain_set_of(run, REQUEST).keep)
     assert torch.equal(without.data.store.inputs[kept], run.data.store.inputs[kept])
 
 
 def test_a_silent_tree_has_the_draws_but_no_noise():
-    tree = SilentTree("audit/0/unlearned/3")
+    tree = ZeroNoiseTree("audit/0/unlearned/3")
     assert not tree.normal((3, 2), "unlearn-noise").any()
     same = RngTree("audit/0/unlearned/3")
     assert tree.numpy("batch").random() == same.numpy("batch").random()
@@ -197,25 +205,25 @@ def test_a_silent_tree_has_the_draws_but_no_noise():
 
 def test_what_claims_nothing_or_has_no_target_is_refused():
     run = l6_run()
-    setting = Setting.of(run, REQUEST)
+    setting = AuditSetting.of(run, REQUEST)
     with pytest.raises(UnsupportedRequestError, match="protocol: must issue a cert"):
-        build_worlds(setting, FineTune())
+        build_audit_experiment(setting, FineTune())
     with pytest.raises(UnsupportedRequestError, match="noise_mode: must be 'simul"):
-        build_worlds(setting, NewtonFisher(noise_mode="secure"))
+        build_audit_experiment(setting, NewtonFisher(noise_mode="secure"))
     mlp = models.build("mlp", input_shape=(4,), num_classes=2, hidden=(3,))
     other = simulate(run.topology, run.data, mlp, full_batch(rounds=2))
     with pytest.raises(UnsupportedRequestError, match=r"convex=False, l2=0"):
-        build_worlds(Setting.of(other, REQUEST), NewtonFisher())
+        build_audit_experiment(AuditSetting.of(other, REQUEST), NewtonFisher())
 
 
 def test_a_token_that_stays_is_seen_where_it_is():
-    worlds = build_worlds(
-        Setting.of(l6_run(), REQUEST), RrDu(hops=40, residual_cap=2.0)
+    worlds = build_audit_experiment(
+        AuditSetting.of(l6_run(), REQUEST), RrDu(hops=40, residual_cap=2.0)
     )
     tree = RngTree("audit/0/y")
     path = worlds.unlearned(worlds.target.rows, tree)
     assert path.shape == (12, 4)
     cut = RrDu(hops=40, residual_cap=2.0, max_visits=1, restart_probability=0.9)
-    ended = build_worlds(Setting.of(l6_run(), REQUEST), cut)
+    ended = build_audit_experiment(AuditSetting.of(l6_run(), REQUEST), cut)
     path = ended.unlearned(worlds.target.rows, tree)
     assert torch.equal(path[-1], path[-2])

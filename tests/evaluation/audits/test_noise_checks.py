@@ -8,9 +8,9 @@ from dfl_unlearn.evaluation.audits.noise_checks import (
     ENOUGH,
     TOLERANCE,
     correlation_limit,
+    degrees_of_freedom,
     largest_correlation,
     measured_std,
-    numbers_in,
     shift_of_means,
 )
 
@@ -24,7 +24,7 @@ def test_the_measured_std_ignores_each_coordinates_mean():
     assert measured_std(samples) == pytest.approx(math.sqrt((2 + 8) / 2))
     moved = samples + np.array([100, -3])
     assert measured_std(moved) == pytest.approx(measured_std(samples))
-    assert numbers_in(samples) == 2
+    assert degrees_of_freedom(samples) == 2
     assert measured_std(draw(4, 3, 2)).shape == (3,)
 
 
@@ -41,7 +41,7 @@ def test_a_right_std_passes_and_a_factor_does_not():
 @pytest.mark.statistical
 def test_independent_sources_stay_below_the_limit_and_equal_ones_do_not():
     # 1000 draws of 5 sources: at 5 % between 24 and 80 alarms, 4 standard errors.
-    limit = correlation_limit(numbers_in(draw(20, 5, 10)), 5, 0.05)
+    limit = correlation_limit(degrees_of_freedom(draw(20, 5, 10)), 5, 0.05)
     alarms = [
         largest_correlation(draw(20, 5, 10, seed=seed)) > limit for seed in range(1000)
     ]

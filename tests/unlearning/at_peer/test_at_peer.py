@@ -13,10 +13,9 @@ from dfl_unlearn.accounting.noise.release import GaussianRelease
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.failures.models import MessageLoss
+from dfl_unlearn.engine.failures.fault_models import MessageLoss
 from dfl_unlearn.engine.failures.plan import FaultPlan
-from dfl_unlearn.engine.folder.personal import PINNED
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn.engine.personal_state import PINNED
 from dfl_unlearn.errors import (
     InvalidHyperparameterError,
     MissingInputError,
@@ -25,25 +24,26 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.evaluation.view import evaluate
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.at_peer.at_peer import GOSSIP, AtPeer
-from dfl_unlearn.unlearning.at_peer.fields import Reentry
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 from dfl_unlearn.unlearning.methods.original import Original
 from dfl_unlearn.unlearning.methods.retrain import Retrain
+from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
 from dfl_unlearn.unlearning.methods.sisa import Sisa
-from dfl_unlearn.unlearning.one_model.local import (
+from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
+from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import Reentry
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import GOSSIP, AtPeer
+from dfl_unlearn.unlearning.requests.dilution import dilution_weights, right_share
+from dfl_unlearn.unlearning.single_model.interface import (
     Budget,
     LocalOutcome,
     exact_certificate,
     methods,
     unchanged,
 )
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.one_model.work import LocalWork, descend
-from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
-from dfl_unlearn.unlearning.requests.dilution import dilution_weights, right_share
-from dfl_unlearn.unlearning.rewind.r2d import R2d
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork, descend
 
 SIZES = [30, 20, 25, 20, 24, 22]
 OWNER = 2

@@ -21,8 +21,8 @@ from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.run import state_digest
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.errors import (
@@ -33,18 +33,18 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.plan import RecordPlan
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
-from dfl_unlearn.unlearning.at_peer.network_claim import (
+from dfl_unlearn.unlearning.methods.original import Original
+from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
+from dfl_unlearn.unlearning.protocols.at_peer.rewind_certificate import (
     network_sensitivity,
     smallest_eigenvalue,
 )
-from dfl_unlearn.unlearning.methods.original import Original
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
-from dfl_unlearn.unlearning.rewind.r2d import R2d
 
 REQUEST = ForgetRequest.samples(peer=0, indices=[0, 1])
 T, RATE = 30, 0.1

@@ -14,14 +14,14 @@ from dfl_unlearn.accounting.gaussian import gaussian_epsilon
 from dfl_unlearn.accounting.mechanisms import GaussianMechanism
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
-from dfl_unlearn.record.plan import RecordPlan
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.adaptivity import log_choices
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.certificates.adaptive_requests import log_delta_split
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
-from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 
 DATA = blobs([12, 9, 9, 10])
 TOLD = NewtonFisher(disclose_m=True)
@@ -127,7 +127,7 @@ def test_the_total_is_that_of_the_group(private):
 @pytest.mark.parametrize("rows", [1, 2, 7])
 def test_all_sets_that_may_be_chosen_share_one_delta(rows):
     parts = [
-        math.exp(-log_choices(rows, size))
+        math.exp(-log_delta_split(rows, size))
         for size in range(1, rows + 1)
         for _ in combinations(range(rows), size)
     ]
@@ -149,7 +149,7 @@ def test_whoever_looks_first_gains_no_more_than_delta(rows):
         first = sum((1 - q) ** k for k in range(rows))
         return float((first * (q - math.exp(epsilon) * p)).max())
 
-    share = delta * math.exp(-log_choices(rows, 1))
+    share = delta * math.exp(-log_delta_split(rows, 1))
     assert 0.4 * delta < fails_by(gaussian_epsilon(1.0, share)) <= delta
     assert fails_by(gaussian_epsilon(1.0, delta)) > 2 * delta
 

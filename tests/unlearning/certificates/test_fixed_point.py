@@ -10,20 +10,20 @@ from hypothesis import strategies as st
 from networks import blobs, full_batch, path4, r4_data, r4_request, ridge
 
 from dfl_unlearn import load_topology
-from dfl_unlearn.curvature.newton import newton_step
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.simulator import continue_training, simulate
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import InvalidArgumentError, UnsupportedRequestError
+from dfl_unlearn.models.curvature.newton import newton_step
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.influence import resolvent_weights
+from dfl_unlearn.simulation.simulator import continue_training, simulate
+from dfl_unlearn.tracing.influence_trace import resolvent_weights
 from dfl_unlearn.unlearning.certificates.fixed_point import (
-    FixedPoint,
+    FixedPointEquation,
     linearized_gossip,
     stacked_newton,
 )
-from dfl_unlearn.unlearning.certificates.retained import (
+from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,
     network_objective,
 )
@@ -49,12 +49,14 @@ def trained():
 
 
 def kept(run, request=REQUEST):
-    return FixedPoint(run, run.data.without(request))
+    return FixedPointEquation(run, run.data.without(request))
 
 
 def test_training_comes_to_rest_at_the_known_point(trained):
     np.testing.assert_allclose(trained.state.params, FULL, atol=5e-11)
-    assert float(FixedPoint(trained).residual(trained.state.params).norm()) < 1e-14
+    assert (
+        float(FixedPointEquation(trained).residual(trained.state.params).norm()) < 1e-14
+    )
 
 
 def test_the_removal_shows_in_the_owners_block_alone(trained):
@@ -153,7 +155,7 @@ def test_the_bounds_are_never_below_the_true_distance(
         else ForgetRequest.samples(peer, indices=[0, 2])
     )
     left = run.data.without(request)
-    equation = FixedPoint(run, left)
+    equation = FixedPointEquation(run, left)
     path = stacked_newton(equation, run.state.params, target=1e-13, tolerance=1e-2)
     assert path.residuals[-1] <= 1e-13
     start = PeerState(params=run.state.params, round=10)
@@ -176,7 +178,7 @@ def test_the_bounds_are_never_below_the_true_distance(
 def test_the_jacobian_is_the_residuals_derivative():
     data = blobs([3, 7, 5, 4], dtype=np.float64)
     run = simulate("ring", data, "logistic", full_batch("cta", rounds=3))
-    equation, x = FixedPoint(run), run.state.params
+    equation, x = FixedPointEquation(run), run.state.params
     rng = np.random.default_rng(0)
     v = torch.from_numpy(rng.standard_normal(x.shape))
     h = 1e-6
@@ -208,4 +210,4 @@ def test_other_training_is_refused_and_pointed_to_consensus(fields, named):
     config = replace(full_batch(form, rounds=2), local=local)
     run = simulate(topology, blobs([4] * 5, dtype=np.float64), model, config)
     with pytest.raises(UnsupportedRequestError, match=f"{named}.*target='consensus'"):
-        FixedPoint(run)
+        FixedPointEquation(run)

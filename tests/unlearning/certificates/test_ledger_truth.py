@@ -18,17 +18,17 @@ import torch
 from worlds import watching
 
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon
+from dfl_unlearn.data.coalesce import coalesce
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.data.requests.coalesce import coalesce
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.errors import ResidualExceedsCapError
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.newton.variant import UNNOISED
-from dfl_unlearn.unlearning.one_shot.one_shot_newton import OneShotNewton
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.newton.variant import UNNOISED
+from dfl_unlearn.unlearning.protocols.one_shot.one_shot_newton import OneShotNewton
 
 DELTA = 1e-5
 # Damped steps end just under the cap, which is as far off as a release may ever be.

@@ -9,8 +9,8 @@ import torch
 from networks import blobs, full_batch
 from safetensors.torch import load_file
 
-from dfl_unlearn.accounting.books.budget import PrivacyBudget
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
+from dfl_unlearn.accounting.ledger.budget import PrivacyBudget
 from dfl_unlearn.accounting.mechanisms import DiscreteGaussianMechanism
 from dfl_unlearn.accounting.noise.release import project_ball_
 from dfl_unlearn.accounting.noise.secure_noise import to_grid
@@ -19,7 +19,6 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import (
     InsecureNoiseError,
@@ -28,12 +27,13 @@ from dfl_unlearn.errors import (
     PrivacyBudgetExceededError,
 )
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.retained import exact_minimizer
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.one_shot.one_shot_newton import OneShotNewton
+from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
-from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.one_shot.one_shot_newton import OneShotNewton
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 
 CONFIG = SimulationConfig(
     rounds=300, local=LocalSteps(batch_size=8, lr_schedule="cosine"), evaluate_every=0
@@ -124,7 +124,9 @@ def test_the_start_of_a_secure_walk_lies_on_its_grid(run, monkeypatch):
         seen.append(theta.clone())
         return project_ball_(theta, radius)
 
-    monkeypatch.setattr("dfl_unlearn.unlearning.rr_du.variants.project_ball_", watched)
+    monkeypatch.setattr(
+        "dfl_unlearn.unlearning.protocols.rr_du.variants.project_ball_", watched
+    )
     (entry,) = unlearn(run, REQUEST, WALK).ledger.entries
     (start,) = seen
     assert whole_steps(start, entry.mechanism.grid)

@@ -8,8 +8,8 @@ from oracles import soft_labels as oracle
 
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.bad_teacher import BadTeacher
-from dfl_unlearn.unlearning.one_model.local import only, uses_of
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.interface import only, uses_of
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 SGD = LocalOptimizer(learning_rate=0.3)
 

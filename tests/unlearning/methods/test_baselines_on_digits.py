@@ -11,17 +11,16 @@ import numpy as np
 import pytest
 import torch
 
+from dfl_unlearn.data.datasets import digits
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.data.sources import digits
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.plan import RecordPlan
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.methods.bad_teacher import BadTeacher
-from dfl_unlearn.unlearning.methods.features.boundary_shrink import BoundaryShrink
-from dfl_unlearn.unlearning.methods.features.unsir import Unsir
+from dfl_unlearn.unlearning.methods.boundary_shrink import BoundaryShrink
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 from dfl_unlearn.unlearning.methods.fisher_forgetting import FisherForgetting
 from dfl_unlearn.unlearning.methods.influence_unlearning import InfluenceUnlearning
@@ -30,9 +29,10 @@ from dfl_unlearn.unlearning.methods.original import Original
 from dfl_unlearn.unlearning.methods.retrain import Retrain
 from dfl_unlearn.unlearning.methods.sisa import Sisa, SisaEnsemble
 from dfl_unlearn.unlearning.methods.ssd import Ssd
-from dfl_unlearn.unlearning.one_model.local import only, uses_of
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.one_model.tasks import local_task
+from dfl_unlearn.unlearning.methods.unsir import Unsir
+from dfl_unlearn.unlearning.single_model.interface import only, uses_of
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.tasks import local_task
 
 pytestmark = pytest.mark.slow
 

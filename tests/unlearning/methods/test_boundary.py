@@ -12,13 +12,10 @@ from oracles import soft_labels as oracle
 from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.methods.features.boundary_expand import BoundaryExpand
-from dfl_unlearn.unlearning.methods.features.boundary_shrink import (
-    BoundaryShrink,
-    input_range,
-)
-from dfl_unlearn.unlearning.one_model.local import Budget, only, uses_of
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.methods.boundary_expand import BoundaryExpand
+from dfl_unlearn.unlearning.methods.boundary_shrink import BoundaryShrink, input_range
+from dfl_unlearn.unlearning.single_model.interface import Budget, only, uses_of
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 SGD = LocalOptimizer(learning_rate=0.2)
 

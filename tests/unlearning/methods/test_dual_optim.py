@@ -11,20 +11,17 @@ from dfl_unlearn.errors import (
     UnknownNameError,
 )
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
+from dfl_unlearn.unlearning.methods.dual_optim import DualOptim
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
-from dfl_unlearn.unlearning.methods.paired.dual_optim import DualOptim
-from dfl_unlearn.unlearning.methods.paired.random_label import (
-    RandomLabel,
-    random_labels,
-)
-from dfl_unlearn.unlearning.methods.paired.salun import SalUn
-from dfl_unlearn.unlearning.methods.paired.scrub import Scrub
-from dfl_unlearn.unlearning.methods.paired.sfron import SfRon
-from dfl_unlearn.unlearning.one_model.local import Budget, methods
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.methods.random_label import RandomLabel, random_labels
+from dfl_unlearn.unlearning.methods.salun import SalUn
+from dfl_unlearn.unlearning.methods.scrub import Scrub
+from dfl_unlearn.unlearning.methods.sfron import SfRon
 from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
+from dfl_unlearn.unlearning.single_model.interface import Budget, methods
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 ADAM = LocalOptimizer(kind="adam", learning_rate=0.02)
 ADAMW = LocalOptimizer(kind="adamw", learning_rate=0.02, weight_decay=0.05)

@@ -8,7 +8,7 @@ from oracles import soft_labels as oracle
 
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.fisher_forgetting import FisherForgetting
-from dfl_unlearn.unlearning.one_model.local import only, uses_of
+from dfl_unlearn.unlearning.single_model.interface import only, uses_of
 
 
 def law(task, alpha, class_id=None):

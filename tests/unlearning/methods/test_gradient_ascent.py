@@ -7,7 +7,7 @@ from alternating_tasks import loop, losses, outputs, same, task_of
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.methods.gradient_ascent import GradientAscent
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 FAST = LocalOptimizer(learning_rate=0.3)
 

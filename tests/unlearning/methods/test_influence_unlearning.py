@@ -12,7 +12,7 @@ from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.unlearning.methods.influence_unlearning import InfluenceUnlearning
-from dfl_unlearn.unlearning.one_model.local import Budget
+from dfl_unlearn.unlearning.single_model.interface import Budget
 
 FORGET = (0, 3, 5)
 

@@ -9,7 +9,7 @@ from oracles import soft_labels as oracle
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
 from dfl_unlearn.unlearning.methods.l1_sparse import L1Sparse
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 SGD = LocalOptimizer(learning_rate=0.3)
 

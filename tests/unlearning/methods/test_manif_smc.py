@@ -11,15 +11,15 @@ from oracles import manifold as oracle
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.errors import InvalidArgumentError, InvalidHyperparameterError
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.methods.features.manif_smc import ManifSmc
-from dfl_unlearn.unlearning.one_model.local import Budget, only, uses_of
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.one_model.tasks import local_task
+from dfl_unlearn.unlearning.methods.manif_smc import ManifSmc
+from dfl_unlearn.unlearning.single_model.interface import Budget, only, uses_of
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.tasks import local_task
 
 SGD = LocalOptimizer(learning_rate=0.5)
 ROWS = [0, 3, 5, 8, 9]

@@ -5,16 +5,16 @@ import pytest
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.data.poison import mislabelled
+from dfl_unlearn.data.poisoning import mislabelled
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.errors import MissingDataError
 from dfl_unlearn.evaluation.view import evaluate
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
-from dfl_unlearn.unlearning.methods.features.manif_smc import ManifSmc
+from dfl_unlearn.unlearning.methods.manif_smc import ManifSmc
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 
 METRICS = ["prediction-js", "forget-accuracy", "retain-accuracy"]
 

@@ -10,23 +10,23 @@ import numpy as np
 import pytest
 import torch
 
+from dfl_unlearn.data.datasets import datasets
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
-from dfl_unlearn.data.sources import datasets
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.unlearning.methods.dual_optim import DualOptim
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
-from dfl_unlearn.unlearning.methods.paired.dual_optim import DualOptim
-from dfl_unlearn.unlearning.methods.paired.random_label import RandomLabel
-from dfl_unlearn.unlearning.methods.paired.salun import SalUn
-from dfl_unlearn.unlearning.methods.paired.sfron import SfRon
-from dfl_unlearn.unlearning.one_model.local import only, uses_of
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.one_model.tasks import local_task
+from dfl_unlearn.unlearning.methods.random_label import RandomLabel
+from dfl_unlearn.unlearning.methods.salun import SalUn
+from dfl_unlearn.unlearning.methods.sfron import SfRon
+from dfl_unlearn.unlearning.single_model.interface import only, uses_of
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.tasks import local_task
 
 pytestmark = pytest.mark.slow
 

@@ -4,9 +4,9 @@ from alternating_tasks import loop, losses, same, task_of
 
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.methods.paired.dual_optim import DualOptim
-from dfl_unlearn.unlearning.methods.paired.neg_grad_plus import NegGradPlus
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.methods.dual_optim import DualOptim
+from dfl_unlearn.unlearning.methods.neg_grad_plus import NegGradPlus
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 FULL = {"batch_size": None, "forget_batch_size": None}
 

@@ -4,11 +4,8 @@ from alternating_tasks import loop, losses, same, task_of
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.methods.paired.random_label import (
-    RandomLabel,
-    random_labels,
-)
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.methods.random_label import RandomLabel, random_labels
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 
 def test_the_truth_follows_fresh_noise_in_every_epoch():

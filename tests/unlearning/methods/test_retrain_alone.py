@@ -10,18 +10,18 @@ from one_peer import ROWS, act, mlp, samples, trained
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.simulator import retrain, simulate
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import InvalidHyperparameterError, MissingRecordError
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
+from dfl_unlearn.simulation.simulator import retrain, simulate
 from dfl_unlearn.unlearning.methods.retrain import Retrain
-from dfl_unlearn.unlearning.one_model.local import Budget
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.one_model.tasks import local_task
-from dfl_unlearn.unlearning.one_model.training import TrainingRecipe
 from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
+from dfl_unlearn.unlearning.single_model.interface import Budget
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.tasks import local_task
+from dfl_unlearn.unlearning.single_model.training import TrainingRecipe
 
 SHORT = TrainingRecipe(epochs=3, batch_size=10)
 

@@ -6,11 +6,11 @@ from hypothesis import strategies as st
 
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.methods.paired.dual_optim import DualOptim
-from dfl_unlearn.unlearning.methods.paired.random_label import RandomLabel
-from dfl_unlearn.unlearning.methods.paired.salun import SalUn, largest
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.methods.dual_optim import DualOptim
+from dfl_unlearn.unlearning.methods.random_label import RandomLabel
+from dfl_unlearn.unlearning.methods.salun import SalUn, top_fraction_mask
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 HEAVY = LocalOptimizer(learning_rate=0.05, momentum=0.9, weight_decay=0.1)
 ADAMW = LocalOptimizer(kind="adamw", learning_rate=0.01, weight_decay=0.1)
@@ -86,7 +86,7 @@ def test_with_every_weight_it_is_random_labels():
 )
 def test_the_largest_are_as_many_as_asked_whatever_ties_there_are(scores, ratio):
     score = torch.tensor(scores)
-    mask = largest(score, ratio)
+    mask = top_fraction_mask(score, ratio)
     assert int(mask.sum()) == max(1, round(ratio * len(scores)))
     if not mask.all():
         assert score[mask].min() >= score[~mask].max()

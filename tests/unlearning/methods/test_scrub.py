@@ -8,9 +8,9 @@ from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.methods.paired.scrub import Scrub, mean_kl
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.methods.scrub import Scrub, mean_kl
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 SGD = LocalOptimizer(learning_rate=0.05, momentum=0.9)
 

@@ -6,7 +6,7 @@ from alternating_tasks import gradient, loop, losses, same, task_of
 
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.methods.paired.sfron import SfRon, adaptive_loss
+from dfl_unlearn.unlearning.methods.sfron import SfRon, adaptive_loss
 
 ROWS = torch.tensor([0.5, 2.0, 0.1], dtype=torch.float64)
 

@@ -7,7 +7,7 @@ from one_peer import WIDTHS, act, samples, trained
 from oracles import soft_labels as oracle
 
 from dfl_unlearn.unlearning.methods.ssd import Ssd
-from dfl_unlearn.unlearning.one_model.local import Budget
+from dfl_unlearn.unlearning.single_model.interface import Budget
 
 
 @pytest.fixture(scope="module")

@@ -10,10 +10,10 @@ from oracles import soft_labels as oracle
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.methods.features.unsir import Unsir
-from dfl_unlearn.unlearning.one_model.local import Budget, only, uses_of
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.methods.unsir import Unsir
+from dfl_unlearn.unlearning.single_model.interface import Budget, only, uses_of
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 
 @pytest.fixture(scope="module")
@@ -33,7 +33,7 @@ def test_both_passes_are_those_of_the_second_implementation(task):
     work = LocalWork(task, RngTree(0))
     generator = work.generator(draw=16)
     torch.randperm(task.retain_size, generator=generator)  # all rows are used
-    noise, _ = method._noise(work, torch.Size([6]), generator)
+    noise, _ = method._learn_noise(work, torch.Size([6]), generator)
     noise = noise.numpy()
     kept = task.retain.inputs.numpy()
     labels = oracle.one_hot(task.retain.labels.numpy(), 3)
@@ -58,7 +58,7 @@ def test_noise_goes_up_the_classes_loss_and_is_held_by_its_square(task):
     sizes = [
         float(
             Unsir(noise_decay=decay)
-            ._noise(work, torch.Size([6]), work.generator(draw=16))[0]
+            ._learn_noise(work, torch.Size([6]), work.generator(draw=16))[0]
             .square()
             .mean()
         )

@@ -12,16 +12,16 @@ from networks import blobs, full_batch, l6_data, logistic4, r4_data, ridge
 from noises import measured
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.retained import (
+from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,
     network_objective,
 )
-from dfl_unlearn.unlearning.newton.mean import MeanModel
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModelVariant
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 1, 2])
 
@@ -48,7 +48,7 @@ def test_the_bounds_of_logistic_regression_before_and_after(rested):
     outcome = unlearn(rested, REQUEST, protocol)
     certificate = outcome.certificate
     assert certificate.status == "certified"
-    prior = MeanModel(protocol).prior_bound(rested, REQUEST.resolve(rested.data))
+    prior = MeanModelVariant(protocol).prior_bound(rested, REQUEST.resolve(rested.data))
     assert prior.gradient == pytest.approx(0.2)
     assert prior.shift == pytest.approx(4.0)
     assert prior.newton == pytest.approx(15.396, abs=5e-4)
@@ -69,10 +69,12 @@ def test_the_bounds_of_logistic_regression_before_and_after(rested):
 
 
 def test_one_exact_step_has_newtons_part_alone(rested):
-    prior = MeanModel(NewtonFisher()).prior_bound(rested, REQUEST.resolve(rested.data))
+    prior = MeanModelVariant(NewtonFisher()).prior_bound(
+        rested, REQUEST.resolve(rested.data)
+    )
     assert prior.curvature == 0
     assert prior.total == prior.newton
-    damped = MeanModel(NewtonFisher(damping=0.05)).prior_bound(
+    damped = MeanModelVariant(NewtonFisher(damping=0.05)).prior_bound(
         rested, REQUEST.resolve(rested.data)
     )
     assert damped.curvature == pytest.approx(0.05 / (0.05 * 0.1) * 0.2)
@@ -95,10 +97,10 @@ def test_a_bound_before_never_changes_the_status(rested):
 def test_squared_errors_have_no_bound_on_gradients_but_need_none():
     run = simulate("path", r4_data(), ridge(), full_batch(rounds=5))
     request = ForgetRequest.samples(peer=2, indices=[0])
-    prior = MeanModel(NewtonFisher()).prior_bound(run, request)
+    prior = MeanModelVariant(NewtonFisher()).prior_bound(run, request)
     assert prior.newton == prior.total == 0
     assert prior.gradient == math.inf
-    damped = MeanModel(NewtonFisher(damping=1.0)).prior_bound(run, request)
+    damped = MeanModelVariant(NewtonFisher(damping=1.0)).prior_bound(run, request)
     assert damped.total == math.inf
     assert "none, since L is unknown" in damped.sentence
     outcome = unlearn(run, request, NewtonFisher())
@@ -143,7 +145,7 @@ def test_the_bounds_before_hold(seed, classes, weighting, kind):
     }[kind].resolve(data)
     kept = network_objective(run, data.without(request))
     target = exact_minimizer(run, data.without(request), gradient_norm=1e-13).theta
-    prior = MeanModel(NewtonFisher()).prior_bound(run, request)
+    prior = MeanModelVariant(NewtonFisher()).prior_bound(run, request)
     gradient = kept.gradient(theta)
     assert float(gradient.norm()) <= prior.gradient * (1 + 1e-9)
     assert float((theta - target).norm()) <= prior.shift + 1e-9
@@ -154,5 +156,7 @@ def test_the_bounds_before_hold(seed, classes, weighting, kind):
     assert float((exact - target).norm()) <= prior.newton + 1e-9
     # A curvature of at least lambda, here 2.5 lambda, is off by the curvature's part.
     rough = theta - gradient / 0.75
-    off = MeanModel(NewtonFisher(curvature="diag_fisher")).prior_bound(run, request)
+    off = MeanModelVariant(NewtonFisher(curvature="diag_fisher")).prior_bound(
+        run, request
+    )
     assert float((rough - target).norm()) <= off.total + 1e-9

@@ -11,16 +11,16 @@ from noises import measured, noise_of
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidPrivacyParameterError,
     UnsupportedRequestError,
 )
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.retained import exact_minimizer
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
 DATA = blobs([12, 7, 9, 10, 8], dtype=np.float64)
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4])

@@ -12,10 +12,9 @@ from torch import nn
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.folder.refusals import Refusals
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
+from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.engine.run import state_digest
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.errors import (
     InvalidHyperparameterError,
     ResidualExceedsCapError,
@@ -25,10 +24,11 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.retained import exact_minimizer
-from dfl_unlearn.unlearning.newton.mean import MeanModel
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer
+from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModelVariant
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
 DATA = blobs([12, 7, 9, 10, 8], dtype=np.float64)
 CONFIG = SimulationConfig(rounds=8, local=LocalSteps(batch_size=5), evaluate_every=0)
@@ -199,7 +199,9 @@ def test_a_sparse_diagonal_below_lambda_is_off_by_more(convex):
     """Dropped entries are the damping alone: 1/damping takes the place of 1/lambda."""
     request = REQUEST.resolve(convex.data)
     parts = [
-        MeanModel(NewtonFisher(curvature="diag_fisher", sparsify=0.5, damping=damping))
+        MeanModelVariant(
+            NewtonFisher(curvature="diag_fisher", sparsify=0.5, damping=damping)
+        )
         .prior_bound(convex, request)
         .curvature
         for damping in (0.02, 0.1, 5.0)
@@ -281,7 +283,10 @@ def run_of(module, data=DATA):
 
 
 def test_layers_and_sizes_that_do_not_fit_are_refused_before_any_work(monkeypatch):
-    monkeypatch.setattr("dfl_unlearn.unlearning.newton.mean.MeanModel.correct", None)
+    monkeypatch.setattr(
+        "dfl_unlearn.unlearning.protocols.newton.mean_model_variant.MeanModelVariant.correct",
+        None,
+    )
     normed = run_of(nn.Sequential(nn.Linear(6, 4), nn.LayerNorm(4), nn.Linear(4, 3)))
     refused(normed, UnsupportedModelError, "got LayerNorm", curvature="kfac")
     wide = run_of(nn.Sequential(nn.Linear(6, 700), nn.ReLU(), nn.Linear(700, 3)))

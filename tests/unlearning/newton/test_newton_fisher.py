@@ -14,13 +14,11 @@ from noises import measured, noise_of, share_noise
 
 from dfl_unlearn.accounting.certificate import ADAPTIVE
 from dfl_unlearn.accounting.gaussian import gaussian_delta, gaussian_noise_std
-from dfl_unlearn.accounting.ledger import PrivacyBudget
-from dfl_unlearn.curvature.newton import newton_minimize
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.folder.refusals import Refusals
 from dfl_unlearn.engine.messages.transport import HEADER_BYTES
-from dfl_unlearn.engine.simulator import continue_training, simulate
+from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import (
     InvalidForgetSetError,
@@ -31,13 +29,15 @@ from dfl_unlearn.errors import (
     ResidualExceedsCapError,
     TopologyError,
 )
+from dfl_unlearn.models.curvature.newton import newton_minimize
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.simulator import continue_training, simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.retained import exact_minimizer
-from dfl_unlearn.unlearning.newton import path
-from dfl_unlearn.unlearning.newton.mean import MeanModel
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer
+from dfl_unlearn.unlearning.protocols.newton import correction_path
+from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModelVariant
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
 DATA = blobs([12, 7, 9, 10, 8], dtype=np.float64)
@@ -415,9 +415,9 @@ def test_retraining_later_leaves_earlier_releases_spent(run):
 
 def test_a_solver_that_fails_under_a_claim_tells_no_numbers(run, monkeypatch):
     monkeypatch.setattr(
-        path, "newton_minimize", partial(newton_minimize, max_iterations=1)
+        correction_path, "newton_minimize", partial(newton_minimize, max_iterations=1)
     )
-    monkeypatch.setattr(path, "_QUASI_NEWTON_STEPS", 1)
+    monkeypatch.setattr(correction_path, "_QUASI_NEWTON_STEPS", 1)
     with pytest.raises(ResidualExceedsCapError, match="could not be solved") as caught:
         unlearn(run, REQUEST, NewtonFisher())
     assert "got 1 with 0." in caught.value.evidence
@@ -544,7 +544,7 @@ def test_after_a_refusal_claims_on_the_same_rows_are_conditional(run):
 def test_a_budget_that_is_too_small_is_refused_before_any_work(monkeypatch):
     budget = PrivacyBudget(epsilon_max=0.9)
     run = simulate("ring", DATA, "logistic", replace(CONFIG, privacy_budget=budget))
-    monkeypatch.setattr(MeanModel, "correct", None)
+    monkeypatch.setattr(MeanModelVariant, "correct", None)
     with pytest.raises(PrivacyBudgetExceededError, match="Nothing was sent"):
         unlearn(run, REQUEST, NewtonFisher())
     monkeypatch.undo()

@@ -16,8 +16,7 @@ from dfl_unlearn.accounting.certificate import Certificate
 from dfl_unlearn.accounting.gaussian import gaussian_delta
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.folder.refusals import Refusals
-from dfl_unlearn.engine.simulator import simulate
+from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.errors import (
     InvalidArgumentError,
@@ -27,17 +26,18 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.report import report_page
-from dfl_unlearn.results.view import ResultsView
+from dfl_unlearn.reporting.report import report_page
+from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.newton.fields import (
+from dfl_unlearn.unlearning.protocols.newton.hyperparameters import (
     Curvature,
     NewtonScope,
     NoiseCalibration,
     NoisePlacement,
     Target,
 )
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
 
 DATA = blobs([9, 7, 8, 6], features=4, dtype=np.float64)
 REQUESTS = {

@@ -12,14 +12,12 @@ from noises import measured, noise_of, share_noise
 
 from dfl_unlearn import load_topology
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
-from dfl_unlearn.curvature.operators import DiagonalFisher
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.folder.refusals import Refusals
-from dfl_unlearn.engine.messages.transport import multiples
-from dfl_unlearn.engine.simulator import continue_training, simulate
+from dfl_unlearn.engine.messages.transport import broadcast_multiples
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.engine.state import PeerState
-from dfl_unlearn.engine.tracing.influence import track_influence
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.errors import (
     InvalidHyperparameterError,
@@ -27,20 +25,25 @@ from dfl_unlearn.errors import (
     ResidualExceedsCapError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.record.influence import resolvent_weights
-from dfl_unlearn.record.plan import RecordPlan
+from dfl_unlearn.models.curvature.operators import DiagonalFisher
+from dfl_unlearn.simulation.simulator import continue_training, simulate
+from dfl_unlearn.tracing.exact_influence import track_influence
+from dfl_unlearn.tracing.influence_trace import resolvent_weights
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.fixed_point import FixedPoint, stacked_newton
+from dfl_unlearn.unlearning.certificates.fixed_point import (
+    FixedPointEquation,
+    stacked_newton,
+)
 from dfl_unlearn.unlearning.certificates.influence_weights import (
     correction_weights,
     mean_curvature,
 )
-from dfl_unlearn.unlearning.certificates.retained import (
+from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,
     network_objective,
 )
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 
 N = 5
 DATA = blobs([12, 7, 9, 10, 8], dtype=np.float64)
@@ -360,7 +363,7 @@ def test_averaging_changes_the_parts_that_peers_take(run, protocol):
     outcome = unlearn(run, REQUEST, averaged)
     certificate = outcome.certificate
     assert certificate.status == "certified"
-    held = multiples(run.topology, 1, "gossip_average")
+    held = broadcast_multiples(run.topology, 1, "gossip_average")
     one = protocol is CORRECTION
     drawn = noises(outcome, 1 if one else N)
     scale = torch.from_numpy(held)[:, None] if one else 1.0
@@ -379,7 +382,7 @@ def test_the_token_ends_the_same_ways(run, how, monkeypatch):
     outcome = unlearn(run, REQUEST, walk)
     tree = unlearn(run, REQUEST, replace(walk, dissemination="tree"))
     assert outcome.certificate.epsilon == tree.certificate.epsilon
-    held = multiples(run.topology, int(outcome.trace["holder"][-1]), how)
+    held = broadcast_multiples(run.topology, int(outcome.trace["holder"][-1]), how)
     np.testing.assert_allclose(
         outcome.state.params, held[:, None] * tree.state.params.numpy(), rtol=1e-12
     )
@@ -461,7 +464,7 @@ def test_the_stack_is_released_around_the_exact_fixed_point(resting):
     assert certificate.sensitivity == pytest.approx(1.01e-3)
     shape = tuple(resting.state.params.shape)
     corrected = outcome.state.params - certificate.noise_std * noise_of(outcome, shape)
-    equation = FixedPoint(resting, resting.data.without(REQUEST))
+    equation = FixedPointEquation(resting, resting.data.without(REQUEST))
     exact = stacked_newton(
         equation, resting.state.params, target=1e-14, tolerance=1e-10
     ).state

@@ -15,14 +15,13 @@ from noises import measured, noise_of, share_noise
 from dfl_unlearn.accounting.certificate import certify
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 from dfl_unlearn.accounting.noise.release import GaussianRelease
-from dfl_unlearn.curvature.operators import Objective
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.folder.refusals import Refusals
 from dfl_unlearn.engine.messages.transport import Guard, Transport
-from dfl_unlearn.engine.simulator import continue_training, simulate
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import (
     InvalidHyperparameterError,
@@ -31,20 +30,24 @@ from dfl_unlearn.errors import (
     SensitivityUnprovenError,
     UnsupportedRequestError,
 )
+from dfl_unlearn.models.curvature.operators import Objective
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.plan import RecordPlan
+from dfl_unlearn.simulation.simulator import continue_training, simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.retained import (
+from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,
     network_objective,
 )
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, protocols
-from dfl_unlearn.unlearning.newton import requester_alone
-from dfl_unlearn.unlearning.newton.mean import MeanModel
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.newton.requester_alone import _least_share, correct_alone
-from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
+from dfl_unlearn.unlearning.protocols.newton import requester_only_variant
+from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import MeanModelVariant
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.newton.requester_only_variant import (
+    _min_curvature_fraction,
+    correct_alone,
+)
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
 
 DATA = blobs([12, 7, 9, 10, 8], dtype=np.float64)
 REQUEST = ForgetRequest.samples(peer=1, indices=[0, 4])
@@ -259,7 +262,7 @@ def test_curvature_along_a_way_stays_above_its_share(classes):
 
     generator = torch.Generator().manual_seed(classes)
     for length in (0.02, 0.3, 2.0):
-        share = _least_share(run, mine, length)
+        share = _min_curvature_fraction(run, mine, length)
         assert 0 < share < 1
         for _ in range(10):
             start, way = torch.randn(2, model.size, generator=generator).double()
@@ -268,8 +271,8 @@ def test_curvature_along_a_way_stays_above_its_share(classes):
             mean = sum(hessian(start + t * way) for t in points) / 40
             least = torch.linalg.eigvalsh(mean - share * hessian(start))[0]
             assert float(least) >= -1e-6
-    assert _least_share(run, mine, np.inf) == 0
-    assert _least_share(run, mine, 0.0) == 1
+    assert _min_curvature_fraction(run, mine, np.inf) == 0
+    assert _min_curvature_fraction(run, mine, 0.0) == 1
 
 
 # --- several owners -------------------------------------------------------------
@@ -329,7 +332,7 @@ def test_a_protocol_that_sums_under_a_view_is_refused_by_the_transport(
         run.transport().all_reduce("gradient", 8, request.requester)
         return correct_alone(run, request)
 
-    monkeypatch.setattr(requester_alone, "correct_alone", sums_all_the_same)
+    monkeypatch.setattr(requester_only_variant, "correct_alone", sums_all_the_same)
     with pytest.raises(SensitivityUnprovenError, match="'gradient' before it"):
         unlearn(run, REQUEST, replace(VIEW, scope=scope))
     assert run.ledger.entries == ()
@@ -552,7 +555,7 @@ def test_secure_aggregation_hides_sums_and_nothing_else(run, monkeypatch):
     def gossips(protocol, run, kept, request, rng, transport):
         transport.exchange("model", 8)
 
-    monkeypatch.setattr(MeanModel, "correct", gossips)
+    monkeypatch.setattr(MeanModelVariant, "correct", gossips)
     with pytest.raises(SensitivityUnprovenError, match="'model' before it"):
         unlearn(run, REQUEST, SECURE)
 

@@ -28,23 +28,23 @@ from dfl_unlearn import (
     unlearn,
     zoo,
 )
-from dfl_unlearn.curvature.stored.factors import factor_sums
 from dfl_unlearn.data.batch import TensorBatch
-from dfl_unlearn.engine.training import statistics, timing
-from dfl_unlearn.engine.training.statistics import Statistics, label_draws
+from dfl_unlearn.engine.training import curvature_statistics, protocol_timer
+from dfl_unlearn.engine.training.curvature_statistics import Statistics, label_draws
 from dfl_unlearn.errors import (
     ResidualExceedsCapError,
     ResourceError,
     UnsupportedModelError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.unlearning.certificates.parties import covered_observers
-from dfl_unlearn.unlearning.certificates.retained import (
+from dfl_unlearn.models.curvature.stored.kronecker_factors import factor_sums
+from dfl_unlearn.unlearning.certificates.retain_objective import (
     exact_minimizer,
     network_objective,
 )
-from dfl_unlearn.unlearning.kept.lost_state import resume_replaying
-from dfl_unlearn.unlearning.kept.store import commit_outcome, load_outcomes
+from dfl_unlearn.unlearning.certificates.shared_assumptions import covered_observers
+from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes
+from dfl_unlearn.unlearning.storage.state_recovery import resume_replaying
 
 N, NAME = 5, "one-shot-newton"
 MODELS = ("ridge-head", "logistic", "mlp")
@@ -163,13 +163,13 @@ def test_missing_statistics_are_computed_as_training_would_have(model):
 
 
 def test_preparation_is_no_part_of_the_requests_time(monkeypatch):
-    real = statistics._hessian
+    real = curvature_statistics._hessian_statistics
 
     def slow(run, transport):
-        timing.count_seconds(1e6)
+        protocol_timer.count_seconds(1e6)
         return real(run, transport)
 
-    monkeypatch.setattr(statistics, "_hessian", slow)
+    monkeypatch.setattr(curvature_statistics, "_hessian_statistics", slow)
     outcome = unlearn(trained("logistic").replaced(personal={}), SAMPLES, LOOSE)
     assert outcome.cost.wall_seconds < 1e6 <= outcome.preparation.wall_seconds
 

@@ -9,15 +9,15 @@ from networks import blobs
 from dfl_unlearn import FastRetrain, ForgetRequest, NewtonFisher, RrDu, unlearn
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.simulator import peer_scores, simulate
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
 from dfl_unlearn.errors import (
     InvalidHyperparameterError,
     NumericalError,
     UnsupportedRequestError,
 )
+from dfl_unlearn.simulation.simulator import peer_scores, simulate
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.certificates.retained import exact_minimizer
+from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer
 
 DATA = blobs([12, 7, 9, 10])
 CONFIG = SimulationConfig(rounds=6, dtype="float64")

@@ -10,11 +10,10 @@ from noises import measured, noise_of
 
 from dfl_unlearn import load_topology
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
-from dfl_unlearn.accounting.ledger import PrivacyBudget, PrivacyLedger
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget, PrivacyLedger
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps
-from dfl_unlearn.engine.folder.refusals import Refusals
-from dfl_unlearn.engine.simulator import continue_training, simulate
+from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidHyperparameterError,
@@ -24,9 +23,13 @@ from dfl_unlearn.errors import (
     UnsupportedRequestError,
 )
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.simulator import continue_training, simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.fixed_point import FixedPoint, stacked_newton
+from dfl_unlearn.unlearning.certificates.fixed_point import (
+    FixedPointEquation,
+    stacked_newton,
+)
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 
 REQUEST = r4_request("local_mean")
@@ -52,7 +55,7 @@ def logistic(logistic_trained):
 
 
 def rest(run, request):
-    equation = FixedPoint(run, run.data.without(request))
+    equation = FixedPointEquation(run, run.data.without(request))
     return stacked_newton(equation, run.state.params, target=1e-15, tolerance=1e-16)
 
 
@@ -176,7 +179,7 @@ def test_a_step_too_large_to_contract_has_no_formula_but_a_measured_bound():
     data = blobs([12, 7, 9, 10], dtype=np.float64)
     config = full_batch("cta", rounds=5, rate=3.0)
     run = simulate("ring", data, "logistic", config)
-    assert FixedPoint(run).factor >= 1
+    assert FixedPointEquation(run).factor >= 1
     protocol = FineTune(rounds=2, epsilon=1.0, residual_cap=1e6)
     outcome = unlearn(run, SAMPLES, protocol)
     assert "descent_to_delete_bound" not in outcome.info
@@ -226,7 +229,7 @@ def test_one_peer_alone_is_plain_descent_to_delete():
     assert outcome.certificate.status == "certified"
     assert outcome.certificate.observers == ("public",)
     # One peer: mu is rate times l2.
-    assert FixedPoint(run).contraction == pytest.approx(0.1 * 0.01)
+    assert FixedPointEquation(run).contraction == pytest.approx(0.1 * 0.01)
 
 
 def test_a_directed_network_has_no_claim():

@@ -14,7 +14,7 @@ from dfl_unlearn.errors import InvalidHyperparameterError, SensitivityUnprovenEr
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import mlp
 from dfl_unlearn.unlearning.protocols.noisy_fine_tune import NoisyFineTune
-from dfl_unlearn.unlearning.rr_du.variants import NearInitial
+from dfl_unlearn.unlearning.protocols.rr_du.variants import NearInitialVariant
 
 
 @pytest.fixture(scope="module")
@@ -108,5 +108,5 @@ def test_weights_that_were_trained_elsewhere_are_no_public_centre(run):
     for one in brought, later:
         outcome = unlearn(one, REQUEST, NoisyFineTune(noise_std=1e-6, rounds=0))
         assert outcome.state.params.abs().max() < 1e-4
-        assert NearInitial(RrDu(), one).initial.abs().max() < 1
+        assert NearInitialVariant(RrDu(), one).initial.abs().max() < 1
     assert run.replaced(model=model).untrained_model is model

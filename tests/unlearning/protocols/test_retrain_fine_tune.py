@@ -10,12 +10,12 @@ from networks import blobs
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.rounds.inline import Inline
-from dfl_unlearn.engine.simulator import continue_training, simulate
+from dfl_unlearn.engine.rounds.inline_backend import Inline
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
 from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
-from dfl_unlearn.engine.training import loop, timing
+from dfl_unlearn.engine.training import loop, protocol_timer
 from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
+from dfl_unlearn.simulation.simulator import continue_training, simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
@@ -175,7 +175,9 @@ def test_the_time_of_retraining_leaves_out_evaluation(monkeypatch, tmp_path):
 
     run = simulate("ring", DATA, "logistic", replace(CONFIG, evaluate_every=2))
     saved = run.save(tmp_path / "run")
-    monkeypatch.setattr(timing, "time", SimpleNamespace(perf_counter=lambda: now[0]))
+    monkeypatch.setattr(
+        protocol_timer, "time", SimpleNamespace(perf_counter=lambda: now[0])
+    )
     monkeypatch.setattr(Inline, "advance", taking(1, Inline.advance))
     scores = taking(100, loop.scores_and_consensus)
     monkeypatch.setattr(loop, "scores_and_consensus", scores)

@@ -28,8 +28,6 @@ from dfl_unlearn import (
 )
 from dfl_unlearn.cli.commands.unlearn import parse_requests
 from dfl_unlearn.engine.failures.plan import FaultPlan, MessageLoss
-from dfl_unlearn.engine.folder.settings import request_to
-from dfl_unlearn.engine.tracing.influence import leave_out
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.errors import (
     DataError,
@@ -42,9 +40,11 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.evaluation.audits.audit import audit_epsilon
 from dfl_unlearn.experiment import read_experiment, run_experiment
+from dfl_unlearn.simulation.folder.serialization import request_to_dict
 from dfl_unlearn.topology.departure import without_peer
-from dfl_unlearn.unlearning.kept.lost_state import resume_replaying
-from dfl_unlearn.unlearning.kept.store import commit_outcome, load_outcomes
+from dfl_unlearn.tracing.exact_influence import leave_out
+from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes
+from dfl_unlearn.unlearning.storage.state_recovery import resume_replaying
 
 DATA = blobs([12] * 6)
 LEAVE = ForgetRequest.whole_peer(2, departure="leave")
@@ -188,7 +188,7 @@ def test_protocols_serve_the_request_and_later_ones_without_the_peer(protocol):
 def test_leaving_and_relaying_share_no_noise_and_relaying_is_stored_as_ever():
     relay = ForgetRequest.whole_peer(2)
     assert unlearn(trained(), relay, "fine-tune").attempt != departed().attempt
-    assert "departure" not in request_to(relay)
+    assert "departure" not in request_to_dict(relay)
 
 
 def test_the_peer_counts_in_no_mean_and_is_not_exported(tmp_path):

@@ -7,14 +7,14 @@ from networks import blobs
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.simulator import continue_training, simulate
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.errors import UnknownPeerError
 from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.simulator import continue_training, simulate
 from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.requests.dilution import (
     dilution_weights,
     follow_correction,

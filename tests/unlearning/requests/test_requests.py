@@ -9,25 +9,25 @@ from networks import blobs
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.simulator import retrain, simulate
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.errors import (
     InvalidForgetSetError,
     MissingInputError,
     UnsupportedRequestError,
 )
 from dfl_unlearn.evaluation.view import evaluate
-from dfl_unlearn.record.plan import RecordPlan
-from dfl_unlearn.report import report_page
-from dfl_unlearn.results.view import ResultsView
+from dfl_unlearn.reporting.report import report_page
+from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.simulation.simulator import retrain, simulate
 from dfl_unlearn.unlearning.apply import unlearn
 from dfl_unlearn.unlearning.contracts import Cost, protocols
-from dfl_unlearn.unlearning.kept.store import (
+from dfl_unlearn.unlearning.protocols.newton.newton_fisher import NewtonFisher
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
+from dfl_unlearn.unlearning.storage.outcomes import (
     commit_outcome,
     kept_certificate,
     load_outcomes,
 )
-from dfl_unlearn.unlearning.newton.newton_fisher import NewtonFisher
-from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
 
 DATA = blobs([12, 7, 9, 10])
 CONFIG = SimulationConfig(

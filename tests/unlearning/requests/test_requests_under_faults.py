@@ -21,7 +21,7 @@ from dfl_unlearn import (
     write_report,
 )
 from dfl_unlearn.accounting.certificate import Certificate
-from dfl_unlearn.engine.failures.exclusion import WithoutPeers
+from dfl_unlearn.engine.failures.excluded_peers import FaultsWithExcludedPeers
 from dfl_unlearn.engine.failures.plan import (
     Delay,
     Duplicate,
@@ -32,8 +32,8 @@ from dfl_unlearn.engine.failures.plan import (
     ScheduledChurn,
 )
 from dfl_unlearn.engine.messages.faulty_transport import FaultyTransport
-from dfl_unlearn.engine.messages.log import Passage
-from dfl_unlearn.engine.tracing.influence import leave_out, track_influence
+from dfl_unlearn.engine.messages.log import DeliveryTimes
+from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.trainers.gradient_tracking import GradientTracking
 from dfl_unlearn.errors import (
     InvalidForgetSetError,
@@ -44,14 +44,14 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.evaluation.audits.audit import audit_epsilon
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.plan import RecordPlan
-from dfl_unlearn.summary import comparison_lines
+from dfl_unlearn.reporting.terminal import comparison_lines
 from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.tracing.exact_influence import leave_out, track_influence
 from dfl_unlearn.unlearning.contracts import unlearners
-from dfl_unlearn.unlearning.kept.store import commit_outcome, load_outcomes
 from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
-from dfl_unlearn.unlearning.requests.dissemination import recover
+from dfl_unlearn.unlearning.requests.dissemination import run_recovery_rounds
+from dfl_unlearn.unlearning.storage.outcomes import commit_outcome, load_outcomes
 
 DATA = {n: blobs([8] * n, dtype=np.float64) for n in range(4, 10)}
 PROTOCOLS = {
@@ -227,7 +227,7 @@ def recovered_from_poison(run, rounds):
     far = torch.full_like(run.state.params, 1e9)
     poison = replace(run, state=replace(run.state, params=far))
     rows = torch.zeros_like(run.state.params)
-    state, _ = recover(poison, run.data, rows, rounds, transport)
+    state, _ = run_recovery_rounds(poison, run.data, rows, rounds, transport)
     return state.params, transport
 
 
@@ -246,7 +246,9 @@ def test_no_number_of_an_old_model_gets_into_a_new_one(monkeypatch):
     assert (params[held].abs() < 10).all()
     assert (params[~held] == 1e9).all()
     # Nobody hands it the model: it stays out.
-    monkeypatch.setattr(FaultyTransport, "hand_on", lambda self, copy=0: None)
+    monkeypatch.setattr(
+        FaultyTransport, "forward_correction", lambda self, copy=0: None
+    )
     monkeypatch.setattr(
         FaultyTransport, "broadcast", handed_to([0, 1, 4, 5], FaultyTransport.broadcast)
     )
@@ -255,9 +257,9 @@ def test_no_number_of_an_old_model_gets_into_a_new_one(monkeypatch):
     assert transport.current.tolist() == [True, True, False, False, True, True]
     assert (params[held].abs() < 10).all()
     # The rule taken out: it takes part with a model that it does not have.
-    real = WithoutPeers.__init__
+    real = FaultsWithExcludedPeers.__init__
     monkeypatch.setattr(
-        WithoutPeers,
+        FaultsWithExcludedPeers,
         "__init__",
         lambda self, draws, out, since: real(self, draws, out & False, since),
     )
@@ -281,7 +283,7 @@ def handed_to(peers, real):
         self.clock = 13
         self.carried[peers], self.applied[peers] = self.required, 5
         rows = np.array(peers[1:])
-        sent = Passage(round=5, arrived=np.full(3, 5), seqs=np.arange(3))
+        sent = DeliveryTimes(round=5, arrived=np.full(3, 5), seqs=np.arange(3))
         self.log.append(kind, np.zeros(3, dtype=np.int64), rows, nbytes, sent)
         return 8
 
@@ -289,7 +291,9 @@ def handed_to(peers, real):
 
 
 def test_the_log_shows_a_stale_model_when_the_rule_is_taken_out(monkeypatch):
-    monkeypatch.setattr(FaultyTransport, "hand_on", lambda self, copy=0: None)
+    monkeypatch.setattr(
+        FaultyTransport, "forward_correction", lambda self, copy=0: None
+    )
     monkeypatch.setattr(
         FaultyTransport, "broadcast", handed_to([0, 1, 4, 5], FaultyTransport.broadcast)
     )
@@ -308,7 +312,7 @@ def test_the_log_shows_a_stale_model_when_the_rule_is_taken_out(monkeypatch):
     monkeypatch.setattr(FaultyTransport, "exchange", careless)
     with pytest.raises(StaleModelError, match="from peer 2"):
         recovered_from_poison(run, rounds=3)
-    monkeypatch.setattr(FaultyTransport, "_refuse_stale", lambda *_: None)
+    monkeypatch.setattr(FaultyTransport, "_reject_stale_senders", lambda *_: None)
     _, transport = recovered_from_poison(run, rounds=3)
     _, stale = fault_logs.read(transport.log, run.config.faults, 5, 16, 0)
     assert {m.source for m in stale} == {2}
@@ -398,7 +402,7 @@ def test_a_peer_that_left_takes_no_part_in_the_target():
     keep = run.data.without(asked()).keep.copy()
     keep[rows] = False
     data = replace(run.data, dropped=~keep)
-    from dfl_unlearn.unlearning.certificates.retained import exact_minimizer
+    from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer
 
     target = exact_minimizer(run, data).theta
     assert outcome.progress.left == {3: 9}
@@ -629,7 +633,7 @@ def test_more_sums_than_the_public_number_make_the_claim_conditional(monkeypatch
     whole = unlearn(run, asked(), NewtonFisher())
     assert (whole.certificate.status, part_of(whole).source) == ("certified", "proven")
     monkeypatch.setattr("dfl_unlearn.engine.messages.faulty_transport.SUMS", 8)
-    monkeypatch.setattr("dfl_unlearn.unlearning.requests.membership.SUMS", 8)
+    monkeypatch.setattr("dfl_unlearn.unlearning.requests.participants.SUMS", 8)
     outcome = unlearn(run, asked(), NewtonFisher())
     assert outcome.certificate.status == "certified_conditional"
     assert part_of(outcome).source == "assumed"

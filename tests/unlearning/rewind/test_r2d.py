@@ -9,14 +9,14 @@ from torch import nn
 
 from dfl_unlearn.accounting.bounds.trajectory import trajectory_sensitivity
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
-from dfl_unlearn.accounting.ledger import PrivacyLedger
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.folder.refusals import Refusals
-from dfl_unlearn.engine.run import load_run
-from dfl_unlearn.engine.simulator import retrain, simulate
+from dfl_unlearn.engine.record.local_history import LocalHistory
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.rejected_attempts import Refusals
 from dfl_unlearn.errors import (
     InvalidArgumentError,
     InvalidHyperparameterError,
@@ -31,18 +31,17 @@ from dfl_unlearn.errors import (
 )
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.record.local import LocalHistory
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import load_run, retrain, simulate
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.at_peer.at_peer import AtPeer
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
-from dfl_unlearn.unlearning.one_model.local import Budget, LocalTask, only
-from dfl_unlearn.unlearning.one_model.tasks import local_task
+from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
+from dfl_unlearn.unlearning.methods.rewind.rounding import rounding_of_training
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 from dfl_unlearn.unlearning.protocols.retrain import Retrain
-from dfl_unlearn.unlearning.rewind.r2d import R2d
-from dfl_unlearn.unlearning.rewind.rounding import rounding_of_training
+from dfl_unlearn.unlearning.single_model.interface import Budget, LocalTask, only
+from dfl_unlearn.unlearning.single_model.tasks import local_task
 
 GONE = (0, 3, 5, 8)
 
@@ -583,7 +582,7 @@ def test_noise_is_one_vector_rescaled_and_stands_in_the_ledger(run):
 
 
 def test_a_release_that_the_budget_refuses_is_not_drawn(run):
-    from dfl_unlearn.accounting.books.budget import PrivacyBudget
+    from dfl_unlearn.accounting.ledger.budget import PrivacyBudget
     from dfl_unlearn.errors import PrivacyBudgetExceededError
 
     ledger = PrivacyLedger(PrivacyBudget(epsilon_max=0.5))

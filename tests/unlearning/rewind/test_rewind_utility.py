@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 from oracles import rewinding as oracle
 
 from dfl_unlearn.errors import InvalidHyperparameterError
-from dfl_unlearn.unlearning.rewind.utility import (
+from dfl_unlearn.unlearning.methods.rewind.utility_bounds import (
     expected_loss_bound,
     squared_gradients_bound,
 )

@@ -4,12 +4,12 @@ import torch
 from oracles import rewinding as oracle
 from torch import nn
 
-from dfl_unlearn.curvature.operators import Objective
 from dfl_unlearn.errors import NumericalError, ReconstructionError
+from dfl_unlearn.models.curvature.operators import Objective
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
-from dfl_unlearn.unlearning.rewind.rewinding import rewind, undo_step
+from dfl_unlearn.unlearning.methods.rewind.inverse_steps import rewind, undo_step
 
 
 class Point(nn.Module):

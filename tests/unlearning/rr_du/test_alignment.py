@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from oracles.convex_sets import R4_L2, r4, ridge_minimizer
 
 from dfl_unlearn.errors import InvalidArgumentError, UnknownPeerError
-from dfl_unlearn.unlearning.rr_du.alignment import (
+from dfl_unlearn.unlearning.protocols.rr_du.gradient_alignment import (
     ALIGNMENTS,
     NORMALIZATIONS,
     alignment_bias,

@@ -19,13 +19,13 @@ from dfl_unlearn import (
     simulate,
     unlearn,
 )
-from dfl_unlearn.engine.simulator import peer_scores
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.evaluation.audits.audit import audit_epsilon
 from dfl_unlearn.models.zoo import models
-from dfl_unlearn.unlearning.rr_du.pace import Pace
-from dfl_unlearn.unlearning.rr_du.step_rules import DistanceOverGradients
-from dfl_unlearn.unlearning.rr_du.variants import choose_variant
+from dfl_unlearn.simulation.simulator import peer_scores
+from dfl_unlearn.unlearning.protocols.rr_du.step_rules import DistanceOverGradients
+from dfl_unlearn.unlearning.protocols.rr_du.variants import choose_variant
+from dfl_unlearn.unlearning.protocols.rr_du.walk_schedule import WalkSchedule
 
 REQUEST = ForgetRequest.whole_peer(1)
 
@@ -92,7 +92,7 @@ def test_weights_of_a_model_that_was_trained_elsewhere_are_no_start():
 @pytest.mark.parametrize("rounds", [100, 1000, 100_000])
 def test_a_walk_reads_between_a_tenth_and_a_third_of_retraining(rounds):
     run = replace(trained(), config=SimulationConfig(rounds=rounds))
-    pace = Pace.of(RrDu(), run, REQUEST)
+    pace = WalkSchedule.of(RrDu(), run, REQUEST)
     assert 0.099 <= pace.hops * pace.rows / (rounds * 3 * 32) <= 1 / 3
 
 
@@ -101,7 +101,7 @@ def test_a_walk_reads_between_a_tenth_and_a_third_of_retraining(rounds):
 )
 def test_steps_that_were_asked_for_are_taken_as_they_stand(fields):
     protocol, one = RrDu(**fields), torch.ones(1, dtype=torch.float64)
-    pace = Pace.of(protocol, trained(), REQUEST)
+    pace = WalkSchedule.of(protocol, trained(), REQUEST)
     assert (pace.hops, pace.rows, pace.factor(0.9)) == (500, 128, 1.0)
     assert pace.rule(protocol, trained()).step(one, one) == protocol.learning_rate
 
@@ -169,5 +169,5 @@ def test_an_own_cnn_is_learned_on_a_graph_with_hubs():
 def test_the_length_of_a_walk_does_not_tell_how_many_rows_go():
     run = planned("ring", blobs([2000] * 4), "logistic", 1000)
     requests = (ForgetRequest.samples(0, range(m)) for m in (1, 400))
-    one, many = (Pace.of(RrDu(), run, r.resolve(run.data)) for r in requests)
+    one, many = (WalkSchedule.of(RrDu(), run, r.resolve(run.data)) for r in requests)
     assert one.hops == many.hops > 500

@@ -9,10 +9,10 @@ from networks import blobs
 from noises import measured
 from scipy import stats
 
-from dfl_unlearn.accounting.books.budget import PrivacyBudget
-from dfl_unlearn.accounting.bounds.network import walk_rdp
+from dfl_unlearn.accounting.bounds.network_dp import walk_rdp
 from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
-from dfl_unlearn.accounting.ledger import PrivacyLedger
+from dfl_unlearn.accounting.ledger.budget import PrivacyBudget
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
 from dfl_unlearn.accounting.noise.release import GaussianRelease
 from dfl_unlearn.accounting.rdp import rdp_to_epsilon
@@ -20,9 +20,9 @@ from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
-from dfl_unlearn.engine.folder.refusals import ASKED_AGAIN, Refusals
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.rejected_attempts import ASKED_AGAIN, Refusals
 from dfl_unlearn.engine.rounds.objective import network_objective
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.errors import (
     InvalidHyperparameterError,
     MissingRecordError,
@@ -31,15 +31,15 @@ from dfl_unlearn.errors import (
     TopologyError,
     UnsupportedRequestError,
 )
-from dfl_unlearn.record.plan import RecordPlan
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.files import load_topology
 from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.apply import unlearn
-from dfl_unlearn.unlearning.certificates.shift import Removal
+from dfl_unlearn.unlearning.certificates.minimizer_distance import GradientRemoval
 from dfl_unlearn.unlearning.protocol_json import form_of, protocol_of
-from dfl_unlearn.unlearning.rr_du.rr_du import RrDu
-from dfl_unlearn.unlearning.rr_du.walk import draw_route
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
+from dfl_unlearn.unlearning.protocols.rr_du.walk import draw_route
 
 CONFIG = SimulationConfig(
     rounds=300, local=LocalSteps(batch_size=8, lr_schedule="cosine"), evaluate_every=0
@@ -113,7 +113,7 @@ def test_without_a_ball_the_cap_is_the_worst_case_of_public_constants(run):
 
 
 def test_the_start_is_within_the_measured_distance_of_the_minimizer(run):
-    from dfl_unlearn.unlearning.certificates.retained import exact_minimizer
+    from dfl_unlearn.unlearning.certificates.retain_objective import exact_minimizer
 
     outcome = unlearn(run, REQUEST, RrDu(**QUICK))
     exact = exact_minimizer(run, DATA.without(REQUEST))
@@ -504,7 +504,7 @@ def test_owners_of_a_class_are_held_to_what_each_can_check_alone(run):
     request = ForgetRequest.class_(1)
     resolved = request.resolve(DATA)
     assert len(resolved.peers) > 1
-    removal = Removal.of(DATA, resolved, "uniform")
+    removal = GradientRemoval.of(DATA, resolved, "uniform")
     mean, l2 = run.state.mean(), run.model.l2
     tau = run.record.training_residual[run.state.round]
     together = (removal.kappa * tau + removal.norm(run.model, DATA, mean)) / l2

@@ -13,8 +13,8 @@ from dfl_unlearn import NewtonFisher, RrDu, unlearn
 from dfl_unlearn.engine.failures.plan import Delay, FaultPlan, MarkovChurn, MessageLoss
 from dfl_unlearn.errors import RefusedError
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.rr_du.faults import Generations
-from dfl_unlearn.unlearning.rr_du.walk import draw_route
+from dfl_unlearn.unlearning.protocols.rr_du.faults import TokenGenerations
+from dfl_unlearn.unlearning.protocols.rr_du.walk import draw_route
 
 WALK = RrDu(hops=40)
 
@@ -111,7 +111,7 @@ def test_an_older_token_that_comes_back_is_dropped():
 
 
 def test_of_two_tokens_of_a_request_the_newer_one_lives():
-    known = Generations()
+    known = TokenGenerations()
     assert known.accepts("r0", 0)
     assert known.accepts("r0", 1)
     assert not known.accepts("r0", 0)

@@ -18,9 +18,9 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from dfl_unlearn.engine.kernels.autograd import ModuleGradient
-from dfl_unlearn.engine.kernels.compiler import library
-from dfl_unlearn.engine.kernels.loops.masks import draw_mask
-from dfl_unlearn.engine.kernels.loops.tokens import are_plain, linear
+from dfl_unlearn.engine.kernels.compiler import load_library
+from dfl_unlearn.engine.kernels.loops.dropout_masks import draw_mask
+from dfl_unlearn.engine.kernels.loops.token_linear import are_c_compatible, linear
 
 _SIZES = ("rows", "heads", "queries", "keys", "width", "causal")
 
@@ -52,7 +52,7 @@ class AttentionGradient(ModuleGradient):
         allowed = mha.get_fastpath_enabled()
         mha.set_fastpath_enabled(False)
         try:
-            with _OwnAttention() as mode:
+            with _CompiledAttentionMode() as mode:
                 outputs = super()._outputs(x)
         finally:
             mha.set_fastpath_enabled(allowed)
@@ -60,7 +60,7 @@ class AttentionGradient(ModuleGradient):
         return outputs
 
 
-class _OwnAttention(TorchFunctionMode):
+class _CompiledAttentionMode(TorchFunctionMode):
     """Intercepts attention, linear and dropout calls whose arguments C supports."""
 
     gains = False
@@ -72,12 +72,14 @@ class _OwnAttention(TorchFunctionMode):
         found = None if own is None else own(*args, **kwargs)
         if found is None:
             return func(*args, **kwargs)
-        if own in (_dot_product, _multi_head):
-            self.gains |= (found[0] if own is _multi_head else found).requires_grad
+        if own in (_dot_product_attention, _multi_head_attention):
+            self.gains |= (
+                found[0] if own is _multi_head_attention else found
+            ).requires_grad
         return found
 
 
-class _Task(NamedTuple):
+class _AttentionCall(NamedTuple):
     """The arguments of one attention call.
 
     Attributes:
@@ -96,13 +98,13 @@ class _Task(NamedTuple):
 
 
 def _dropout(x: Tensor, p: float, training: bool, inplace: bool) -> Tensor | None:
-    if not (training and 0 < p < 1 and are_plain(x)):
+    if not (training and 0 < p < 1 and are_c_compatible(x)):
         return None
     mask = draw_mask(torch.empty_like(x), 1 - p)
     return x.mul_(mask) if inplace else x * mask
 
 
-def _dot_product(
+def _dot_product_attention(
     query: Tensor,
     key: Tensor,
     value: Tensor,
@@ -120,25 +122,25 @@ def _dot_product(
     if (
         any(others.values())
         or (is_causal and mask is not None)
-        or not are_plain(query, key, value, mask)
+        or not are_c_compatible(query, key, value, mask)
         or {query.ndim, key.ndim} != {4}
     ):
         return None
     rows, heads, queries, width = query.shape
     scores = rows, heads, queries, key.shape[2]
     lay = functools.partial(map, _heads)
-    task = _Task(scores, width, is_causal, scale, dropout_p, lay, _heads)
+    task = _AttentionCall(scores, width, is_causal, scale, dropout_p, lay, _heads)
     if not key.shape == value.shape == (rows, heads, scores[3], width):
         return None
-    if not _fits(task, mask):
+    if not _is_supported(task, mask):
         return None
     order = [0, 1, 2] if dropout_p else sorted(range(3), key=query.stride, reverse=True)
     new = functools.partial(torch.empty_permuted, query.shape, (*order, 3))
-    found: Tensor = _Core.apply(task, new, mask, query, key, value)
+    found: Tensor = _AttentionFunction.apply(task, new, mask, query, key, value)
     return found
 
 
-def _multi_head(
+def _multi_head_attention(
     *given: Any,
     training: bool,
     key_padding_mask: Tensor | None,
@@ -153,7 +155,7 @@ def _multi_head(
     if (
         any(one is not None and one is not False for one in (*rare, *others.values()))
         or (is_causal and attn_mask is None)
-        or not are_plain(query, key, value, weight, attn_mask, padding)
+        or not are_c_compatible(query, key, value, weight, attn_mask, padding)
         or {query.ndim, key.ndim} != {3}
     ):
         return None
@@ -175,12 +177,12 @@ def _multi_head(
 
     def lay(parts: Sequence[Tensor]) -> list[_Heads]:
         starts = range(0, parts[0].shape[2], size)
-        return [_side_by_side(p, width, turned, at) for p in parts for at in starts]
+        return [_packed_heads(p, width, turned, at) for p in parts for at in starts]
 
     scores = rows, heads, queries, keys
-    lay_out = functools.partial(_side_by_side, width=width)
-    task = _Task(scores, width, causal, None, dropout * training, lay, lay_out)
-    if not _fits(task, mask):
+    lay_out = functools.partial(_packed_heads, width=width)
+    task = _AttentionCall(scores, width, causal, None, dropout * training, lay, lay_out)
+    if not _is_supported(task, mask):
         return None
     layers: Any = [(query, weight, bias)]
     if not (query is key is value):
@@ -188,18 +190,18 @@ def _multi_head(
         layers = zip((query, key, value), weight.chunk(3), biases, strict=True)
     parts = [linear(x.transpose(0, 1) if turned else x, *own) for x, *own in layers]
     new = functools.partial(torch.empty, queries, rows, size)
-    return linear(_Core.apply(task, new, mask, *parts), last, shift), None
+    return linear(_AttentionFunction.apply(task, new, mask, *parts), last, shift), None
 
 
 _OWN: dict[Callable[..., Any], Callable[..., Any]] = {
     functional.dropout: _dropout,
     functional.linear: linear,
-    functional.scaled_dot_product_attention: _dot_product,
-    functional.multi_head_attention_forward: _multi_head,
+    functional.scaled_dot_product_attention: _dot_product_attention,
+    functional.multi_head_attention_forward: _multi_head_attention,
 }
 
 
-def _fits(task: _Task, mask: Tensor | None) -> bool:
+def _is_supported(task: _AttentionCall, mask: Tensor | None) -> bool:
     if mask is not None:
         sides = zip(reversed(mask.shape), reversed(task.scores), strict=False)
         spreads = all(side in (1, whole) for side, whole in sides)
@@ -208,12 +210,16 @@ def _fits(task: _Task, mask: Tensor | None) -> bool:
     return min(*task.scores, task.width) > 0 and 0 <= task.dropout < 1
 
 
-class _Core(torch.autograd.Function):
+class _AttentionFunction(torch.autograd.Function):
     """Attention on strided tensors without copies; ``new`` allocates the output."""
 
     @staticmethod
     def forward(
-        ctx: Any, task: _Task, new: Callable[..., Tensor], mask: Any, *parts: Tensor
+        ctx: Any,
+        task: _AttentionCall,
+        new: Callable[..., Tensor],
+        mask: Any,
+        *parts: Tensor,
     ) -> Tensor:
         out, kept = new(dtype=parts[0].dtype), None
         if mask is not None:
@@ -222,7 +228,7 @@ class _Core(torch.autograd.Function):
             kept = draw_mask(out.new_empty(task.scores), 1 - task.dropout)
         ctx.task = task
         ctx.save_for_backward(mask, kept, *parts)
-        _call("attention_forth", task, (mask, kept, *parts), task.lay_out(out))
+        _run_pass("attention_forth", task, (mask, kept, *parts), task.lay_out(out))
         return out
 
     @staticmethod
@@ -230,14 +236,16 @@ class _Core(torch.autograd.Function):
     def backward(ctx: Any, of_out: Tensor) -> tuple[Tensor | None, ...]:
         task, given = ctx.task, ctx.saved_tensors
         found = list(map(torch.empty_like, given[2:]))
-        _call("attention_back", task, given, task.lay_out(of_out), *task.lay(found))
+        _run_pass("attention_back", task, given, task.lay_out(of_out), *task.lay(found))
         return None, None, None, *found
 
 
-def _call(name: str, task: _Task, given: Sequence[Any], *more: _Heads) -> None:
+def _run_pass(
+    name: str, task: _AttentionCall, given: Sequence[Any], *more: _Heads
+) -> None:
     """Run the forward or backward pass in C."""
     mask, kept, *parts = given
-    code = _declared(parts[0].dtype)
+    code = _load_typed_library(parts[0].dtype)
     scale = task.width**-0.5 if task.scale is None else task.scale
     numbers = *task.scores, task.width, task.causal, scale
     layer = _Attention(*numbers, *task.lay(parts), _heads(mask), _heads(kept))
@@ -250,7 +258,7 @@ def _heads(x: Tensor | None) -> _Heads:
     return _Heads() if x is None else _Heads(x.data_ptr(), *x.stride())
 
 
-def _side_by_side(x: Tensor, width: int, turned: bool = False, at: int = 0) -> _Heads:
+def _packed_heads(x: Tensor, width: int, turned: bool = False, at: int = 0) -> _Heads:
     """Describe the heads of (steps, rows, F), or batch first, from column ``at``."""
     down, row, right = x.stride()
     down, row = (row, down) if turned else (down, row)
@@ -259,9 +267,9 @@ def _side_by_side(x: Tensor, width: int, turned: bool = False, at: int = 0) -> _
 
 
 @functools.cache
-def _declared(dtype: torch.dtype) -> ctypes.CDLL:
+def _load_typed_library(dtype: torch.dtype) -> ctypes.CDLL:
     """Load the library and declare its function signatures."""
-    found = library(str(dtype).removeprefix("torch."))
+    found = load_library(str(dtype).removeprefix("torch."))
     layer, heads = ctypes.POINTER(_Attention), ctypes.POINTER(_Heads)
     found.attention_room.argtypes = (layer,)
     found.attention_room.restype = ctypes.c_int64

@@ -26,13 +26,13 @@ class ChannelsLastGradient(ModuleGradient):
     """Whether a call used a layer that is much faster in this format."""
 
     def _outputs(self, x: Tensor) -> Tensor:
-        with _ChannelsLast() as mode:
+        with _ChannelsLastMode() as mode:
             outputs = super()._outputs(x)
         self.gains = mode.gains
         return outputs
 
 
-class _ChannelsLast(TorchFunctionMode):
+class _ChannelsLastMode(TorchFunctionMode):
     """Converts convolution inputs to channels-last, transparently to the module."""
 
     gains = False

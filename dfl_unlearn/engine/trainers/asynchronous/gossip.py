@@ -8,28 +8,33 @@ References:
     distributed data.
     Hegedűs, Danner and Jelasity (2021), Decentralized learning works: an empirical
     comparison of gossip learning and federated learning.
+
+On waking, a peer sends with probability ``proactive_probability`` and otherwise earns a
+token. On receiving a model, it sends ``reactive_message_count`` messages (randomly
+rounded) and pays one token for each. The paper's a, C and A are ``tokens``,
+``capacity`` and ``reserve``.
+
+References:
+    Danner and Jelasity (2018), Token account algorithms: the best of the proactive and
+    reactive worlds.
 """
 
 import math
 from dataclasses import dataclass
 from typing import Literal, get_args
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.engine.config import SimulationConfig, trainers
-from dfl_unlearn.engine.trainers.asynchronous.accounts import (
-    Account,
-    proactive,
-    reactive,
-)
-from dfl_unlearn.engine.trainers.asynchronous.contract import (
+from dfl_unlearn.engine.trainers.asynchronous.interface import (
     Event,
     EventTrainer,
-    Model,
+    ModelHandle,
     Network,
 )
 from dfl_unlearn.errors import InvalidArgumentError
 
 _TELLS, _ASKS = 0, 1  # tags: whether a message requests a reply
+Account = Literal["none", "simple", "generalized", "randomized"]
 
 
 @trainers.register("async-gossip")
@@ -141,7 +146,7 @@ class AsyncGossip(EventTrainer):
         for peer in network.members if first else ():
             if self.train_first and network.up[peer]:
                 self._train(network, peer, network.models[peer])
-            wait = 0.0 if self.waking == "together" else self._wait(network, peer)
+            wait = 0.0 if self.waking == "together" else self._next_wait(network, peer)
             if self.waking == "periodic":
                 wait *= network.uniform()
             network.sleep(peer, wait)
@@ -157,11 +162,11 @@ class AsyncGossip(EventTrainer):
             self._send(network, Event(event.sender, peer, _TELLS, event.part, own))
         if event.model is not None:
             older = event.model.ages[event.part] >= own.ages[event.part]
-            self._take(network, event, event.model)
+            self._merge_received(network, event, event.model)
             if event.tag == _TELLS:
-                self._spend(network, peer, older or self.useful == "all")
+                self._spend_tokens(network, peer, older or self.useful == "all")
 
-    def _wait(self, network: Network, peer: int) -> float:
+    def _next_wait(self, network: Network, peer: int) -> float:
         period = math.exp(self.period_spread * network.traits[peer])
         if self.waking == "poisson":
             return -period * math.log1p(-network.uniform())
@@ -171,18 +176,20 @@ class AsyncGossip(EventTrainer):
         if self.update == "waking":
             self._train(network, peer, network.models[peer])
         tokens = network.notes
-        chance = proactive(
+        chance = proactive_probability(
             self.account, tokens[peer], capacity=self.capacity, reserve=self.reserve
         )
         if network.uniform() < chance:
             self._gossip(network, peer)
         else:
             tokens[peer] += 1
-        network.sleep(peer, self._wait(network, peer))
+        network.sleep(peer, self._next_wait(network, peer))
 
-    def _spend(self, network: Network, peer: int, useful: bool) -> None:
+    def _spend_tokens(self, network: Network, peer: int, useful: bool) -> None:
         tokens = network.notes
-        mean = reactive(self.account, tokens[peer], reserve=self.reserve, useful=useful)
+        mean = reactive_message_count(
+            self.account, tokens[peer], reserve=self.reserve, useful=useful
+        )
         if mean and network.neighbours(peer):
             for _ in range(int(mean) + (network.uniform() < mean % 1)):
                 tokens[peer] -= 1
@@ -200,7 +207,9 @@ class AsyncGossip(EventTrainer):
         whole = self.update in ("received", "both")
         network.send(message, whole=whole, later=self.jitter * network.uniform())
 
-    def _take(self, network: Network, event: Event, received: Model) -> None:
+    def _merge_received(
+        self, network: Network, event: Event, received: ModelHandle
+    ) -> None:
         peer, part, own = event.peer, event.part, network.models[event.peer]
         if self.update == "both":
             self._train(network, peer, own)
@@ -219,5 +228,25 @@ class AsyncGossip(EventTrainer):
         if self.update == "merged":
             self._train(network, peer, own)
 
-    def _train(self, network: Network, peer: int, model: Model) -> None:
+    def _train(self, network: Network, peer: int, model: ModelHandle) -> None:
         network.train(peer, model, by_age=self.rate_by_age, may_skip=True)
+
+
+def proactive_probability(
+    account: Account, tokens: float, *, capacity: int, reserve: int
+) -> float:
+    """Return the probability that a peer sends when it wakes."""
+    if account == "randomized":
+        return min(max((tokens - reserve + 1) / (capacity - reserve + 1), 0.0), 1.0)
+    return float(account == "none" or tokens >= capacity)
+
+
+def reactive_message_count(
+    account: Account, tokens: float, *, reserve: int, useful: bool
+) -> float:
+    """Return the mean number of messages triggered by a model, at most ``tokens``."""
+    if account == "randomized":
+        return tokens / reserve if useful else 0.0
+    if account == "generalized":
+        return (reserve - 1 + tokens) // (reserve if useful else 2 * reserve)
+    return min(tokens, 1.0)

@@ -14,7 +14,7 @@ import math
 from dataclasses import dataclass
 
 from dfl_unlearn.engine.config import trainers
-from dfl_unlearn.engine.trainers.asynchronous.contract import (
+from dfl_unlearn.engine.trainers.asynchronous.interface import (
     Event,
     EventTrainer,
     Network,

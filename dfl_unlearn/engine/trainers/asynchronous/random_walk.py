@@ -11,9 +11,9 @@ References:
 from dataclasses import dataclass
 from typing import Literal
 
-from dfl_unlearn._base import validate
+from dfl_unlearn._core import validate
 from dfl_unlearn.engine.config import trainers
-from dfl_unlearn.engine.trainers.asynchronous.contract import (
+from dfl_unlearn.engine.trainers.asynchronous.interface import (
     Event,
     EventTrainer,
     Network,

@@ -8,18 +8,15 @@ from networks import blobs
 
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.config import SimulationConfig
-from dfl_unlearn.engine.simulator import simulate
 from dfl_unlearn.models.zoo import models
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import simulate
 from dfl_unlearn.topology.graph import Topology
-from dfl_unlearn.unlearning.methods.features.mode_connectivity import (
-    bezier,
-    fit_control,
-)
-from dfl_unlearn.unlearning.one_model.local import Budget
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
-from dfl_unlearn.unlearning.one_model.tasks import local_task
-from dfl_unlearn.unlearning.one_model.work import LocalWork
+from dfl_unlearn.unlearning.methods.mode_connectivity import bezier, fit_control
+from dfl_unlearn.unlearning.single_model.interface import Budget
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.tasks import local_task
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
 
 START, CONTROL, END = (
     torch.tensor(point, dtype=torch.float64) for point in ((0, 0), (1, 4), (2, 0))

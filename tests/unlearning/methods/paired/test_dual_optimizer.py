@@ -9,14 +9,14 @@ from hypothesis import strategies as st
 from oracles.dual_optimizers import adam, variance_by_simulation
 
 from dfl_unlearn.errors import InvalidArgumentError, InvalidHyperparameterError
-from dfl_unlearn.unlearning.methods.paired.dual_optimizer import (
+from dfl_unlearn.unlearning.methods.dual_optimizer import (
     DecoupledAdam,
     DualOptimizer,
     dual_variance,
-    rounded_at_random,
     shared_variance,
+    stochastic_round_bfloat16,
 )
-from dfl_unlearn.unlearning.one_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 # Oracle O5: forget, retain, forget, retain from (1, -2) at rate 0.1.
 START = (1.0, -2.0)
@@ -245,9 +245,9 @@ def test_rounding_to_bfloat16_keeps_what_it_has_and_takes_neighbours():
     draws = torch.Generator().manual_seed(0)
     has = torch.tensor([0.0, 1.0, -2.5, 3e-20])
     has = has.bfloat16().float()
-    assert torch.equal(rounded_at_random(has, draws).float(), has)
+    assert torch.equal(stochastic_round_bfloat16(has, draws).float(), has)
     value = torch.full((1000,), -1.001)
-    found = set(rounded_at_random(value, draws).float().tolist())
+    found = set(stochastic_round_bfloat16(value, draws).float().tolist())
     assert found == {-1.0, -1.0078125}
 
 
@@ -257,7 +257,7 @@ def test_rounding_to_bfloat16_has_no_bias():
     draws = torch.Generator().manual_seed(1)
     value, runs = torch.tensor([1.001, -3.3, 1e-4]), 40_000
     many = value.expand(runs, 3)
-    mean = rounded_at_random(many, draws).double().mean(0)
+    mean = stochastic_round_bfloat16(many, draws).double().mean(0)
     error = value.abs() * 2**-8 / runs**0.5
     assert ((mean - value).abs() < 4 * error).all()
     assert ((many.bfloat16().double().mean(0) - value).abs() > 4 * error).any()

@@ -1,1 +1,0 @@
-"""Utilities shared by all packages: validation, naming, settings and statistics."""

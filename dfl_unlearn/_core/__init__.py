@@ -1,0 +1,1 @@
+"""Utilities that every package may use: validation, names, statistics and files."""

@@ -1,0 +1,87 @@
+"""Array helpers shared by several packages.
+
+Images are stored as uint8 and converted to floats in [0, 1] when a batch is gathered.
+That convention is defined only here.
+"""
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+IMAGE_SCALE = 255.0
+_CPU = torch.device("cpu")
+
+
+def as_features(inputs: Tensor, dtype: torch.dtype) -> Tensor:
+    """Convert inputs to floats, dividing uint8 by 255; copies only if needed."""
+    if inputs.dtype == torch.uint8:
+        return inputs.to(dtype) / IMAGE_SCALE
+    return inputs.to(dtype)
+
+
+def empty_rows(
+    shape: tuple[int, ...], dtype: torch.dtype, device: torch.device = _CPU
+) -> Tensor:
+    """Allocate an uninitialised tensor, using huge pages for large CPU tensors.
+
+    NumPy requests huge pages from the kernel and torch does not. With them, the first
+    write to 200 MB takes 0.03 s instead of 0.13 s, and sparse products read faster.
+    """
+    if device != _CPU:
+        return torch.empty(shape, dtype=dtype, device=device)
+    kind = torch.empty(0, dtype=dtype).numpy().dtype
+    return torch.from_numpy(np.empty(shape, dtype=kind))
+
+
+def raw_bytes(array: Tensor | NDArray[np.generic]) -> memoryview:
+    """Return an array's bytes in C order, little-endian, for hashing or writing.
+
+    No copy is made if the array already has that layout.
+    """
+    values = array.detach().cpu().numpy() if isinstance(array, Tensor) else array
+    kind = values.dtype.newbyteorder("<")
+    return np.ascontiguousarray(values, dtype=kind).reshape(-1).view(np.uint8).data
+
+
+def take_rows(rows: Tensor, index: NDArray[np.int64]) -> Tensor:
+    """Copy the selected rows into a tensor allocated by ``empty_rows``."""
+    if rows.device != _CPU:
+        return rows[torch.from_numpy(index)]
+    out = empty_rows((len(index), *rows.shape[1:]), rows.dtype)
+    np.take(rows.numpy(), index, axis=0, out=out.numpy(), mode="clip")
+    return out
+
+
+def put_rows(rows: Tensor, index: NDArray[np.int64], values: Tensor) -> None:
+    """Overwrite the selected rows in place; the indices must be distinct."""
+    if rows.device == _CPU:
+        rows.numpy()[index] = values.numpy()  # four times faster than torch indexing
+    else:
+        rows[torch.from_numpy(index)] = values
+
+
+def gather_rows(
+    store: NDArray[np.generic], index: NDArray[np.intp], out: NDArray[np.floating]
+) -> None:
+    """Copy rows of a store into a float buffer, dividing uint8 by 255.
+
+    Args:
+        store: Any numeric dtype, shape ``(R, F)``.
+        index: Row indices, shape ``(K,)``.
+        out: Output buffer, shape ``(K, F)``.
+    """
+    if store.dtype == out.dtype:
+        np.take(store, index, axis=0, out=out, mode="clip")
+        return
+    out[...] = store[index]
+    if store.dtype == np.uint8:
+        out /= out.dtype.type(IMAGE_SCALE)
+
+
+def index_to_slice(index: NDArray[np.int64]) -> slice | None:
+    """Return the slice equivalent to an index, or None if it is not contiguous."""
+    first, count = int(index[0]), len(index)
+    if np.array_equal(index, np.arange(first, first + count)):
+        return slice(first, first + count)
+    return None

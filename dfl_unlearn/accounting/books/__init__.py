@@ -1,1 +1,0 @@
-"""Storage and accounts of the privacy ledger, a hash-chained, append-only file."""

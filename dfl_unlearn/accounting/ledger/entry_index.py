@@ -1,0 +1,149 @@
+"""In-memory index of ledger entries by owner, release and noise stream."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from hashlib import sha256
+
+from dfl_unlearn.accounting.ledger.entries import START, LedgerEntry, decode_entry
+from dfl_unlearn.accounting.mechanisms import Mechanism, SampledGaussianMechanism
+from dfl_unlearn.errors import (
+    AdjacencyMismatchError,
+    InvalidArgumentError,
+    LedgerCorruptError,
+    LedgerFormatError,
+)
+
+
+class EntryIndex:
+    """All entries of a ledger, oldest first, each in its current state.
+
+    Attributes:
+        entries: The entries.
+    """
+
+    def __init__(self) -> None:
+        """Create an empty index."""
+        self.entries: list[LedgerEntry] = []
+        self._of_owner: dict[str, list[int]] = {}
+        self._of_release: dict[str, list[int]] = {}
+        self._streams: dict[str, str] = {}  # noise stream -> release
+
+    @property
+    def owners(self) -> tuple[str, ...]:
+        """All owners that have an entry."""
+        return tuple(self._of_owner)
+
+    def entries_of_owner(self, owner: str) -> list[LedgerEntry]:
+        """Return one owner's entries."""
+        return [self.entries[at] for at in self._of_owner.get(owner, ())]
+
+    def entries_of_release(self, release_id: str | None) -> list[LedgerEntry]:
+        """Return the entries of one release; empty if ``release_id`` is None."""
+        return [self.entries[at] for at in self._of_release.get(release_id or "", ())]
+
+    def draws(self, stream: str, key: str) -> int:
+        """Return the first unused draw number of a noise stream.
+
+        ``key`` is the attempt key that ends the stream name, or "".
+        """
+        draw, end = 0, f"/{key}" if key else ""
+        while f"{stream}/{draw}{end}" in self._streams:
+            draw += 1
+        return draw
+
+    def add_entry(self, entry: LedgerEntry) -> int:
+        """Add an entry and return its position."""
+        at = len(self.entries)
+        self.entries.append(entry)
+        self._of_owner.setdefault(entry.owner, []).append(at)
+        self._of_release.setdefault(entry.release_id, []).append(at)
+        self._streams[entry.stream] = entry.release_id
+        return at
+
+    def check(self, new: LedgerEntry) -> None:
+        """Check that streams, mechanisms and relation match earlier entries."""
+        shared = self._streams.get(new.stream, new.release_id)
+        if shared != new.release_id:
+            raise InvalidArgumentError(
+                f"noise stream: must belong to one release, got {new.stream} for "
+                f"{new.release_id} after {shared}; omit release_id to draw fresh noise"
+            )
+        for old in self.entries_of_release(new.release_id):
+            if (
+                old.stream != new.stream
+                or _noise_parameters(old.mechanism) != _noise_parameters(new.mechanism)
+                or (old.owner == new.owner and old.mechanism != new.mechanism)
+            ):
+                raise InvalidArgumentError(
+                    mechanism_mismatch_message(old, new.mechanism)
+                )
+        first = next(iter(self.entries_of_owner(new.owner)), new).mechanism.adjacency
+        if first != new.mechanism.adjacency:
+            raise AdjacencyMismatchError(
+                f"cannot charge {new.owner} a {new.mechanism.adjacency!r} release "
+                f"after a {first!r} one; derive both sensitivities for the same "
+                "neighbouring relation first"
+            )
+
+
+def parse_ledger_lines(lines: Sequence[bytes], name: str) -> EntryIndex:
+    """Verify the hash chain of ledger lines and rebuild their entries."""
+    book = EntryIndex()
+    places: dict[tuple[str, str, tuple[str, ...]], int] = {}
+    prev = START
+    for seq, line in enumerate(lines):
+        place = f"{name} line {seq + 1}"
+        entry = decode_entry(line, seq, prev, place)
+        prev = sha256(line).hexdigest()
+        key = (entry.release_id, entry.owner, entry.observers)
+        if entry.state == "reserved":
+            try:
+                book.check(entry)
+            except (InvalidArgumentError, AdjacencyMismatchError) as error:
+                raise LedgerFormatError(f"{place}: {error}") from error
+            places[key] = book.add_entry(entry)
+            continue
+        at = places.pop(key, -1)
+        settled = replace(entry, seq=book.entries[at].seq) if at >= 0 else None
+        if settled is None or book.entries[at] != replace(
+            settled,
+            state="reserved",
+            noise_drawn=True,
+            note="",
+            status=book.entries[at].status,
+        ):
+            raise LedgerFormatError(
+                f"{place}: must settle an earlier reservation, got "
+                f"{entry.state} of {entry.release_id} without one"
+            )
+        book.entries[at] = settled
+    return book
+
+
+def check_head(lines: Sequence[bytes], head: tuple[int, str], name: str) -> None:
+    """Check that the chain contains a previously recorded head."""
+    seq, digest = head
+    if (seq, digest) == (-1, START):
+        return
+    found = sha256(lines[seq]).hexdigest() if 0 <= seq < len(lines) else "none"
+    if found != digest:
+        raise LedgerCorruptError(
+            f"{name}: line {seq + 1} must have the recorded SHA-256 "
+            f"{str(digest)[:8]}…, got {found[:8]} among {len(lines)} lines; entries "
+            "were removed or replaced, restore the file from a copy"
+        )
+
+
+def _noise_parameters(mechanism: Mechanism) -> object:
+    """Return the noise parameters that all owners of one release must share."""
+    if isinstance(mechanism, SampledGaussianMechanism):
+        return mechanism
+    return type(mechanism), mechanism.noise_std
+
+
+def mechanism_mismatch_message(old: LedgerEntry, mechanism: Mechanism) -> str:
+    """Return the error message for a known release with a different mechanism."""
+    return (
+        f"mechanism: must be the one recorded for release {old.release_id}, "
+        f"{old.mechanism}, got {mechanism}; omit release_id if the noise is fresh"
+    )

@@ -1,0 +1,815 @@
+"""The privacy ledger: one account per owner, request and observer.
+
+An *owner* is the peer whose data are unlearned. An *observer* is whoever sees releases:
+a peer, a colluding set of peers, or the public. Fresh noise makes a new release and
+spends budget; forwarding or averaging earlier releases is free. An entry is written
+before its release and survives a crash: one that stays ``reserved`` counts as spent.
+
+The account of a request holds the releases that protect its forget set (see
+``entries_by_request``). An owner's total is the maximum over the accounts of its
+requests.
+"""
+
+import logging
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from functools import partial, reduce
+from hashlib import sha256
+from pathlib import Path
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.stats import round_up
+from dfl_unlearn.accounting.gaussian import gaussian_delta
+from dfl_unlearn.accounting.ledger.budget import PrivacyBudget, filter_order_for
+from dfl_unlearn.accounting.ledger.entries import (
+    EVERYONE,
+    START,
+    Attempt,
+    EntryState,
+    LedgerEntry,
+    NoisePurpose,
+    Observer,
+    Scope,
+    check_owner,
+    colluding,
+    encode_entry,
+    has_trailing_bytes,
+    observer_peers,
+)
+from dfl_unlearn.accounting.ledger.entry_index import (
+    EntryIndex,
+    check_head,
+    mechanism_mismatch_message,
+    parse_ledger_lines,
+)
+from dfl_unlearn.accounting.ledger.journal import Journal, read_journal
+from dfl_unlearn.accounting.ledger.outbox import Outbox
+from dfl_unlearn.accounting.ledger.totals import (
+    LedgerRow,
+    account_rows,
+    all_observers_colluding,
+    entries_by_observer,
+    entries_by_request,
+    format_rows,
+    group_epsilon,
+    observer_sort_key,
+    seen_by,
+    total_curve,
+    total_epsilon,
+    total_mu,
+)
+from dfl_unlearn.accounting.mechanisms import Adjacency, Mechanism
+from dfl_unlearn.accounting.rdp import RdpCurve, curve_of
+from dfl_unlearn.errors import (
+    InvalidArgumentError,
+    InvalidPrivacyParameterError,
+    LedgerCorruptError,
+    PrivacyBudgetExceededError,
+    ReplayDivergedError,
+)
+
+__all__ = [
+    "LedgerEntry",
+    "LedgerRow",
+    "Observer",
+    "PrivacyBudget",
+    "PrivacyLedger",
+    "colluding",
+]
+
+_log = logging.getLogger(__name__)
+
+
+class PrivacyLedger:
+    """Privacy accountant that tracks the loss of each owner to each observer.
+
+    The ledger is held in memory, or bound to an append-only, hash-chained file whose
+    lines are durable before ``charge`` returns.
+
+    Attributes:
+        budget: The budget that new entries are checked against.
+        filter_order: The fixed Rényi order used with adaptive costs, else None.
+        outbox: Records each release before it is sent, or None.
+        attempt: The unlearning attempt that new entries belong to, or None.
+
+    Example:
+        >>> from dfl_unlearn.accounting.mechanisms import GaussianMechanism
+        >>> ledger = PrivacyLedger(PrivacyBudget(epsilon_max=1.0))
+        >>> release = GaussianMechanism(noise_std=0.4, sensitivity=0.05)
+        >>> entry = ledger.charge("r7", "peer:2", ("peer:0", "peer:3"), release)
+        >>> round(ledger.epsilon("peer:2", "peer:0", 1e-5), 3)
+        0.434
+    """
+
+    def __init__(
+        self,
+        budget: PrivacyBudget | None = None,
+        path: Path | str | None = None,
+        *,
+        adaptive_costs: bool = False,
+        filter_order: float | None = None,
+    ) -> None:
+        """Create an empty ledger.
+
+        Args:
+            budget: The privacy budget; None means no limit, at delta 1e-5.
+            path: A new file to bind it to, or None to keep it in memory.
+            adaptive_costs: Whether the noise or sampling rate of a release may be
+                chosen after seeing earlier outputs. Then only a privacy filter at one
+                Rényi order is valid, and the budget must have ``epsilon_max``.
+            filter_order: That order, one of ``DEFAULT_ORDERS``; None picks the optimal
+                order for a Gaussian mechanism that spends the budget.
+
+        Raises:
+            InvalidArgumentError: If a filter has no limit, or its order is unknown.
+        """
+        self.budget = PrivacyBudget() if budget is None else budget
+        self.filter_order = filter_order_for(self.budget, adaptive_costs, filter_order)
+        self._lines: list[bytes] = []
+        self._book = EntryIndex()
+        self._open: set[int] = set()  # entries reserved here, not yet settled
+        self._ahead: list[bytes] = []  # lines of an interrupted attempt
+        self._journal = None if path is None else Journal.create(Path(path), b"")
+        self.outbox: Outbox | None = None
+        self.attempt: Attempt | None = None
+
+    @property
+    def path(self) -> Path | None:
+        """The file it is bound to, or None."""
+        return None if self._journal is None else self._journal.path
+
+    @property
+    def entries(self) -> tuple[LedgerEntry, ...]:
+        """All entries in their current state, oldest first."""
+        return tuple(self._book.entries)
+
+    @property
+    def head(self) -> tuple[int, str]:
+        """Number and SHA-256 of the last line; (-1, zeros) when empty."""
+        if not self._lines:
+            return -1, START
+        return len(self._lines) - 1, sha256(self._lines[-1]).hexdigest()
+
+    def charge(
+        self,
+        request_id: str,
+        owner: str,
+        observers: tuple[Observer, ...],
+        mechanism: Mechanism,
+        *,
+        release_id: str | None = None,
+        group_size: int | None = None,
+        scope: Scope = "joint",
+        status: str = "",
+        assumptions: tuple[str, ...] = (),
+        round: int = 0,
+        noise_purpose: NoisePurpose = "unlearn-noise",
+    ) -> LedgerEntry:
+        """Reserve budget for one release of one owner; durable on return.
+
+        Args:
+            request_id: The forget request it belongs to.
+            owner: The peer whose data are unlearned, ``"peer:<i>"``; ``"*"`` for a
+                release that is differentially private for every sample.
+            observers: Who will receive or can derive it.
+            mechanism: The mechanism whose noise is about to be drawn, including all of
+                its steps.
+            release_id: Identifies the released bytes; None for a new release. A known
+                release spends budget only for observers that have not seen it.
+            group_size: Size of the forget set, or None if not disclosed.
+            scope: Under ``joint`` and ``view_joint`` the budget also applies to all
+                observers colluding.
+            status: Status of the associated certificate.
+            assumptions: Assumptions of the sensitivity bound.
+            round: Training round.
+            noise_purpose: First field of the noise key; ``train-noise`` for
+                differentially private training.
+
+        Returns:
+            The entry; ``entry.draw`` is the last field of its noise key.
+        """
+        return self.charge_owners(
+            request_id,
+            (owner,),
+            observers,
+            mechanism,
+            release_id=release_id,
+            group_size=group_size,
+            scope=scope,
+            status=status,
+            assumptions=assumptions,
+            round=round,
+            noise_purpose=noise_purpose,
+        )[0]
+
+    def charge_owners(
+        self,
+        request_id: str,
+        owners: tuple[str, ...],
+        observers: tuple[Observer, ...],
+        mechanism: Mechanism,
+        *,
+        release_id: str | None = None,
+        group_size: int | None = None,
+        scope: Scope = "joint",
+        status: str = "",
+        assumptions: tuple[str, ...] = (),
+        round: int = 0,
+        noise_purpose: NoisePurpose = "unlearn-noise",
+    ) -> tuple[LedgerEntry, ...]:
+        """Atomically reserve budget for a release that depends on several owners.
+
+        Args:
+            request_id: As in ``charge``.
+            owners: The peers whose data are unlearned; the first names the noise
+                stream.
+            observers: As in ``charge``.
+            mechanism: As in ``charge``; all owners share the same noise.
+            release_id: As in ``charge``.
+            group_size: As in ``charge``.
+            scope: As in ``charge``.
+            status: As in ``charge``.
+            assumptions: As in ``charge``.
+            round: As in ``charge``.
+            noise_purpose: As in ``charge``.
+
+        Returns:
+            One entry per owner, then one per owner of an earlier request whose samples
+            the attempt may still leak.
+
+        Raises:
+            PrivacyBudgetExceededError: If an account would exceed its limit; nothing is
+                written in that case.
+            AdjacencyMismatchError: If an owner has entries under another neighbouring
+                relation.
+            InvalidArgumentError: If an id is malformed, or a known release has a
+                different mechanism.
+        """
+        if not owners or len(set(owners)) != len(owners):
+            raise InvalidArgumentError(
+                "owners: must be at least one, each named once, "
+                f"got {validate.show(owners)}"
+            )
+        check_owner(owner=owners[0])
+        curve = curve_of(mechanism)
+        old = self._book.entries_of_release(release_id)
+        noise_owner = old[0].noise_owner if old else owners[0]
+        attempt = None if owners[0] == EVERYONE else self.attempt
+        key = "" if attempt is None else attempt.key
+        key = old[0].key if old else key
+        stream = f"{noise_purpose}/{noise_owner}/{request_id}/{round}"
+        draw = old[0].draw if old else self._book.draws(stream, key)
+        name = request_id if noise_purpose == "unlearn-noise" else f"{request_id}/train"
+        name += "/all" if noise_owner == EVERYONE else f"/{noise_owner}"
+        name += f"/{round}/{draw}" + (f"/{key}" if key else "")
+        charged: dict[str, tuple[str, ...] | None] = dict.fromkeys(owners)
+        if attempt is not None:
+            charged = {one: attempt.about(one, request_id) for one in owners}
+            for one, _ in attempt.again:  # earlier requests that may still leak
+                charged.setdefault(one, attempt.about(one, None))
+        entries: list[LedgerEntry] = []
+        new: list[LedgerEntry] = []
+        for owner, about in charged.items():
+            had = [e for e in old if e.owner == owner and e.noise_drawn]
+            served = {one for entry in had for one in entry.observers}
+            fresh = tuple(one for one in observers if one not in served)
+            if had and not fresh:
+                if had[0].mechanism != mechanism:
+                    raise InvalidArgumentError(
+                        mechanism_mismatch_message(had[0], mechanism)
+                    )
+                entries.append(had[0])
+                continue
+            entry = LedgerEntry(
+                seq=len(self._lines) + len(new),
+                round=round,
+                request_id=request_id,
+                release_id=release_id or name,
+                owner=owner,
+                observers=fresh,
+                scope=scope,
+                mechanism=mechanism,
+                curve=curve,
+                noise_owner=noise_owner,
+                noise_purpose=noise_purpose,
+                draw=draw,
+                group_size=group_size,
+                status=status,
+                assumptions=tuple(assumptions),
+                key=key,
+                about=about,
+                carried=None if attempt is None else attempt.carried,
+            )
+            self._book.check(entry)
+            self._check_budget(entry)
+            entries.append(entry)
+            new.append(entry)
+        self._write(new)
+        for entry in new:
+            self._open.add(self._book.add_entry(entry))
+        return tuple(entries)
+
+    def commit(
+        self, request_id: str, *, status: str | None = None
+    ) -> tuple[LedgerEntry, ...]:
+        """Record that the last message of a request was sent.
+
+        This settles the reservations that this object made for the request. Those of an
+        attempt that crashed before the ledger was loaded stay reserved.
+
+        Args:
+            request_id: The forget request.
+            status: The final certificate status; None leaves it unchanged.
+
+        Returns:
+            The entries in their new state.
+        """
+        return self._settle_reservations(
+            request_id, "committed", noise_drawn=True, note="", status=status
+        )
+
+    def abort(
+        self, request_id: str, *, noise_drawn: bool = True, note: str = ""
+    ) -> tuple[LedgerEntry, ...]:
+        """Record that provably nothing was sent for a request.
+
+        Args:
+            request_id: The forget request.
+            noise_drawn: If False, the entries do not count as spent.
+            note: The reason for aborting.
+
+        Returns:
+            The entries in their new state.
+        """
+        return self._settle_reservations(
+            request_id, "aborted", noise_drawn=noise_drawn, note=note
+        )
+
+    def spent(
+        self, owner: str, observer: Observer, *, request: str | None = None
+    ) -> RdpCurve:
+        """Return the RDP curve of an observer's view of an owner's request.
+
+        Args:
+            owner: ``"peer:<i>"`` or ``"*"``.
+            observer: A peer, a colluding set (the union of what its members saw, each
+                release once), or ``"public"``.
+            request: A request id; None takes the worst case over all requests.
+
+        Returns:
+            The sum over the distinct releases; for several requests, the maximum at
+            every order.
+        """
+        all_own = self._book.entries_of_owner(owner)
+        default: Adjacency = "add_remove" if owner == EVERYONE else "unlearn"
+        relation = all_own[0].mechanism.adjacency if all_own else default
+        curves = [
+            total_curve(seen, relation)
+            for seen in self._entries_per_request(owner, observer, request)
+        ]
+        return reduce(RdpCurve.max, curves)
+
+    def epsilon(
+        self,
+        owner: str,
+        observer: Observer,
+        delta: float,
+        *,
+        request: str | None = None,
+    ) -> float:
+        """Return the total epsilon of an account, rounded up.
+
+        Plain Gaussian releases compose exactly, and the smaller of that value and the
+        RDP bound is returned. If any release is subsampled or discrete, the result is
+        the RDP bound. With adaptive costs it is the running total of the filter; see
+        ``filter_order_for`` for its meaning.
+
+        Args:
+            owner: ``"peer:<i>"`` or ``"*"``.
+            observer: As in ``spent``.
+            delta: Total delta, in [0, 1).
+            request: As in ``spent``.
+
+        Returns:
+            Epsilon, at least 0.
+        """
+        return max(
+            total_epsilon(seen, delta, order=self.filter_order)
+            for seen in self._entries_per_request(owner, observer, request)
+        )
+
+    def public_epsilon(
+        self, observer: Observer, delta: float, *, group_size: int = 1
+    ) -> float | None:
+        """Return the epsilon of account ``"*"`` for an arbitrary group of samples.
+
+        A request chosen after seeing released models is covered by the sum of this
+        epsilon and its own, provided that *every* earlier release is recorded in this
+        account.
+
+        Args:
+            observer: As in ``spent``.
+            delta: Total delta, in [0, 1).
+            group_size: Number of samples of one peer that are unlearned together.
+
+        Returns:
+            Epsilon at ``delta`` for the group; infinite if nothing is proven, None if
+            account ``"*"`` has no entries.
+        """
+        if not self._book.entries_of_owner(EVERYONE):
+            return None
+        (seen,) = self._entries_per_request(EVERYONE, observer, None)
+        return group_epsilon(seen, delta, group_size, order=self.filter_order)
+
+    def remaining(self, owner: str, observer: Observer) -> float | None:
+        """Return the remaining epsilon budget, or None if there is no limit.
+
+        Args:
+            owner: ``"peer:<i>"`` or ``"*"``.
+            observer: As in ``spent``.
+
+        Returns:
+            The limit minus the total at the budget's delta, at least 0.
+        """
+        cap = self.budget.cap(owner, observer)
+        if cap is None:
+            return None
+        return max(0.0, cap - self.epsilon(owner, observer, self.budget.delta_max))
+
+    def table(
+        self,
+        *,
+        owner: str | None = None,
+        observer: Observer | None = None,
+        delta: float | None = None,
+        sent: Mapping[str, Mapping[int, int]] | None = None,
+    ) -> tuple[LedgerRow, ...]:
+        """Return one row per account, including colluding peers and the public.
+
+        Args:
+            owner: Restrict to this owner; None for all owners with entries.
+            observer: Restrict to this observer or colluding set; None for all.
+            delta: Total delta at which to report epsilon; None uses the budget's.
+            sent: Owner -> peer -> messages sent before any request, see
+                ``engine.messages.training_exposure.messages_by_owner``; None leaves
+                them out.
+
+        Returns:
+            Rows ordered by owner and observer. The set of all observers gets a row only
+            if it sees more than each member alone.
+        """
+        if owner is not None:
+            check_owner(owner=owner)
+        if observer is not None:
+            observer_peers(observer)
+        if delta is not None:
+            validate.number(
+                error=InvalidPrivacyParameterError, at_least=0, below=1, delta=delta
+            )
+        return tuple(
+            row
+            for one in sorted(self._book.owners, key=observer_sort_key)
+            if owner in (None, one)
+            for row in account_rows(
+                one,
+                self._book.entries_of_owner(one),
+                cap=partial(self.budget.cap, one),
+                delta=self.budget.delta_max,
+                order=self.filter_order,
+                at=delta,
+                observer=observer,
+                sent=None if sent is None else sent.get(one, {}),
+                releases=self._book.entries,
+            )
+        )
+
+    def __str__(self) -> str:
+        """Return the table as text; observers with equal accounts share a line."""
+        return format_rows(self.table(), self.budget.delta_max)
+
+    def fork(self, path: Path | str | None = None) -> "PrivacyLedger":
+        """Return an independent copy that does not share later entries.
+
+        Args:
+            path: A new file for the copy, which then starts with the chain so far.
+
+        Returns:
+            The copy, in memory unless bound to ``path``.
+        """
+        copy = PrivacyLedger(
+            self.budget,
+            adaptive_costs=self.filter_order is not None,
+            filter_order=self.filter_order,
+        )
+        copy._lines, copy.attempt = list(self._lines), self.attempt
+        for entry in self._book.entries:
+            copy._book.add_entry(entry)
+        if path is not None:
+            copy._journal = Journal.create(Path(path), self._serialize())
+        return copy
+
+    def again(self, path: Path | str) -> "PrivacyLedger":
+        """Return a fork that replays the entries of an interrupted attempt.
+
+        The file already holds those entries. Repeated charges are matched against it
+        line by line, so no budget is spent twice; different charges are rejected.
+
+        Args:
+            path: The file of the earlier attempt, a fork of this ledger.
+
+        Returns:
+            The fork; its ``ahead`` is the number of lines still to be replayed.
+
+        Raises:
+            LedgerCorruptError: If the file was modified or belongs to another ledger.
+        """
+        path = Path(path)
+        content = read_journal(path)
+        *lines, tail = content.split(b"\n")
+        parse_ledger_lines(lines, path.name)
+        own = len(self._lines)
+        if lines[:own] != self._lines[: len(lines)]:
+            raise LedgerCorruptError(
+                f"{path.name}: must begin with the {own} lines of the run's ledger, "
+                "got others; the attempt belongs to another run or was made before a "
+                "commit"
+            )
+        if len(lines) < own:
+            path.unlink()  # killed during creation; it has no new entries
+            return self.fork(path)
+        copy = self.fork()
+        copy._ahead = lines[own:]
+        size = len(content) - len(tail)
+        copy._journal = Journal(path, size=size, torn=len(tail))
+        return copy
+
+    def rewound(self, lines: int) -> "PrivacyLedger":
+        """Return an in-memory copy that replays the last entries.
+
+        Args:
+            lines: Number of leading lines that the copy starts with.
+
+        Returns:
+            The copy. The remaining lines are ``ahead``: identical charges are matched
+            against them, and different ones are rejected.
+        """
+        copy = PrivacyLedger(
+            self.budget,
+            adaptive_costs=self.filter_order is not None,
+            filter_order=self.filter_order,
+        )
+        copy._lines, copy._ahead = self._lines[:lines], self._lines[lines:]
+        copy._book = parse_ledger_lines(copy._lines, "ledger")
+        return copy
+
+    @property
+    def ahead(self) -> int:
+        """Number of lines of an earlier attempt that are not yet replayed."""
+        return len(self._ahead)
+
+    def save(self, path: Path | str) -> None:
+        """Write the ledger to a new file, without binding it to that file.
+
+        Args:
+            path: Must not exist yet.
+        """
+        Journal.create(Path(path), self._serialize())
+
+    def merge(self, other: "PrivacyLedger") -> "PrivacyLedger":
+        """Return the union of two ledgers, counting each release once.
+
+        Entries with the same release id, stream and mechanism are treated as the same
+        release. The result has this ledger's budget, which is not checked, because the
+        releases have already been made.
+
+        Args:
+            other: A fork of the same ledger, or one of other requests.
+
+        Returns:
+            An in-memory copy of this ledger, followed by the entries that only the
+            other has. In case of doubt a release counts.
+
+        Raises:
+            InvalidArgumentError: If the other ledger has a different mechanism or
+                stream for a release, or uses a noise stream for a different release.
+            AdjacencyMismatchError: If an owner has entries under another neighbouring
+                relation.
+        """
+        both = self.fork()
+        for entry in other.entries:
+            both._book.check(entry)
+            known = both._book.entries_of_release(entry.release_id)
+            own = [old for old in known if old.owner == entry.owner]
+            if any(old.curve != entry.curve for old in own):
+                raise InvalidArgumentError(
+                    f"other: must have the same curve for release {entry.release_id}, "
+                    "got another one; the ledgers belong to different runs"
+                )
+            counted = [old for old in own if old.noise_drawn or not entry.noise_drawn]
+            had = {one for old in counted for one in old.observers}
+            fresh = tuple(one for one in entry.observers if one not in had)
+            if not fresh:
+                continue
+            new = replace(entry, seq=len(both._lines), observers=fresh)
+            first = replace(new, state="reserved", noise_drawn=True, note="")
+            both._write([first] if new.state == "reserved" else [first, new])
+            both._book.add_entry(new)
+        return both
+
+    @classmethod
+    def load(
+        cls,
+        path: Path | str,
+        budget: PrivacyBudget | None = None,
+        *,
+        expected_head: tuple[int, str] | None = None,
+        adaptive_costs: bool = False,
+        filter_order: float | None = None,
+    ) -> "PrivacyLedger":
+        """Load and verify a ledger file; new entries are appended to it.
+
+        A truncated last line is ignored, and removed by the next charge: its write
+        never returned, so no noise was drawn for it.
+
+        Args:
+            path: Written by a bound ledger, ``fork`` or ``save``.
+            budget: As in the constructor; the file does not hold it.
+            expected_head: A ``head`` recorded earlier; the file must contain that line
+                and may continue after it. With None, complete lines missing at the end
+                go undetected.
+            adaptive_costs: As in the constructor.
+            filter_order: As in the constructor.
+
+        Returns:
+            The ledger, bound to the file.
+
+        Raises:
+            LedgerCorruptError: If a line was changed, removed from the middle or moved,
+                or the expected head is missing; the message names the line.
+            LedgerFormatError: If an intact line is not of format 1.
+        """
+        path = Path(path)
+        content = read_journal(path)
+        *lines, tail = content.split(b"\n")
+        ledger = cls(budget, adaptive_costs=adaptive_costs, filter_order=filter_order)
+        ledger._book, ledger._lines = parse_ledger_lines(lines, path.name), lines
+        if expected_head is not None:
+            check_head(lines, expected_head, path.name)
+        if has_trailing_bytes(tail):
+            raise LedgerCorruptError(
+                f"{path.name} line {len(lines) + 1}: must end after its checksum, got "
+                "more; the line was changed, restore the file from a copy"
+            )
+        if tail:
+            _log.warning(
+                "%s: the last line was truncated while it was written (%d bytes); it "
+                "is ignored, and nothing was released for it",
+                path.name,
+                len(tail),
+            )
+        size = len(content) - len(tail)
+        ledger._journal = Journal(path, size=size, torn=len(tail))
+        return ledger
+
+    def verify(self) -> tuple[int, str]:
+        """Verify the hash chain, and that the file, if any, matches memory.
+
+        Returns:
+            The head.
+
+        Raises:
+            LedgerCorruptError: If the file does not hold this ledger's lines.
+        """
+        name = "ledger" if self.path is None else self.path.name
+        parse_ledger_lines(self._lines, name)
+        if self.path is not None:
+            lines = read_journal(self.path).split(b"\n")
+            for at, line in enumerate(self._lines):
+                if lines[at : at + 1] != [line]:
+                    raise LedgerCorruptError(
+                        f"{name} line {at + 1}: must be the line that was written, got "
+                        "another; the file was changed, restore it from a copy"
+                    )
+        return self.head
+
+    def _entries_per_request(
+        self, owner: str, observer: Observer, request: str | None
+    ) -> list[list[LedgerEntry]]:
+        """Return the entries an observer has seen, per request; never empty."""
+        check_owner(owner=owner)
+        observer_peers(observer)
+        known = entries_by_request(self._book.entries_of_owner(owner))
+        if request is not None:
+            known = {request: known.get(request, known.get("", []))}
+        return [seen_by(some, observer) for some in known.values()] or [[]]
+
+    def _check_budget(self, new: LedgerEntry) -> None:
+        """Check that every account affected by a new entry stays within its limit.
+
+        This includes observers that were named earlier or have their own limit, and
+        that see the release without being named in it, as with a public release.
+        """
+        if self.budget.cap(new.owner) is None and not self.budget.per_observer:
+            return
+        touched = entries_by_request([*self._book.entries_of_owner(new.owner), new])
+        for after in touched.values():
+            if after[-1] is new:
+                self._check_account(new, after)
+
+    def _check_account(self, new: LedgerEntry, after: list[LedgerEntry]) -> None:
+        """Check one account as it would be after the new entry, its last."""
+        delta = self.budget.delta_max
+        union = (
+            all_observers_colluding(after)
+            if new.scope in ("joint", "view_joint")
+            else None
+        )
+        audiences = {entry.observers for entry in after}
+        known = {one for some in audiences for one in some} | {
+            *self.budget.per_observer
+        }
+        others = (one for one in sorted(known - {*new.observers}) if new.seen_by(one))
+        accounts = (*new.observers, *others, *([] if union is None else [union]))
+        checked = set()
+        for one, seen in entries_by_observer(after, accounts).items():
+            cap = self.budget.cap(new.owner, one)
+            if cap is None or (id(seen), cap) in checked:
+                continue
+            checked.add((id(seen), cap))
+            # Test delta at the limit instead of comparing a rounded-up epsilon with it,
+            # so that a release calibrated to exactly the limit fits.
+            mu = total_mu(seen) if self.filter_order is None else None
+            if mu is not None and gaussian_delta(mu, cap) <= delta:
+                continue
+            total = total_epsilon(seen, delta, order=self.filter_order)
+            if total > cap:
+                before = total_epsilon(
+                    seen_by(after[:-1], one), delta, order=self.filter_order
+                )
+                spent = round_up(before, 4)
+                raise PrivacyBudgetExceededError(
+                    f"request {new.request_id} needs ε={round_up(total, 4):g} in total "
+                    f"at δ={delta:g} for owner {new.owner} and observer {one[:80]}, "
+                    f"budget {cap:g} (spent {spent:g}). Nothing was sent; retrain "
+                    "instead, or start a run with a larger budget"
+                )
+
+    def _settle_reservations(
+        self,
+        request_id: str,
+        state: EntryState,
+        *,
+        noise_drawn: bool,
+        note: str,
+        status: str | None = None,
+    ) -> tuple[LedgerEntry, ...]:
+        places = [
+            at
+            for at in sorted(self._open)
+            if self._book.entries[at].request_id == request_id
+        ]
+        if not places:
+            raise InvalidArgumentError(
+                "request_id: must have a reservation made by this ledger that is not "
+                f"settled yet, got {validate.show(request_id)}"
+            )
+        settled = [
+            replace(
+                self._book.entries[at],
+                state=state,
+                noise_drawn=noise_drawn,
+                note=note,
+                status=self._book.entries[at].status if status is None else status,
+            )
+            for at in places
+        ]
+        self._write(settled)
+        for at, entry in zip(places, settled, strict=True):
+            self._book.entries[at] = entry
+        self._open.difference_update(places)
+        return tuple(settled)
+
+    def _write(self, entries: Iterable[LedgerEntry]) -> None:
+        seq, prev = self.head
+        lines = []
+        for entry in entries:
+            seq += 1
+            lines.append(encode_entry(entry, seq, prev))
+            prev = sha256(lines[-1]).hexdigest()
+        known = self._ahead[: len(lines)]
+        if known != lines[: len(known)]:
+            name = "ledger" if self.path is None else self.path.name
+            raise ReplayDivergedError(
+                f"{name} line {len(self._lines) + 1}: must match the entry of the "
+                "previous attempt, got a different one; nothing was sent: use the "
+                "version that began the attempt, or submit it again under another "
+                "request_id"
+            )
+        new = lines[len(known) :]
+        if self._journal is not None and new:
+            self._journal.append(b"".join(line + b"\n" for line in new))
+        del self._ahead[: len(known)]
+        self._lines.extend(lines)
+
+    def _serialize(self) -> bytes:
+        return b"".join(line + b"\n" for line in self._lines)

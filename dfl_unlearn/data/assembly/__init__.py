@@ -1,1 +1,0 @@
-"""Assembly, validation and partitioning of the peers' samples."""

@@ -1,0 +1,64 @@
+"""Merging of forget requests, so that one correction and one release cover them all."""
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.errors import InvalidForgetSetError
+
+
+def coalesce(requests: Sequence[ForgetRequest], data: PeerData) -> ForgetRequest:
+    """Merge several requests into one, to be corrected and released once.
+
+    All requests are resolved against the same data, and the result forgets the union of
+    their samples. A whole-peer request contributes all samples that the peer still
+    holds.
+
+    There must be at least one request; they may have any owners and kinds.
+
+    Returns:
+        A resolved request of kind ``samples`` without an id. Its ``coalesced`` lists
+        each request's id, or its position (1, 2, ...) if it has none. It is
+        ``adaptive`` if any request is, and lists each reason once.
+    """
+    if not requests:
+        raise InvalidForgetSetError(
+            "requests: must be at least one to be coalesced, got none"
+        )
+    for one in requests:
+        if one.leaves:
+            raise InvalidForgetSetError(
+                "requests: must not change the topology to be coalesced, got "
+                f"{one!r}; send that one separately"
+            )
+    meanings = {one.normalization for one in requests}
+    if len(meanings) > 1:
+        raise InvalidForgetSetError(
+            "requests: must have one normalization to be coalesced, got "
+            f"{' and '.join(sorted(meanings))}, which define different retrained "
+            "models; send them one after the other"
+        )
+    names = [one.request_id or str(at + 1) for at, one in enumerate(requests)]
+    if len(set(names)) < len(names):
+        raise InvalidForgetSetError(
+            f"request_id: must be unique, got {validate.show(names)}; leave it out or "
+            "choose others"
+        )
+    chosen = np.zeros(len(data.store), dtype=np.bool_)
+    for one in requests:
+        chosen |= one.resolve(data).mask(data)
+    owners = tuple(np.unique(data.owner[chosen]).tolist())
+    return ForgetRequest(
+        kind="samples",
+        peers=owners,
+        items=tuple(
+            tuple(np.flatnonzero(chosen[data.rows(peer)]).tolist()) for peer in owners
+        ),
+        normalization=requests[0].normalization,
+        adaptive=any(one.adaptive for one in requests),
+        reason="; ".join(dict.fromkeys(one.reason for one in requests if one.reason)),
+        coalesced=tuple(names),
+    ).resolve(data)

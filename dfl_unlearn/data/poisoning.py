@@ -1,0 +1,237 @@
+"""Data poisoning: label noise and backdoor triggers.
+
+Both are applied before training. They return the poisoned data together with a request
+that forgets exactly the poisoned samples. Samples keep their indices, but the data's
+fingerprint changes. A run folder can plant a trigger again from the data's recipe.
+After mislabelling or a second trigger there is no recipe, and a stored run must be
+given the data.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._moved import forward_moved_names
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.trigger import Backdoor, Trigger
+from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidForgetSetError
+from dfl_unlearn.rng import RngTree
+
+if TYPE_CHECKING:
+    from dfl_unlearn.data.peers import PeerData
+
+
+@dataclass(frozen=True, kw_only=True)
+class BackdoorSettings:
+    """The arguments of ``backdoored``, as given by ``[data.backdoor]`` in a file."""
+
+    peer: int
+    target: int
+    trigger: Trigger = field(default_factory=Trigger)
+    fraction: float | None = None
+    rows: tuple[int, ...] | None = None
+    seed: int = 0
+
+    def into(self, data: "PeerData") -> "PeerData":
+        """Return the data with the trigger planted."""
+        return backdoored(data, **vars(self))[0]
+
+
+def mislabelled(
+    data: "PeerData",
+    *,
+    fraction: float | None = None,
+    rows: Iterable[int] | None = None,
+    peer: int | None = None,
+    seed: int = 0,
+) -> tuple["PeerData", ForgetRequest]:
+    """Give some samples of one peer wrong labels.
+
+    Each label is shifted by a uniform 1 .. C-1, modulo the number C of classes.
+
+    Args:
+        data: The peers' data.
+        fraction: Fraction of the peer's samples. Give either this or ``rows``.
+        rows: Local indices of the samples.
+        peer: The owner; may be None if there is only one peer.
+        seed: Seed of the selection and the shifts. A sample's shift does not depend on
+            which others are selected.
+
+    Returns:
+        The data to train on, and the request that forgets the mislabelled samples.
+
+    Raises:
+        InvalidArgumentError: Unless exactly one of ``fraction`` and ``rows`` is given.
+        DataError: If the labels are not classes.
+    """
+    _check_classes(data)
+    peer = _resolve_peer(data, peer)
+    request = ForgetRequest.samples(
+        peer=peer, indices=rows, fraction=fraction, seed=seed, reason="mislabel"
+    ).resolve(data)
+    at = data.rows(peer).start + np.asarray(request.items[0])
+    draws = RngTree(seed).child("mislabelled").numpy("data-split", who=peer)
+    shifts = draws.integers(1, data.num_classes, size=int(data.sizes[peer]))
+    labels = data.store.labels.clone()
+    index = torch.from_numpy(at)
+    shift = torch.from_numpy(shifts[list(request.items[0])])
+    labels[index] = (labels[index] + shift) % data.num_classes
+    return _with_poisoned_store(data, data.store.inputs, labels, "mislabelled"), request
+
+
+def backdoored(
+    data: "PeerData",
+    *,
+    trigger: Trigger,
+    target: int,
+    fraction: float | None = None,
+    rows: Iterable[int] | None = None,
+    peer: int | None = None,
+    seed: int = 0,
+) -> tuple["PeerData", ForgetRequest]:
+    """Plant a backdoor: add a trigger to some samples and relabel them as the target.
+
+    Args:
+        data: The peers' data, which must be images.
+        trigger: The patch.
+        target: Class that triggered images are labelled as.
+        fraction: Number of samples to poison, as a fraction of the peer's samples. They
+            are drawn from the other classes. Give either this or ``rows``.
+        rows: Local indices of the samples, none of them of the target class.
+        peer: The owner; may be None if there is only one peer.
+        seed: Seed of the selection.
+
+    Returns:
+        The data to train on, with ``backdoor`` set for metrics, and the request that
+        forgets the poisoned samples.
+
+    Raises:
+        InvalidArgumentError: Unless exactly one of ``fraction`` and ``rows`` is given.
+        InvalidForgetSetError: If the other classes have too few samples, or a listed
+            sample is of the target class.
+        DataError: If the inputs are not images or the labels are not classes.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, Trigger, backdoored
+        >>> data = PeerData.load("digits", peers=4)
+        >>> poisoned, request = backdoored(
+        ...     data, trigger=Trigger(size=2), target=0, fraction=0.1, peer=1
+        ... )
+        >>> request.size(poisoned)
+        36
+    """
+    validate.of_type(Trigger, trigger=trigger)
+    if data.texts or (data.extractor is not None and data.norm_bound is not None):
+        raise DataError(
+            "data: must be images to get a trigger, got "
+            f"{'texts' if data.texts else 'features'}; plant it in images, and call "
+            "with_features afterwards"
+        )
+    _check_classes(data)
+    validate.integer(target=target, at_least=0, at_most=data.num_classes - 1)
+    peer = _resolve_peer(data, peer)
+    if (fraction is None) == (rows is None):
+        raise InvalidArgumentError(
+            "fraction, rows: exactly one must be given, got "
+            f"{'neither' if rows is None else 'both'}; give sample indices or a "
+            "fraction"
+        )
+    span = data.rows(peer)
+    others = data.store.labels[span].numpy() != target
+    if fraction is not None:
+        validate.number(
+            fraction=fraction, above=0, at_most=1, error=InvalidForgetSetError
+        )
+        rows = _draw_poison_indices(data, peer, others, fraction, seed)
+    request = ForgetRequest.samples(peer=peer, indices=rows, reason="backdoor").resolve(
+        data
+    )
+    chosen: Sequence[int] = request.items[0]
+    clean = [row for row in chosen if not others[row]]
+    if clean:
+        raise InvalidForgetSetError(
+            f"rows: must be of other classes than the target {target}, got row "
+            f"{clean[0]} of peer {peer}, which is of that class; leave it out"
+        )
+    index = torch.from_numpy(span.start + np.asarray(chosen))
+    inputs, labels = data.store.inputs.clone(), data.store.labels.clone()
+    inputs[index] = trigger.apply(inputs[index])
+    labels[index] = target
+    poisoned = _with_poisoned_store(data, inputs, labels, "backdoored")
+    recipe = None
+    plain = data.backdoor is None and data.dropped is None and data.extractor is None
+    if data.recipe is not None and plain:
+        which = (
+            {"rows": list(chosen)}
+            if fraction is None
+            else {"fraction": float(fraction), "seed": int(seed)}
+        )
+        planting = {
+            "peer": int(peer),
+            "target": int(target),
+            "trigger": asdict(trigger),
+            **which,
+        }
+        recipe = {**data.recipe, "backdoor": planting}
+    backdoor = Backdoor(trigger=trigger, target=target)
+    return replace(poisoned, backdoor=backdoor, recipe=recipe), request
+
+
+def _draw_poison_indices(
+    data: "PeerData", peer: int, others: NDArray[np.bool_], fraction: float, seed: int
+) -> list[int]:
+    """Draw a fraction of a peer's retained samples from the non-target classes."""
+    kept = data.keep[data.rows(peer)]
+    free = np.flatnonzero(kept & others)
+    count = max(1, round(fraction * int(kept.sum())))
+    if count > len(free):
+        raise InvalidForgetSetError(
+            "fraction: must leave enough samples of other classes than the target, "
+            f"got {fraction:g}, which is {count} samples of the {len(free)} that peer "
+            f"{peer} has; use a smaller fraction"
+        )
+    draws = RngTree(seed).child("backdoored").numpy("forget", who=peer)
+    rows: list[int] = draws.choice(free, size=count, replace=False).tolist()
+    return rows
+
+
+def _with_poisoned_store(
+    data: "PeerData", inputs: Tensor, labels: Tensor, how: str
+) -> "PeerData":
+    """Return the data with modified samples and no recipe."""
+    return replace(
+        data,
+        store=TensorBatch(inputs, labels),
+        name=f"{data.name}, {how}",
+        recipe=None,
+    )
+
+
+def _check_classes(data: "PeerData") -> None:
+    if not data.num_classes:
+        raise DataError(
+            "data: labels must be classes to be poisoned, got a regression "
+            "(num_classes=0); use classification data"
+        )
+
+
+def _resolve_peer(data: "PeerData", peer: int | None) -> int:
+    """Return the peer to poison, defaulting to the only one."""
+    if peer is None and data.n > 1:
+        raise InvalidArgumentError(
+            f"peer: must be named in a network of {data.n} peers, got None; specify "
+            "the peer to poison"
+        )
+    peer = 0 if peer is None else peer
+    data.check_peer(peer)
+    return peer
+
+
+forward_moved_names(__name__)

@@ -1,1 +1,0 @@
-"""Validation, formatting and merging of forget requests."""

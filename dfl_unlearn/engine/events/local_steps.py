@@ -1,0 +1,137 @@
+"""Local steps of peers that are at different turns, using the standard kernels."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import nullcontext
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn.engine.events.round_program import LocalTurn
+from dfl_unlearn.engine.kernels.batch_sampling import Batch, BatchPlan
+from dfl_unlearn.engine.kernels.interface import Figures, mark_empty_batches
+from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
+from dfl_unlearn.engine.setup import EngineSetup
+from dfl_unlearn.models.modules.dropout import per_peer_dropout
+
+Index = NDArray[np.int64]
+Floats = NDArray[np.float64]
+
+
+class TurnChunk(NamedTuple):
+    """The fields of ``LocalTurn`` for k peers, sorted by descending number of steps."""
+
+    rows: list[int]
+    peers: Index
+    turns: Index
+    ages: Floats
+
+    def inverse_ages(self, step: int, size: int) -> Floats:
+        """Return 1 / age of every parameter at a step (from 0), shape ``(k, size)``."""
+        return (1 / (self.ages + step + 1))[:, np.arange(size) % self.ages.shape[1]]
+
+
+class TurnBatches(BatchPlan):
+    """Batches indexed by each peer's own turn count instead of by the round.
+
+    Peers that are processed together belong to different blocks and epochs, so every
+    (sample, epoch) pair has its own position in the random sequence of one key.
+
+    Attributes:
+        turns: Turn counts of the peers whose batches are requested next.
+    """
+
+    turns: Index
+
+    def several(self, peers: Index, first: Index, counts: Index) -> Iterator[Batch]:
+        """Yield the batches of the peers' turns; ``first`` is ignored."""
+        return super().several(peers, self.turns * counts, counts)
+
+    def _shuffle(self, peers: Index, epochs: Index) -> None:
+        sizes = self._sizes[peers]
+        owner = np.repeat(np.arange(len(peers)), sizes)
+        shift = self._offsets[peers] - (np.cumsum(sizes) - sizes)
+        rows = np.arange(len(owner)) + shift[owner]
+        places = epochs[owner] * self._offsets[-1] + rows
+        uniforms = self._rng.uniform_at(places, "batch", who="turns")
+        self._order[rows] = rows[np.lexsort((uniforms, owner))]
+        self._epoch[peers] = epochs
+
+
+class TurnExecutor(LocalWork):
+    """Executes the local steps in one stage of a program."""
+
+    def __init__(self, setup: EngineSetup) -> None:
+        """Prepare batches and kernel."""
+        config = setup.config
+        data = LocalData.of(setup.data, config, setup.schedule)
+        super().__init__(data, setup.model, config, setup.rng)
+        self._plan = self._batches = TurnBatches(
+            offsets=data.offsets,
+            keep=data.keep,
+            counted=data.counted,
+            local=config.local,
+            rng=setup.rng,
+            block_peers=config.block_peers,
+        )
+
+    def cut(self, works: Sequence[LocalTurn]) -> Iterator[TurnChunk]:
+        """Yield a stage's turns in chunks, skipping peers without retained samples."""
+        for aged in (False, True):
+            some = [w for w in works if bool(w.ages) == aged and self.scale[w.peer] > 0]
+            some.sort(key=lambda work: -self.steps[work.peer])
+            for begin in range(0, len(some), self.chunk_peers):
+                rows, *rest = zip(*some[begin : begin + self.chunk_peers], strict=True)
+                yield TurnChunk(list(rows), *map(np.array, rest))
+
+    def batches(self, chunk: TurnChunk) -> Iterator[Batch]:
+        """Yield a chunk's batches; later ones may cover only its first peers."""
+        self._batches.turns = chunk.turns
+        return self._batches.several(chunk.peers, chunk.turns, self.steps[chunk.peers])
+
+    def masks(self, t: int, peers: Index) -> list[torch.Generator]:
+        """Return the dropout generators of the current turns."""
+        return [
+            self._rng.torch("dropout", who=int(peer), round=int(turn))
+            for peer, turn in zip(peers, self._batches.turns, strict=True)
+        ]
+
+    def turn(
+        self, t: int, chunk: TurnChunk, params: Tensor, state: Mapping[str, Tensor]
+    ) -> tuple[Figures, Figures]:
+        """Run a chunk's steps in place at the learning rate of round t.
+
+        ``state`` is the optimizer state, k rows per entry; it is updated in place. See
+          ``round`` for the result.
+        """
+        self._batches.turns = chunk.turns
+        if chunk.ages.size:
+            masks = self.masks(t, chunk.peers) if self.model.random else None
+            with per_peer_dropout(masks) if masks else nullcontext():
+                return self._age_scaled_steps(t, chunk, params)
+        if self.config.local.optimizer != "sgd":
+            return self.optimized_round(t, chunk.peers, params, state)
+        return self.round(t, chunk.peers, params, state.get("momentum"))
+
+    def _age_scaled_steps(
+        self, t: int, chunk: TurnChunk, params: Tensor
+    ) -> tuple[Figures, Figures]:
+        """Run vanilla SGD steps, scaling each update by 1 / age."""
+        local, scale = self.config.local, self.scale[chunk.peers]
+        rate = local.rate(t, self.config.rounds)
+        losses, norms = [], np.zeros(len(scale))
+        for step, batch in enumerate(self.batches(chunk)):
+            k = len(batch.index)
+            rows = params.numpy()[:k]
+            decayed = rows * (1 - rate * local.weight_decay)
+            loss, norm = self._kernel.step(
+                params[:k], batch, np.full(k, rate), scale[:k], None
+            )
+            rows[:] = (
+                decayed + (rows - decayed) * chunk.inverse_ages(step, rows.shape[1])[:k]
+            )
+            losses.append(mark_empty_batches(loss, batch))
+            norms[:k] += norm
+        return losses[0], norms

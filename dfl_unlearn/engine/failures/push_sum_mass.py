@@ -1,0 +1,51 @@
+"""Evolution of the push-sum mass, including faults; it is independent of the data."""
+
+import logging
+from collections.abc import Callable
+
+import numpy as np
+from scipy.sparse import csr_array
+
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.failures.realization import FaultRealization
+from dfl_unlearn.engine.failures.round_faults import TrainingFaults
+from dfl_unlearn.engine.trainers.interface import mixing_schedule
+from dfl_unlearn.engine.trainers.push_sum import FLOOR, PushSum
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.topology.graph import TopologySchedule
+
+_log = logging.getLogger(__name__)
+
+_LIGHT = 0.01  # a smaller mass triggers a warning
+_LOOK_AHEAD = 50  # rounds
+
+
+def push_sum_matrices(
+    config: SimulationConfig, schedule: TopologySchedule, rng: RngTree
+) -> Callable[[int], csr_array]:
+    """Return a map from training round to A; senders keep undelivered weight."""
+    networks = mixing_schedule(config.trainer, schedule)
+    if not config.faults:
+        return lambda t: networks.at(t).weights
+    faults = TrainingFaults(FaultRealization.of(config.faults, networks, rng), 0)
+    return lambda t: faults.weights(t).by_age[0]
+
+
+def warn_if_mass_is_small(config: SimulationConfig, schedule: TopologySchedule) -> None:
+    """Warn before training if a small mass inflates a peer's steps in early rounds."""
+    if not isinstance(config.trainer, PushSum) or config.trainer.least_mass:
+        return
+    weights = push_sum_matrices(config, schedule, RngTree(config.seed))
+    mass = np.ones(schedule.n)
+    for t in range(min(config.rounds - 1, _LOOK_AHEAD)):
+        mass = weights(t) @ mass
+        if mass.min() < _LIGHT:
+            _log.warning(
+                "push-sum: peer %d sends more than it receives, and after round %d "
+                "its steps are %.0f times the learning rate; if training diverges or "
+                "peers disagree, use PushSum(least_mass=0.1)",
+                mass.argmin(),
+                t + 1,
+                1 / max(mass.min(), FLOOR),
+            )
+            return

@@ -1,0 +1,411 @@
+"""Mini-batch sampling for local steps, determined by RNG keys.
+
+One key per (block, epoch) gives one uniform per stored sample, in peer order. A peer's
+order in that epoch is the argsort of its samples' uniforms, and steps consume it batch
+by batch. Forgotten samples keep their position with weight 0. Poisson batches use one
+key per (block, round) and include every sample whose uniform is below the sampling
+rate. A peer's batches therefore do not depend on another peer's forget requests, the
+number of workers or the order of completion.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dfl_unlearn.engine.config import LocalSteps
+from dfl_unlearn.rng import RngTree
+
+_AT_ONCE = 2**20  # maximum batch positions looked up together
+_AHEAD = 2**15  # the same when prefetching for later peers; fits in cache
+_EPOCHS = 4  # epochs cached at a time for the peers of a unit
+
+
+@dataclass(frozen=True)
+class Batch:
+    """The samples of one step for k peers.
+
+    Attributes:
+        index: Sample indices in the store, shape ``(k, B)``; padding repeats a sample.
+        weights: Sample weights, shape ``(k, B)`` float64: one over the number of
+            counted samples, or 0 for padding and forgotten samples.
+    """
+
+    index: NDArray[np.int64]
+    weights: NDArray[np.float64]
+
+
+@dataclass(frozen=True)
+class _EpochBatches:
+    """Consecutive batches of several peers within one epoch, side by side.
+
+    Attributes:
+        index: As in ``Batch``, shape ``(k, steps * size)``.
+        weights: As in ``Batch``, same shape.
+        length: Batch sizes without padding, shape ``(k, steps)``.
+    """
+
+    index: NDArray[np.int64]
+    weights: NDArray[np.float64]
+    length: NDArray[np.int64]
+
+    def __getitem__(self, peers: slice) -> "_EpochBatches":
+        return _EpochBatches(self.index[peers], self.weights[peers], self.length[peers])
+
+    def some(self, first: int, count: int) -> "_EpochBatches":
+        """Return ``count`` steps starting at ``first``."""
+        size = self.index.shape[1] // self.length.shape[1]
+        slots = slice(first * size, (first + count) * size)
+        length = self.length[:, first : first + count]
+        return _EpochBatches(self.index[:, slots], self.weights[:, slots], length)
+
+
+class Batches(Protocol):
+    """Random access to the batches of any peers at any step."""
+
+    def batch(self, peers: NDArray[np.int64], steps: NDArray[np.int64]) -> Batch:
+        """Return one batch for each of the given peers; see ``BatchPlan.batch``."""
+        ...
+
+    def several(
+        self,
+        peers: NDArray[np.int64],
+        first: NDArray[np.int64],
+        counts: NDArray[np.int64],
+    ) -> Iterator[Batch]:
+        """Yield the batches of several steps; see ``BatchPlan.several``."""
+        ...
+
+    def poisson(self, peers: NDArray[np.int64], t: int, rate: float) -> Batch:
+        """Return Poisson-subsampled batches; see ``BatchPlan.poisson``."""
+        ...
+
+
+def iter_batches(
+    plan: Batches,
+    peers: NDArray[np.int64],
+    first: NDArray[np.int64],
+    counts: NDArray[np.int64],
+) -> Iterator[Batch]:
+    """Yield the batches of ``several`` with one ``batch`` call per step."""
+    for s in range(int(counts.max())):
+        k = int((counts > s).sum())
+        yield plan.batch(peers[:k], first[:k] + s)
+
+
+class BatchPlan:
+    """Random access to the batches of any peers at any step.
+
+    One permutation per peer is cached, that of its current epoch. The epoch follows
+    from the requested step, so a plan can start at any step.
+    """
+
+    def __init__(
+        self,
+        *,
+        offsets: NDArray[np.int64],
+        keep: NDArray[np.bool_],
+        counted: NDArray[np.bool_],
+        local: LocalSteps,
+        rng: RngTree,
+        block_peers: int,
+        blocks: NDArray[np.int64] | None = None,
+        unit: int = 1,
+    ) -> None:
+        """Set up the plan for a set of complete blocks of peers.
+
+        Args:
+            offsets: Peer i owns the stored samples ``offsets[i] .. offsets[i+1]-1``;
+                shape ``(N+1,)``.
+            keep: Mask of the retained samples, shape ``(R,)``.
+            counted: Mask of the samples that count in the divisor, shape ``(R,)``;
+                differs from ``keep`` under ``normalization="fixed"``.
+            local: Settings of the local steps.
+            rng: Random streams of the run.
+            block_peers: Peers per block; determines the RNG keys.
+            blocks: Global index of each block, for the RNG keys; None if the plan
+                covers all blocks.
+            unit: Blocks per unit of work.
+        """
+        self._offsets = offsets
+        self._sizes = np.diff(offsets)
+        self._keep = keep
+        self._counted = counted
+        self._all_kept = bool(keep.all())
+        self._rng = rng
+        self._block_peers = block_peers
+        self._blocks = blocks
+        self._unit_peers = unit * block_peers
+        # (unit, epoch -> (uniforms of its samples, blocks drawn so far)).
+        self._drawn: tuple[int, dict[int, tuple[NDArray[np.float64], set[int]]]]
+        self._drawn = (-1, {})
+        self._full = local.batch_size is None
+        self._batch_size = local.batch_size or 0
+        self._batches = local.batches(self._sizes)
+        self._order = np.arange(offsets[-1], dtype=np.int64)
+        self._epoch = np.full(len(self._sizes), -1, dtype=np.int64)
+        # The last bit of a BLAS inner product depends on whether the weights start at
+        # an even offset. Padding is therefore trimmed in pairs, and each chunk gets its
+        # own array.
+        spare = max(0, self._batch_size - int(self._sizes.max()))
+        self._slots = self._batch_size - spare // 2 * 2
+        self._in_step = unit == 1 and bool((self._batches == self._batches[0]).all())
+        # The next expected (peer, first step, count), and batches from that peer on.
+        self._ahead: tuple[tuple[int, int, int], _EpochBatches] | None = None
+        self._whole: tuple[int, _EpochBatches] | None = None  # one epoch, for few peers
+
+    def batch(self, peers: NDArray[np.int64], steps: NDArray[np.int64]) -> Batch:
+        """Return one batch per peer, padded to the largest batch among them.
+
+        ``peers`` belong to one unit, and ``steps`` is each peer's step counted over the
+        entire run; both have shape ``(k,)``.
+        """
+        sizes = self._sizes[peers]
+        if self._full:
+            first, length = np.zeros_like(sizes), sizes
+        else:
+            epoch, position = np.divmod(steps, self._batches[peers])
+            stale = epoch != self._epoch[peers]
+            if stale.any():
+                self._shuffle(peers[stale], epoch[stale])
+            first = position * self._batch_size
+            length = np.minimum(sizes - first, self._batch_size)
+        slots = np.arange(length.max())
+        at = first[:, None] + slots
+        filled = slots < length[:, None]
+        start = self._offsets[peers][:, None]
+        index = self._order[start + np.minimum(at, (sizes - 1)[:, None])]
+        if self._all_kept:
+            return Batch(index, filled / length[:, None])
+        count = (filled & self._counted[index]).sum(axis=1, keepdims=True)
+        return Batch(index, (filled & self._keep[index]) / np.maximum(count, 1))
+
+    def several(
+        self,
+        peers: NDArray[np.int64],
+        first: NDArray[np.int64],
+        counts: NDArray[np.int64],
+    ) -> Iterator[Batch]:
+        """Yield the batches of several steps, identical to those of ``batch``.
+
+        Steps within one epoch are looked up together, at the cost of about two steps.
+
+        Args:
+            peers: Peers of one unit, shape ``(k,)``.
+            first: Each peer's first step, counted over the entire run, shape ``(k,)``.
+            counts: Each peer's number of steps, descending, shape ``(k,)``.
+        """
+        size, most = self._slots, int(counts[0])
+        found = self._lockstep_batches(peers, first, counts)
+        if found is not None:
+            takers, length = [len(peers)] * most, found.length
+        else:
+            batches = self._batches[peers]
+            ends_inside = (first % batches + counts <= batches).all()
+            if self._full or not ends_inside or len(peers) * most * size > _AT_ONCE:
+                yield from iter_batches(self, peers, first, counts)
+                return
+            found = self._gather_batches(peers, first, most)
+            taking = counts[:, None] > np.arange(most)
+            takers, length = taking.sum(axis=0).tolist(), found.length * taking
+        for s, width in enumerate(length.max(axis=0).tolist()):
+            part = slice(takers[s]), slice(s * size, s * size + width)
+            yield Batch(found.index[part], found.weights[part])
+
+    def _lockstep_batches(
+        self,
+        peers: NDArray[np.int64],
+        first: NDArray[np.int64],
+        counts: NDArray[np.int64],
+    ) -> _EpochBatches | None:
+        """Return the batches of a chunk of consecutive peers that step in lockstep.
+
+        The following chunks are prefetched. The result is None for any other access
+        pattern.
+        """
+        k, step, most = len(peers), int(first[0]), int(counts[0])
+        begin, batches = int(peers[0]), int(self._batches[0])
+        expected, found = self._ahead or (None, None)
+        if (
+            self._full
+            or not self._in_step
+            or (begin and expected != (begin, step, most))
+            or step % batches + most > batches
+            or not 1 < k <= _AHEAD // (most * self._slots)
+            or counts[-1] != most
+            or first.tolist() != [step] * k
+            or peers.tolist() != list(range(begin, begin + k))
+        ):
+            return None
+        if not begin and len(self._sizes) * batches * self._slots <= _AHEAD:
+            epoch, position = divmod(step, batches)
+            if self._whole is None or self._whole[0] != epoch:
+                many = np.arange(len(self._sizes))
+                starts = np.full(len(many), epoch * batches)
+                self._whole = epoch, self._gather_batches(many, starts, batches)
+            found = self._whole[1].some(position, most)
+        elif not begin or found is None or len(found.index) < k:
+            end = begin + _AHEAD // (k * most * self._slots) * k
+            many = np.arange(begin, min(end, len(self._sizes)))
+            found = self._gather_batches(many, np.full(len(many), step), most)
+        self._ahead = (begin + k, step, most), found[k:]
+        return _EpochBatches(
+            found.index[:k], found.weights[:k].copy(), found.length[:k]
+        )
+
+    def _gather_batches(
+        self, peers: NDArray[np.int64], first: NDArray[np.int64], most: int
+    ) -> _EpochBatches:
+        """Return ``most`` steps per peer from ``first``; empty after its epoch ends."""
+        size = self._slots
+        epoch, position = np.divmod(first, self._batches[peers])
+        stale = epoch != self._epoch[peers]
+        if stale.any():
+            self._shuffle(peers[stale], epoch[stale])
+        sizes = self._sizes[peers][:, None]
+        at = (position * size)[:, None] + np.arange(most * size)
+        index = self._order[self._offsets[peers][:, None] + np.minimum(at, sizes - 1)]
+        filled = at < sizes
+        count = length = np.clip(sizes - at[:, ::size], 0, size)
+        if not self._all_kept:
+            counted = (filled & self._counted[index]).reshape(len(peers), most, size)
+            count, filled = counted.sum(axis=2), filled & self._keep[index]
+        weights = filled / np.repeat(np.maximum(count, 1), size, axis=1)
+        return _EpochBatches(index, weights, length)
+
+    def poisson(self, peers: NDArray[np.int64], t: int, rate: float) -> Batch:
+        """Return the Poisson-subsampled batches of round t; any of them may be empty.
+
+        ``peers`` are consecutive peers of one unit, shape ``(k,)``. Each sample's
+        weight is one over the *expected* batch size, ``rate`` times the peer's stored
+        samples, regardless of what was sampled or forgotten. Forgotten samples are
+        never included, but their random numbers are still drawn.
+        """
+        assert peers[-1] - peers[0] + 1 == len(peers)  # samples are contiguous
+        begin, end = self._offsets[peers[0]], self._offsets[peers[-1] + 1]
+        if self._unit_peers == self._block_peers:
+            uniforms = self._uniforms(int(peers[0]), t, int(end - begin))
+        else:
+            uniforms = self._unit_uniforms(peers, t, int(begin), int(end))
+        taken = begin + np.flatnonzero((uniforms < rate) & self._keep[begin:end])
+        owner = np.searchsorted(self._offsets, taken, side="right") - 1
+        place = np.searchsorted(peers, owner)
+        counts = np.bincount(place, minlength=len(peers))
+        slot = np.arange(len(taken)) - np.repeat(np.cumsum(counts) - counts, counts)
+        width = _padded_batch_size(int(counts.max()))
+        index = np.repeat(self._offsets[peers][:, None], width, axis=1)
+        weights = np.zeros(index.shape)
+        index[place, slot] = taken
+        weights[place, slot] = (1 / (rate * self._sizes[peers]))[place]
+        return Batch(index, weights)
+
+    def _uniforms(self, first: int, key: int, count: int) -> NDArray[np.float64]:
+        """Return ``count`` uniforms of an epoch or round, from peer ``first`` on."""
+        block = int(first) // self._block_peers
+        origin = self._offsets[block * self._block_peers]
+        name = block if self._blocks is None else int(self._blocks[block])
+        return self._rng.numpy(
+            "batch",
+            who=f"block:{name}",
+            round=key,
+            skip=int(self._offsets[first] - origin),
+        ).random(count)
+
+    def _block_uniforms(
+        self, entering: NDArray[np.int64], epoch: int
+    ) -> NDArray[np.float64]:
+        """Return an epoch's uniforms from the first to the last peer's samples."""
+        first, end, size = int(entering[0]), int(entering[-1]) + 1, self._block_peers
+        cuts = [first, *range((first // size + 1) * size, end, size), end]
+        return np.concatenate(
+            [
+                self._uniforms(a, epoch, int(self._offsets[b] - self._offsets[a]))
+                for a, b in pairwise(cuts)
+            ]
+        )
+
+    def _unit_uniforms(
+        self, entering: NDArray[np.int64], epoch: int, begin: int, end: int
+    ) -> NDArray[np.float64]:
+        """Return an epoch's uniforms for samples ``begin`` to ``end`` of a unit.
+
+        Entire blocks are drawn and cached while the unit's peers are requested chunk by
+        chunk. Entries of blocks that were not requested are uninitialized.
+        """
+        unit = int(entering[0]) // self._unit_peers
+        if self._drawn[0] != unit:
+            self._drawn = (unit, {})
+        known = self._drawn[1]
+        first = unit * self._unit_peers
+        last = min(first + self._unit_peers, len(self._sizes))
+        origin = self._offsets[first]
+        if epoch not in known:
+            if len(known) == _EPOCHS:
+                del known[next(iter(known))]
+            known[epoch] = np.empty(self._offsets[last] - origin), set()
+        uniforms, drawn = known[epoch]
+        for block in set((entering // self._block_peers).tolist()) - drawn:
+            peer = block * self._block_peers
+            after = min(peer + self._block_peers, last)
+            rows = slice(self._offsets[peer] - origin, self._offsets[after] - origin)
+            uniforms[rows] = self._uniforms(peer, epoch, rows.stop - rows.start)
+            drawn.add(block)
+        return uniforms[begin - origin : end - origin]
+
+    def _shuffle(self, peers: NDArray[np.int64], epochs: NDArray[np.int64]) -> None:
+        """Draw the permutations of the epochs that the given peers enter."""
+        for epoch in np.unique(epochs):
+            entering = np.sort(peers[epochs == epoch])
+            begin = int(self._offsets[entering[0]])
+            end = int(self._offsets[entering[-1] + 1])
+            if self._unit_peers == self._block_peers:
+                uniforms = self._block_uniforms(entering, int(epoch))
+            else:
+                uniforms = self._unit_uniforms(entering, int(epoch), begin, end)
+            sizes = self._sizes[entering][:, None]
+            starts = self._offsets[entering][:, None]
+            places = np.arange(sizes.max())
+            if places.size * len(sizes) > 2 * sizes.sum():
+                rows = _concatenate_ranges(starts[:, 0], sizes[:, 0])
+                owner = np.repeat(np.arange(len(entering)), sizes[:, 0])
+                self._order[rows] = rows[np.lexsort((uniforms[rows - begin], owner))]
+            else:  # one row per peer: 3 times as fast if sizes are similar
+                filled = places < sizes
+                rows = starts + np.minimum(places, sizes - 1)
+                inside = _argsort_uniforms(
+                    np.where(filled, uniforms[rows - begin], 1.0)
+                )
+                self._order[rows[filled]] = (starts + inside)[filled]
+            self._epoch[entering] = epoch
+
+
+def _argsort_uniforms(uniforms: NDArray[np.float64]) -> NDArray[np.int64]:
+    """Return the stable argsort of every row of multiples of 2^-53 in [0, 1]."""
+    bits = 10  # bits left in a 63-bit integer besides such a multiple
+    if uniforms.shape[1] > 1 << bits:
+        return uniforms.argsort(axis=1, kind="stable")
+    # Sorting keys with the index embedded takes a third of the time.
+    keys = np.minimum(uniforms * 2.0**63, 2.0**63 - 1024).astype(np.int64)
+    keys |= np.arange(uniforms.shape[1])
+    keys.sort(axis=1)
+    keys &= (1 << bits) - 1
+    return keys
+
+
+def _padded_batch_size(count: int) -> int:
+    """Round a batch size up to a coarse grid, because kernels cache buffers by size."""
+    grain = 1 << max(0, count.bit_length() - 4)  # at most 1/8 more than needed
+    return max(1, -(-count // grain) * grain)
+
+
+def _concatenate_ranges(
+    starts: NDArray[np.int64], lengths: NDArray[np.int64]
+) -> NDArray[np.int64]:
+    """Return the concatenation of ``arange(start, start + length)``."""
+    ends = np.cumsum(lengths)
+    rows: NDArray[np.int64] = np.arange(ends[-1])
+    rows += np.repeat(starts - (ends - lengths), lengths)
+    return rows

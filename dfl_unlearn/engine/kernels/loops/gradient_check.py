@@ -1,0 +1,92 @@
+"""A trial step on synthetic samples, comparing a kernel's gradient with ``loop``'s."""
+
+import torch
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.kernels.autograd import BatchedKernel, ModuleGradient
+from dfl_unlearn.engine.kernels.interface import StepRule
+from dfl_unlearn.engine.kernels.loops.attention import AttentionGradient
+from dfl_unlearn.engine.kernels.loops.channels_last import ChannelsLastGradient
+from dfl_unlearn.engine.kernels.loops.recurrent import RecurrentGradient
+from dfl_unlearn.errors import UnsupportedModelError
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.modules.dropout import dropout_enabled, per_peer_dropout
+from dfl_unlearn.rng import RngTree
+
+LOOPS: dict[str, type[ModuleGradient]] = {
+    "recurrent": RecurrentGradient,
+    "attention": AttentionGradient,
+    "channels-last": ChannelsLastGradient,
+}
+"""Variants of the ``loop`` kernel that replace selected torch calls."""
+
+_ROUNDING = 1e-3  # relative to the gradient norm; more is not rounding error
+_ROWS = 2
+_CAUSES = {
+    "channels-last": ", as with a module that writes into a view of an image",
+    "vmap": ", as with dropout on tensors whose memory order changes under vmap",
+}
+
+
+def run_trial_step(name: str, data: PeerData, model: FlatModel) -> bool:
+    """Run a trial step; return whether the kernel speeds up one of the model's layers.
+
+    ``name`` is one of ``LOOPS``, or ``vmap``.
+
+    Raises:
+        UnsupportedModelError: If the step fails or differs from that of ``loop``.
+    """
+    x = data.store.inputs[:1]
+    x = as_features(x.new_zeros((_ROWS, *x.shape[1:])), torch.float32)
+    if x.is_floating_point():
+        x.uniform_(generator=RngTree(0).torch("init"))
+    y, row = data.store.labels.new_zeros(_ROWS), model.init(RngTree(0)).float()
+    try:
+        if name == "vmap":
+            other, gains = _vmap_gradient(model, row, x, y), True
+        else:
+            step = LOOPS[name](model, row)
+            other, gains = _gradient(step, row, x, y), getattr(step, "gains", True)
+        idle = name == "attention" and not gains
+        usual = other if idle else _gradient(ModuleGradient(model, row), row, x, y)
+    except Exception as error:  # from the user's module, which may need real samples
+        if name == "vmap" and "random operation" in str(error):
+            raise UnsupportedModelError(
+                "kernel: must be another one for a model with random layers other than "
+                "nn.Dropout, got 'vmap'; use auto"
+            ) from error
+        raise UnsupportedModelError(
+            f"kernel: must pass a step on synthetic samples, got {name!r}, with which "
+            f"the module raises {validate.show(error)}; use auto"
+        ) from error
+    if idle:
+        raise UnsupportedModelError(
+            "kernel: must be another one unless the model trains through "
+            "scaled_dot_product_attention, or nn.MultiheadAttention with "
+            "need_weights=False, got 'attention'; use auto"
+        )
+    if not (other - usual).norm() <= _ROUNDING * usual.norm():
+        raise UnsupportedModelError(
+            f"kernel: must give the gradient that 'loop' gives, got {name!r}, which "
+            f"does not{_CAUSES.get(name, '')}; use auto"
+        )
+    return gains
+
+
+def _gradient(step: ModuleGradient, row: Tensor, x: Tensor, y: Tensor) -> Tensor:
+    found = torch.empty_like(row)
+    with torch.enable_grad(), dropout_enabled(torch.Generator()):
+        step(row, x, y, row.new_ones(_ROWS), found)
+    return found
+
+
+def _vmap_gradient(model: FlatModel, row: Tensor, x: Tensor, y: Tensor) -> Tensor:
+    """Return the result of ``_gradient``, computed by vmap next to another peer."""
+    rule = StepRule(l2=0.0, weight_decay=0.0, momentum=0.0, clip_norm=None)
+    kernel = BatchedKernel(model, rule, inputs=x, labels=y, dtype=row.dtype)
+    twice = (torch.stack([part, part]) for part in (row, x, y, row.new_ones(_ROWS)))
+    with per_peer_dropout([RngTree(0).torch("dropout"), torch.Generator()]):
+        return kernel.gradients(*twice)[0][1]

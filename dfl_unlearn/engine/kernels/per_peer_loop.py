@@ -1,0 +1,109 @@
+"""The ``loop`` kernel: all steps of one peer at a time, while it is in cache.
+
+It supports every model. On a CPU it is the fastest approach for convolutions, which do
+not batch over peers there.
+"""
+
+from collections.abc import Iterable
+from typing import Protocol
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn.engine.device import to_device
+from dfl_unlearn.engine.kernels.batch_sampling import Batch
+from dfl_unlearn.engine.kernels.interface import (
+    Figures,
+    Kernel,
+    SgdCoefficients,
+    StepRule,
+)
+from dfl_unlearn.models.modules.dropout import dropout_for_peer
+
+
+class PeerGradient(Protocol):
+    """Computes the gradient of one peer's batch."""
+
+    def __call__(
+        self, row: Tensor, x: Tensor, y: Tensor, weights: Tensor, out: Tensor
+    ) -> Tensor | float:
+        """Write the data term's gradient and return the batch's loss.
+
+        Args:
+            row: The peer's parameters, shape ``(P,)``.
+            x: The batch as floats, shape ``(B, ...)``.
+            y: Labels, shape ``(B,)``.
+            weights: Sample weights, shape ``(B,)``.
+            out: Output buffer for the gradient, shape ``(P,)``.
+        """
+        ...
+
+
+class LoopedKernel(Kernel):
+    """Local steps peer by peer."""
+
+    def __init__(
+        self,
+        gradient: PeerGradient,
+        rule: StepRule,
+        *,
+        inputs: Tensor,
+        labels: Tensor,
+        dtype: torch.dtype,
+    ) -> None:
+        """Set up the kernel on the store's inputs (R, ...) and labels (R,)."""
+        self._gradient = gradient
+        self._rule = rule
+        self._inputs = inputs
+        self._labels = labels
+        self._dtype = dtype
+
+    def step(
+        self,
+        params: Tensor,
+        batch: Batch,
+        rates: NDArray[np.float64],
+        scale: NDArray[np.float64],
+        velocity: Tensor | None,
+    ) -> tuple[Figures, Figures]:
+        """Take one step of k peers in place; see ``Kernel.step``."""
+        return self.steps(params, [batch], rates, scale, velocity)
+
+    def steps(
+        self,
+        params: Tensor,
+        batches: Iterable[Batch],
+        rates: NDArray[np.float64],
+        scale: NDArray[np.float64],
+        velocity: Tensor | None,
+    ) -> tuple[Figures, Figures]:
+        """Run all steps of each peer before the next peer; see ``Kernel.steps``."""
+        device = params.device
+        held = []  # per batch: each peer's indices, labels and weights
+        for batch in batches:
+            index = to_device(batch.index, device)
+            weights = to_device(batch.weights, device).to(self._dtype)
+            found = index, self._labels[index], weights
+            held.append([part.unbind() for part in found])
+        losses = torch.empty(len(params), dtype=torch.float64, device=device)
+        norms = torch.zeros_like(losses)
+        descent = SgdCoefficients.of(self._rule, rates, scale, params)
+        gradient = torch.empty_like(params[0])
+        for i, row in enumerate(params):
+            own, norm = descent.one(i), norms[i]
+            moved = None if velocity is None else velocity[i]
+            for s, (rows, labels, shares) in enumerate(held):
+                if i >= len(rows):
+                    break
+                x = as_features(self._inputs.index_select(0, rows[i]), self._dtype)
+                with dropout_for_peer(i):
+                    loss = self._gradient(row, x, labels[i], shares[i], gradient)
+                if s == 0:
+                    losses[i] = loss
+                norm += own.move(row, gradient, moved)
+        if device.type != "cpu":
+            return losses, norms
+        return losses.numpy(), norms.numpy()

@@ -1,0 +1,304 @@
+"""Kernel selection, based on the model and the size of a round.
+
+The choice does not depend on timings, on whether the C library is cached, on the number
+of rounds or on forgotten samples. A run that is extended or retrained therefore uses
+the same kernel, with the same bitwise results, as if it had been trained that way from
+the start.
+"""
+
+import logging
+import warnings
+from copy import deepcopy
+from dataclasses import replace
+from typing import cast
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.activation_memory import activation_bytes_per_sample
+from dfl_unlearn.engine.config import KernelName, SimulationConfig
+from dfl_unlearn.engine.kernels.autograd import BatchedKernel
+from dfl_unlearn.engine.kernels.batch_sampling import Batch
+from dfl_unlearn.engine.kernels.compiler import IN_C, is_library_available, load_library
+from dfl_unlearn.engine.kernels.ghost_clipping import benefits_from_ghost
+from dfl_unlearn.engine.kernels.interface import StepRule
+from dfl_unlearn.engine.kernels.loops.gradient_check import LOOPS, run_trial_step
+from dfl_unlearn.engine.kernels.loops.recurrent import lstm_layers
+from dfl_unlearn.errors import InvalidArgumentError, UnsupportedModelError
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.layer_tracer import is_stateless, trace_program
+from dfl_unlearn.models.sequential.layer_program import LayerKind, LayerProgram
+
+_log = logging.getLogger(__name__)
+
+# A round counts as large from about one millisecond. Measured with AVX2:
+_PRODUCTS = 3_000_000  # forward multiplications, over all peers
+_STEPS = 64  # over all peers, if each is a torch call; four times as many in NumPy
+_LARGEST = 2**19  # parameters; BLAS is faster once they exceed the cache
+_VECTOR = 8  # SIMD width; each leftover element takes 16 times as long
+_OF_A_CALL = 150_000  # scalar products that cost as much as a small torch step
+_TOGETHER, _TOGETHER_BYTES = 8, 2**21  # vmap: minimum peers; maximum bytes per peer
+
+
+def select_kernel(
+    data: PeerData,
+    model: FlatModel,
+    config: SimulationConfig,
+    recorded: str | None = None,
+) -> SimulationConfig:
+    """Return the configuration with ``auto`` resolved to a kernel name.
+
+    ``recorded`` is the kernel of an earlier part of the run. It is reused unless
+    ``auto`` chose it and it cannot run here.
+
+    Raises:
+        DependencyError: If a C kernel is requested and cannot be built.
+    """
+    name = resolve_kernel(model, config)
+    if name == "compiled":
+        require_program(model, data.store.inputs)
+    if name in IN_C:
+        load_library(config.dtype)
+    if name in ("attention", "channels-last") or (name == "vmap" and model.random):
+        run_trial_step(name, data, model)
+    if config.kernel in ("auto", "probe"):
+        if recorded is None:
+            name = _find_faster_kernel(data, model, config, name) or name
+        elif _is_kernel_available(recorded, model, config):
+            name = recorded
+    return replace(config, kernel=cast(KernelName, name))
+
+
+def _is_kernel_available(name: str, model: FlatModel, config: SimulationConfig) -> bool:
+    if config.device != "cpu":  # other kernels fall back to the GPU default
+        return name == "loop" or (name == "vmap" and not model.random)
+    return name not in IN_C or is_library_available(config.dtype)
+
+
+def resolve_kernel(model: FlatModel, config: SimulationConfig) -> str:
+    """Return the requested kernel, or for ``auto`` the default for a small run.
+
+    The default is ``stacked`` for linear models and MLPs, ``convolutional`` for
+      convolutions with max-pooling followed by such layers, ``ghost`` for larger models
+      with any convolutions under clipping, and otherwise ``loop``. On a GPU it is
+      ``stacked`` or ``vmap``. ``probe`` acts as ``auto`` until
+      ``engine.training.kernel_timing`` has measured.
+    """
+    name = "auto" if config.kernel == "probe" else config.kernel
+    unfit = _ghost_unsupported_reason(model, config)
+    if name == "ghost" and unfit:
+        raise InvalidArgumentError(
+            f"kernel: must be another one {unfit}, got 'ghost'; use auto"
+        )
+    if name == "ghost" or (name == "auto" and not unfit and benefits_from_ghost(model)):
+        return "ghost"
+    if name == "compiled" and config.device == "cpu":
+        return name  # support depends on the input shape: see ``require_program``
+    if name == "attention" and config.device == "cpu":
+        return name  # only a call reveals attention: see ``select_kernel``
+    if name in LOOPS and config.device == "cpu":
+        recurrent = name == "recurrent"
+        if not (lstm_layers(model) if recurrent else _has_conv2d(model)):
+            layer = "nn.LSTM without projections" if recurrent else "nn.Conv2d"
+            raise UnsupportedModelError(
+                f"kernel: must be another one unless the model has an {layer}, got "
+                f"{name!r}; use auto"
+            )
+        return name
+    if model.random:
+        if name == "vmap" and config.device == "cpu":
+            return name
+        if name not in ("auto", "loop"):
+            known = "loop, vmap or compiled" if config.device == "cpu" else "or loop"
+            raise UnsupportedModelError(
+                f"kernel: must be auto, {known} for a model with dropout, got "
+                f"{name!r}; use auto"
+            )
+        return "loop"
+    if config.device != "cpu":
+        if name in ("auto", "stacked") and model.structure is not None:
+            return "stacked"
+        if name in ("stacked", "convolutional", "compiled", *LOOPS):
+            raise InvalidArgumentError(
+                f"kernel: must be auto, vmap or loop with device={config.device!r}, "
+                f"or stacked for linear layers with ReLU, got {name!r}; use auto"
+            )
+        return "vmap" if name == "auto" else name
+    fits = {
+        "stacked": model.structure is not None,
+        "convolutional": model.convolutions is not None,
+    }
+    if name == "auto":
+        return next((kernel for kernel, fit in fits.items() if fit), "loop")
+    fits["stacked"] = model.perceptron is not None
+    if not fits.get(name, True):
+        needed = {
+            "stacked": "a stack of linear layers with ReLU, sigmoid or tanh",
+            "convolutional": "convolutions with 2 x 2 max-pooling, ReLU and linear "
+            "layers",
+        }
+        raise UnsupportedModelError(
+            f"kernel: must be auto, vmap or loop for a model that is not "
+            f"{needed[name]}, got {name!r}; use auto"
+        )
+    return name
+
+
+def _ghost_unsupported_reason(model: FlatModel, config: SimulationConfig) -> str:
+    """Return why the ``ghost`` kernel does not apply; "" if it does."""
+    if config.clip_norm is None:
+        return "where no gradient is clipped"
+    if config.device != "cpu":
+        return f"with device={config.device!r}"
+    return "" if type(model) is FlatModel else f"for a {type(model).__name__}"
+
+
+def require_program(model: FlatModel, inputs: Tensor) -> LayerProgram:
+    """Return the compiled kernel's program, or raise naming the unsupported part."""
+    program = trace_program(model, tuple(inputs.shape[1:]))
+    if isinstance(program, str):
+        raise UnsupportedModelError(
+            f"kernel: must be another one for a model with {validate.clean(program)}, "
+            "got 'compiled'; use auto"
+        )
+    return program
+
+
+def _find_faster_kernel(
+    data: PeerData, model: FlatModel, config: SimulationConfig, usual: str
+) -> str | None:
+    """Return a kernel faster than the default if rounds are large, else None."""
+    if config.device != "cpu" or not config.local.known or model.size > _LARGEST:
+        return None
+    steps = config.local.per_round(data.sizes)
+    rows = data.sizes / config.local.batches(data.sizes)
+    if config.private is not None:
+        rows[:] = config.private.rate * data.sizes
+    total, stacked = float(steps @ rows), usual == "stacked"
+    large = (
+        steps.sum() >= _STEPS * (4 if stacked else 1) or total * model.size >= _PRODUCTS
+    )
+    if stacked and not large:
+        return None
+    program = trace_program(model, tuple(data.store.inputs.shape[1:]))
+    if (
+        isinstance(program, LayerProgram)
+        and (large or total * program.products >= _PRODUCTS)
+        and _vectorizes_well(program, config, 0 if stacked else _OF_A_CALL / rows.max())
+        and data.n >= config.threads
+        and _has_fast_library(config)
+    ):
+        return "compiled"
+    if not large or usual != "loop":
+        return None
+    if model.perceptron is not None:
+        return "stacked"
+    if name := _find_faster_loop_kernel(data, model, config):
+        return name
+    return (
+        "vmap" if _benefits_from_vmap(data, model, config, float(rows.max())) else None
+    )
+
+
+def _has_fast_library(config: SimulationConfig) -> bool:
+    wide = torch.backends.cpu.get_cpu_capability() in ("AVX2", "AVX512")
+    return wide and is_library_available(config.dtype)
+
+
+def _find_faster_loop_kernel(
+    data: PeerData, model: FlatModel, config: SimulationConfig
+) -> str:
+    """Return an applicable kernel of ``LOOPS``, found by a trial step, or ""."""
+    plain = type(model) is FlatModel and config.clip_norm is None
+    if not plain or config.dtype != "float32":
+        return ""
+    worth_a_trial = {
+        "recurrent": lstm_layers(model) and config.threads == 1,
+        "attention": config.threads == 1,
+        "channels-last": _has_conv2d(model),
+    }
+    for name in filter(worth_a_trial.get, LOOPS):
+        if _passes_trial(name, data, model) and (
+            name not in IN_C or _has_fast_library(config)
+        ):
+            return name
+    return ""
+
+
+def _passes_trial(name: str, data: PeerData, model: FlatModel) -> bool:
+    try:
+        return run_trial_step(name, data, model)
+    except UnsupportedModelError as error:
+        _log.debug("kernel %s: not for this model (%s)", name, error)
+        return False
+
+
+def _has_conv2d(model: FlatModel) -> bool:
+    return any(isinstance(part, nn.Conv2d) for _, part in model.modules())
+
+
+def _vectorizes_well(
+    program: LayerProgram, config: SimulationConfig, spare: float
+) -> bool:
+    """Return whether most of the time per sample is spent in full SIMD vectors.
+
+    ``spare`` is the other kernel's overhead, in scalar products.
+    """
+    single = 0
+    for op in program.operations:
+        if op.kind == LayerKind.LINEAR:
+            inputs = program.operations[op.source].size
+            single += op.size * (inputs if inputs < 2 * _VECTOR else inputs % _VECTOR)
+        wide = op.kind >= LayerKind.ELU and config.dtype == "float64"
+        if wide or op.kind == LayerKind.SOFTPLUS:  # uses the C library's scalar exp
+            single += 10 * op.size
+    return 16 * (single - spare) <= program.products
+
+
+def _benefits_from_vmap(
+    data: PeerData, model: FlatModel, config: SimulationConfig, rows: float
+) -> bool:
+    """Return whether a step consists of small operations that vmap can batch.
+
+    ``rows`` is the size of the largest batch.
+    """
+    if (
+        type(model) is not FlatModel
+        or config.clip_norm is not None
+        or min(data.n, config.block_peers) < _TOGETHER
+        or hasattr(config.trainer, "react")  # event-driven: few peers step at once
+        or any(_needs_loop(part) for _, part in model.modules())
+    ):
+        return False
+    x, y = (torch.zeros_like(a[:1]) for a in (data.store.inputs, data.store.labels))
+    dtype, ones = config.torch_dtype, np.ones(2)
+    rule = StepRule(l2=0.0, weight_decay=0.0, momentum=0.0, clip_norm=None)
+    params = torch.zeros((2, model.size), dtype=dtype)
+    batch = Batch(np.zeros((2, 2), dtype=np.int64), np.ones((2, 2)))
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # others fire only once per process
+            warnings.filterwarnings("error", "There is a performance drop")
+            if (
+                not is_stateless(model, tuple(x.shape[1:]))
+                or rows * activation_bytes_per_sample(deepcopy(model), x, dtype)
+                > _TOGETHER_BYTES
+            ):
+                return False
+            kernel = BatchedKernel(model, rule, inputs=x, labels=y, dtype=dtype)
+            kernel.step(params, batch, ones, ones, None)
+    except Exception as error:  # from the user's module; the loop will call it again
+        _log.debug("kernel vmap: not for this model (%s)", error)
+        return False
+    return not model.random or _passes_trial("vmap", data, model)
+
+
+def _needs_loop(part: nn.Module) -> bool:
+    """Return whether vmap slows a layer down or exposes all peers to a user hook."""
+    hooks = [*part._forward_hooks.values(), *part._forward_pre_hooks.values()]
+    homes = [str(getattr(hook, "__module__", "")) for hook in hooks]
+    images = isinstance(part, nn.Conv2d | nn.Conv3d | nn.ConvTranspose2d)
+    return images or not all(home.startswith("dfl_unlearn.") for home in homes)

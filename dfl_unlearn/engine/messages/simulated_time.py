@@ -1,0 +1,293 @@
+r"""Simulated time: how long a real network would take, as opposed to wall time.
+
+Wall time measures this program. Simulated time is what the peers would experience: each
+computes at its own speed and sends over its own connection. There is no global barrier;
+a peer continues as soon as its own work is done and the messages it waits for have
+arrived. Let :math:`c_i` be the time at which peer i finishes the rounds so far,
+:math:`w_i` its compute time in the round and :math:`d_{ji}` the transit time of a
+message from j to i. One round is
+
+* ``atc``: :math:`c_i \leftarrow \max(c_i + w_i, \max_j (c_j + w_j + d_{ji}))`;
+* ``cta``: :math:`c_i \leftarrow \max(c_i + w_i, \max_j (c_j + d_{ji}))`, since messages
+  do not wait for the local work;
+* ``gradient_tracking``: :math:`c_i \leftarrow \max(c_i, \max_j (c_j + d_{ji})) + w_i`.
+
+The transit time is the access latency of both ends plus the message size divided by the
+sender's bandwidth, which the messages of one step share equally. Receiving is free, and
+no peer waits for a message that never arrives. Simulated time is thus a model with
+stated constants, not a measurement; it changes no parameter and is not part of a
+digest. Event-driven trainers are the exception: there the same speeds determine the
+order of events.
+
+A server is never the bottleneck: a message to or from it takes the peer's transmission
+time plus twice its access latency. The server replies once the last message has
+arrived.
+"""
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dfl_unlearn._moved import forward_moved_names
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.failures.realization import FaultRealization, RoundFaults
+from dfl_unlearn.engine.messages.log import SERVER, Transfer
+from dfl_unlearn.engine.messages.network_clock import CommunicationStep, PeerSpeeds
+from dfl_unlearn.engine.messages.transport import HEADER_BYTES, MessageLog
+from dfl_unlearn.engine.trainers.interface import message_bytes, mixing_schedule
+from dfl_unlearn.topology.graph import Topology
+
+if TYPE_CHECKING:
+    from dfl_unlearn.engine.config import SimulationConfig
+    from dfl_unlearn.engine.setup import EngineSetup
+
+
+Floats = NDArray[np.float64]
+Index = NDArray[np.int64]
+
+
+class PeerClocks:
+    """The simulated time at every peer.
+
+    Attributes:
+        now: Seconds since the start, shape ``(N,)``.
+    """
+
+    def __init__(self, pace: PeerSpeeds) -> None:
+        """Start all clocks at 0."""
+        self.pace = pace
+        self.now: Floats = np.zeros(len(pace.access_s))
+        self._server = 0.0
+
+    @property
+    def end(self) -> float:
+        """Time in seconds at which the last peer finishes."""
+        return float(self.now.max())
+
+    def work(self, samples: Floats, peers: Index | slice = slice(None)) -> None:
+        """Advance the clocks of distinct peers (default all) by their compute time."""
+        self.now[peers] += samples / self.pace.samples_per_s[peers]
+
+    def send(
+        self, links: CommunicationStep, ways: Floats, leave: Floats | None = None
+    ) -> None:
+        """Deliver messages, advancing each receiver's clock to their arrival.
+
+        ``ways`` holds the transit times, shape ``(M,)``, and ``leave`` each peer's
+        sending time, shape ``(N,)``, by default its current time.
+        """
+        leave = self.now if leave is None else leave
+        arrivals = leave[links.sources] + ways  # uses the clocks before the step
+        np.maximum.at(self.now, links.targets, arrivals)
+
+    def exchange_with_server(
+        self, sources: Index, targets: Index, nbytes: float
+    ) -> None:
+        """Deliver the messages of one step, all to the server or all from it."""
+        if targets[0] == SERVER:
+            came = self.now[sources] + self.pace.server_transit_times(sources, nbytes)
+            self._server = float(came.max())
+        else:
+            came = self._server + self.pace.server_transit_times(targets, nbytes)
+            np.maximum.at(self.now, targets, came)
+
+    def round(
+        self, form: str, seconds: Floats, links: CommunicationStep, ways: Floats
+    ) -> None:
+        """Advance the clocks by one gossip round; see the module's equations.
+
+        ``seconds`` holds the compute times, ``(N,)``, and ``ways`` the transit times,
+        ``(M,)``.
+        """
+        if form == "gradient_tracking":
+            self.send(links, ways)
+            self.now += seconds
+            return
+        before = self.now.copy()
+        self.now += seconds
+        self.send(links, ways, before if form == "cta" else None)
+
+
+class TrainingClock:
+    """The peers' simulated clocks during training; identical for every engine."""
+
+    def __init__(self, setup: "EngineSetup") -> None:
+        """Start before round 0."""
+        config, data = setup.config, setup.data
+        self._schedule = mixing_schedule(config.trainer, setup.schedule)
+        self._form = config.trainer.form
+        self._ahead = setup.ahead
+        self._faults = None
+        if config.faults:
+            self._faults = FaultRealization.of(config.faults, self._schedule, setup.rng)
+        self._pace = config.clock.pace(data.n, setup.rng)
+        self._seconds = (
+            sample_gradients_per_round(data, config) / self._pace.samples_per_s
+        )
+        self._nbytes = HEADER_BYTES + message_bytes(config, setup.model.size)
+        self._linked: tuple[Topology, CommunicationStep, Floats] | None = None
+        self._reset()
+
+    def _reset(self) -> None:
+        self._clocks, self._round = PeerClocks(self._pace), 0
+        self._up = np.ones(len(self._seconds), dtype=np.bool_)
+
+    @property
+    def now(self) -> Floats:
+        """Time in seconds at which each peer finished its last round, ``(N,)``."""
+        return self._clocks.now
+
+    def after(self, t: int) -> float:
+        """Return the time at which the last peer finishes round t (from 0).
+
+        Skipped rounds are simulated too; asking for an earlier round restarts from 0.
+        """
+        if t < self._round - 1:
+            self._reset()
+        while self._round <= t:
+            if self._faults is None:
+                links, ways = self._messages_and_transit_times(self._round)
+                self._clocks.round(self._form, self._seconds, links, ways)
+            else:
+                self._advance_with_faults(self._faults.at(self._round + self._ahead))
+            self._round += 1
+        return self._clocks.end
+
+    def _advance_with_faults(self, now: RoundFaults) -> None:
+        """Advance the clocks by one round with faults."""
+        arcs = now.draws.arcs(now.round)
+        sent = now.up[arcs.source] & now.up[arcs.target]
+        back = now.up & ~self._up
+        if back.any():
+            # A returning peer catches up with its neighbours' time.
+            near = sent & back[arcs.target] & ~back[arcs.source]
+            there = self._clocks.now[arcs.source[near]]
+            np.maximum.at(self._clocks.now, arcs.target[near], there)
+        self._up = now.up
+        # Late messages are mixed on arrival; no peer waits for late or lost ones.
+        fresh = now.mixing.entries[0][arcs.place] != 0
+        links = CommunicationStep(
+            arcs.source[fresh],
+            arcs.target[fresh],
+            len(now.up),
+            np.bincount(arcs.source[sent], minlength=len(now.up)),
+        )
+        ways = self._pace.transit_times(links, self._nbytes)
+        seconds = np.where(now.works, self._seconds * now.draws.slowness, 0.0)
+        self._clocks.round(self._form, seconds, links, ways)
+
+    def _messages_and_transit_times(self, t: int) -> tuple[CommunicationStep, Floats]:
+        topology = self._schedule.at(t)
+        if self._linked is None or self._linked[0] is not topology:
+            links = gossip_messages(topology)
+            ways = self._pace.transit_times(links, self._nbytes)
+            if topology.server:  # every peer waits for all uploads and the reply
+                peers, n = topology.members, topology.n
+                links = CommunicationStep(
+                    peers.repeat(len(peers)), np.tile(peers, len(peers)), n
+                )
+                way = self._pace.server_transit_times(np.arange(n), self._nbytes)
+                ways = way[links.sources] + way[links.targets]
+            self._linked = (topology, links, ways)
+        return self._linked[1:]
+
+
+def gossip_messages(topology: Topology) -> CommunicationStep:
+    """Return the messages of one gossip round: one per nonzero off-diagonal weight."""
+    weights = topology.weights.tocoo()
+    sent = (weights.row != weights.col) & (weights.data != 0)
+    return CommunicationStep(
+        weights.col[sent].astype(np.int64),
+        weights.row[sent].astype(np.int64),
+        topology.n,
+    )
+
+
+def sample_gradients_per_round(data: PeerData, config: "SimulationConfig") -> Floats:
+    """Return each peer's number of per-sample gradients per round, shape ``(N,)``.
+
+    The values are averages over an epoch, and 0 for a peer without retained samples.
+    Batch positions of forgotten samples count as in ``Cost.sample_gradients``.
+    """
+    if config.private is not None:
+        return config.private.rate * data.retained.astype(np.float64)
+    per_step = data.sizes / config.local.batches(data.sizes)
+    steps = config.local.per_round(data.sizes)
+    each: Floats = steps * per_step * (data.retained > 0)
+    return each
+
+
+def split_work_over_peers(samples: float, data: PeerData) -> Floats:
+    """Split work over the peers in proportion to their retained samples, ``(N,)``."""
+    kept = data.retained.astype(np.float64)
+    parts: Floats = samples * kept / max(float(kept.sum()), 1.0)
+    return parts
+
+
+def unattributed_work(
+    log: MessageLog, n: int, samples: float, rounding: float
+) -> float:
+    """Return the per-sample gradients that the log attributes to no peer."""
+    rest = samples - float(log.computed(n).sum())
+    return rest if rest > rounding + 1e-9 * samples else 0.0
+
+
+def protocol_seconds(
+    log: MessageLog,
+    pace: PeerSpeeds,
+    *,
+    samples: float,
+    requester: int,
+    rounding: float = 0.0,
+) -> float:
+    """Return the simulated duration of an unlearning attempt, in seconds.
+
+    Messages are processed in log order. Each leaves once its sender has received and
+    computed everything before it, so independent steps overlap. With faults this is a
+    lower bound: rounds spent waiting for peers that are down, or for a token timeout,
+    take no time here.
+
+    ``samples`` is the attempt's number of per-sample gradients, with Hessian-vector
+      products counted twice. Work that the log attributes to no peer is placed at the
+      requester, before the first message.
+    ``rounding`` is the amount by which ``samples`` may exceed the attributed work
+      because counts are integers.
+    """
+    clocks = PeerClocks(pace)
+    n = len(clocks.now)
+    paced = {row for part in log.paced for row in part.transfers}
+    if rest := unattributed_work(log, n, samples, rounding):
+        clocks.work(np.array([rest]), np.array([requester]))
+    # Cache transit times: a token reuses a few edges, and all-reduces repeat.
+    timed: dict[object, tuple[object, list[tuple[CommunicationStep, Floats]]]] = {}
+
+    def timing(
+        sources: Index, targets: Index, nbytes: int
+    ) -> tuple[CommunicationStep, Floats]:
+        ways = pace.transit_times(CommunicationStep(sources, targets, n), nbytes)
+        return CommunicationStep(
+            sources, targets, n
+        ), ways  # a new Step omits the N cached fan_out values
+
+    for event in log.timeline():
+        if not isinstance(event, Transfer):
+            clocks.work(event[1], event[0])
+            continue
+        if event.pattern.served:
+            for edges in event.pattern.steps:
+                clocks.exchange_with_server(*edges, event.nbytes)
+            continue
+        if event in paced:
+            continue
+        way = event.pattern, event.nbytes, event.passage
+        link = way if event.passage is None and len(way[0].senders) == 1 else None
+        if link not in timed or timed[link][0] != way:
+            steps = [timing(*edges, event.nbytes) for edges in event.arrivals()]
+            timed[link] = way, steps
+        for links, ways in timed[link][1]:
+            clocks.send(links, ways)
+    return clocks.end + sum(part.seconds for part in log.paced)
+
+
+forward_moved_names(__name__)

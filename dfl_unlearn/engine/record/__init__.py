@@ -1,0 +1,1 @@
+"""The training record: states and statistics that protocols and plots read."""

@@ -1,0 +1,102 @@
+"""The reference backend: one process with a single shard of all peers."""
+
+import time
+from typing import Any
+
+import numpy as np
+
+from dfl_unlearn.engine.backend import RoundInfo
+from dfl_unlearn.engine.device import deterministic_device, device_of
+from dfl_unlearn.engine.failures.round_faults import TrainingFaults, mixing_pattern
+from dfl_unlearn.engine.record.training_record import TrainingRecord
+from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork
+from dfl_unlearn.engine.rounds.recorder import Recorder, check_finite
+from dfl_unlearn.engine.rounds.shard import Shard, ShardLinks, split_mixing_matrix
+from dfl_unlearn.engine.setup import EngineSetup
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trainers.interface import mixing_schedule
+
+
+class Inline:
+    """Trains all peers in this process, chunk by chunk."""
+
+    def start(
+        self, setup: EngineSetup, state: PeerState, recorder: Recorder | None = None
+    ) -> None:
+        """Start from a state, which is not modified, at round ``state.round``.
+
+        ``recorder`` holds the rounds so far; None creates a new one.
+        """
+        config = setup.config
+        self._networks = mixing_schedule(config.trainer, setup.schedule)
+        self._round = state.round
+        self._gathered: PeerState | None = None
+        self._kept = False  # whether a caller may still hold the gathered state
+        self._everyone = np.arange(setup.data.n)
+        self.recorder = recorder if recorder is not None else Recorder(setup, state)
+        data = LocalData.of(setup.data, config, setup.schedule)
+        self._device = device_of(config)
+        self._faults = TrainingFaults.of(setup, state.slots, state.round)
+        self._linked: tuple[object, ShardLinks] | None = None
+        with deterministic_device(self._device):
+            self._shard = Shard(LocalWork(data, setup.model, config, setup.rng), config)
+            self._shard.load(
+                self._links(state.round), state.params, state.slots, state.round
+            )
+
+    def advance(self, t: int) -> RoundInfo:
+        """Run round t (from 0) at every peer."""
+        began = time.perf_counter()
+        faults = self._faults
+        with deterministic_device(self._device):
+            if self._kept and self._device.type == "cpu":  # a GPU's is already a copy
+                self._shard.part()
+            self._gathered, self._kept = None, False
+            self._shard.relink(self._links(t))
+            now = None if faults is None else faults.cut(t, [self._everyone])[0]
+            self._shard.begin(t, now)
+            loss, norms = self._shard.finish(t, {})
+        self._round = t + 1
+        self.recorder.after(t, loss, norms, lambda: self.gather().params)
+        return RoundInfo(
+            round=self._round,
+            loss=loss,
+            gradient_norms=norms,
+            seconds=time.perf_counter() - began,
+            faults={} if faults is None else faults.counts(t),
+        )
+
+    def gather(self) -> PeerState:
+        """Return the state of all peers; further training does not modify it."""
+        self._kept = True
+        return self.glance()
+
+    def glance(self) -> PeerState:
+        """Return the state of all peers, valid only until the next round."""
+        if self._gathered is None:
+            copy = self._device.type != "cpu"  # even slots that a GPU keeps on the host
+            with deterministic_device(self._device):
+                lent = self._shard.view_rows().items()
+                slots = {name: rows.to("cpu", copy=copy) for name, rows in lent}
+            params = slots.pop("params")
+            self._gathered = check_finite(
+                PeerState(params=params, slots=slots, round=self._round)
+            )
+        return self._gathered
+
+    def stop(self) -> TrainingRecord:
+        """Return what was recorded since ``start``."""
+        return self.recorder.record()
+
+    def close(self) -> None:
+        """Do nothing; this backend starts no processes."""
+
+    def report(self) -> dict[str, Any]:
+        """Return execution details for the manifest."""
+        return {"engine": "inline"}
+
+    def _links(self, t: int) -> ShardLinks:
+        weights = mixing_pattern(self._networks, self._faults, t)
+        if self._linked is None or self._linked[0] is not weights:
+            self._linked = (weights, split_mixing_matrix(weights, [self._everyone])[0])
+        return self._linked[1]

@@ -1,0 +1,596 @@
+"""Local work of one round: fixed blocks of peers, split into cache-sized chunks."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import cached_property, wraps
+from itertools import chain, pairwise
+from typing import Any, SupportsInt, TypeVar, cast
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn._core.arrays import as_features, index_to_slice
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.config import SimulationConfig, trainers
+from dfl_unlearn.engine.device import device_of, to_device
+from dfl_unlearn.engine.kernels.autograd import (
+    BatchedKernel,
+    ClippedGradient,
+    ModuleGradient,
+)
+from dfl_unlearn.engine.kernels.batch_sampling import Batches, BatchPlan
+from dfl_unlearn.engine.kernels.compiled import AdamOptions, CompiledKernel
+from dfl_unlearn.engine.kernels.convolutional import ConvolutionGradient
+from dfl_unlearn.engine.kernels.ghost_clipping import GhostGradient
+from dfl_unlearn.engine.kernels.interface import (
+    ExternalStepRunner,
+    ExternalSteps,
+    Figures,
+    Kernel,
+    StepRule,
+    mark_empty_batches,
+)
+from dfl_unlearn.engine.kernels.loops.gradient_check import LOOPS
+from dfl_unlearn.engine.kernels.per_peer_loop import LoopedKernel, PeerGradient
+from dfl_unlearn.engine.kernels.selection import require_program, resolve_kernel
+from dfl_unlearn.engine.kernels.stacked import StackedKernel
+from dfl_unlearn.engine.kernels.stacked_gpu import GpuStackedKernel
+from dfl_unlearn.engine.rounds.layer_optimizer import LayerOptimizer
+from dfl_unlearn.engine.rounds.optimizer import BatchedOptimizer, selected_rows
+from dfl_unlearn.engine.rounds.optimizer_options import BY_LAYER, SLOT
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.modules.dropout import per_peer_dropout
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.topology.graph import Topology, TopologySchedule
+
+_CHUNK_PEERS = 16  # measured: 8 to 16 peers are best for linear models and MLPs
+_DEVICE_PEERS = 1024  # a GPU has no such cache and needs more peers to be busy
+_JOINED_SLOTS = 2**15  # batch positions per round of joined chunks; fits in cache
+_MOST_BLOCKS, _LEAST_UNITS = 16, 4  # blocks per unit; units if blocks are grouped
+
+
+def peer_scale(
+    data: PeerData, weighting: str, network: TopologySchedule | None = None
+) -> NDArray[np.float64]:
+    """Return the factor N p_i on each peer's objective, shape ``(N,)``.
+
+    A peer without retained samples gets 0. It only relays, and its weight goes to the
+    others unless it is in ``data.idle``. ``weighting`` is ``uniform``, or by number of
+    samples for both ``size`` and ``updates``. N excludes peers that have left
+    ``network``.
+    """
+    active = (data.retained > 0).astype(np.float64)
+    rows = np.add.reduceat(data.counted, data.offsets[:-1], dtype=np.int64)
+    sharing = active.copy()
+    sharing[list(data.idle)] = 1
+    share = sharing if weighting == "uniform" else rows * sharing
+    left = len(network.left) if isinstance(network, Topology) else 0
+    scale: NDArray[np.float64] = share / share.sum() * (data.n - left) * active
+    return scale
+
+
+def resolve_chunk(config: SimulationConfig) -> int:
+    """Return how many peers are trained together in cache."""
+    if config.chunk_peers != "auto":
+        return config.chunk_peers
+    return _CHUNK_PEERS if config.device == "cpu" else _DEVICE_PEERS
+
+
+def _torch_optimizer(config: SimulationConfig) -> BatchedOptimizer | None:
+    """Return the torch optimizer batched over peers, if one is configured."""
+    local = config.local
+    if local.optimizer == "sgd" or local.optimizer in BY_LAYER:
+        return None
+    return BatchedOptimizer(
+        local.optimizer, local.optimizer_options, local.weight_decay
+    )
+
+
+def blocks_per_unit(sizes: NDArray[np.int64], config: SimulationConfig) -> int:
+    """Return the number of adjacent blocks per unit, whose peers share chunks.
+
+    If peers take different numbers of steps, similar peers are trained together, and
+    more blocks offer more similar peers. A unit is never split. On a GPU there is a
+    single unit.
+
+    ``sizes`` holds the stored samples of all peers, shape ``(N,)``.
+    """
+    blocks = -(-len(sizes) // config.block_peers)
+    steps = config.local.per_round(sizes)
+    if config.device != "cpu":
+        return blocks
+    if config.private is not None or (steps == steps[0]).all():
+        return 1
+    return max(1, min(_MOST_BLOCKS, blocks // _LEAST_UNITS))
+
+
+@dataclass(frozen=True, kw_only=True)
+class LocalData:
+    """The input of local steps: the samples of some blocks of peers and their weights.
+
+    Attributes:
+        inputs: Shape ``(R, ...)``.
+        labels: Shape ``(R,)``.
+        offsets: Local peer i owns the samples ``offsets[i] .. offsets[i+1]-1``.
+        keep: Mask of the retained samples, shape ``(R,)``.
+        counted: Mask of the samples that count in their peer's divisor, ``(R,)``.
+        scale: Factor on each peer's objective, shape ``(n,)``; see ``peer_scale``.
+        blocks: Global indices of the blocks, ascending.
+        unit: Blocks that are trained together; see ``blocks_per_unit``.
+        peers: Total number of peers N; a worker receives it as an array.
+    """
+
+    inputs: Tensor
+    labels: Tensor
+    offsets: NDArray[np.int64]
+    keep: NDArray[np.bool_]
+    counted: NDArray[np.bool_]
+    scale: NDArray[np.float64]
+    blocks: NDArray[np.int64]
+    unit: int = 1
+    peers: SupportsInt = 0
+
+    @classmethod
+    def of(
+        cls,
+        data: PeerData,
+        config: SimulationConfig,
+        network: TopologySchedule | None = None,
+    ) -> "LocalData":
+        """Return the data of all blocks without copying."""
+        return cls(
+            inputs=data.store.inputs,
+            labels=config.faults.labels(data),
+            offsets=data.offsets,
+            keep=data.keep,
+            counted=data.counted,
+            scale=peer_scale(data, config.peer_weighting, network),
+            blocks=np.arange(-(-data.n // config.block_peers)),
+            unit=blocks_per_unit(data.sizes, config),
+            peers=data.n,
+        )
+
+    def part(self, blocks: NDArray[np.int64], block_peers: int) -> "LocalData":
+        """Return the data of some blocks, as views if their samples are contiguous.
+
+        ``blocks`` are ascending indices that cover entire units.
+        """
+        n = len(self.offsets) - 1
+        sizes = np.diff(self.offsets)
+        own = np.concatenate(
+            [np.arange(b * block_peers, min((b + 1) * block_peers, n)) for b in blocks]
+        )
+        rows = np.flatnonzero(np.repeat(np.isin(np.arange(n), own), sizes))
+        together = index_to_slice(rows)
+        index = torch.from_numpy(rows) if together is None else together
+        return LocalData(
+            inputs=self.inputs[index],
+            labels=self.labels[index],
+            offsets=np.concatenate([[0], np.cumsum(sizes[own])]).astype(np.int64),
+            keep=self.keep[rows],
+            counted=self.counted[rows],
+            scale=self.scale[own],
+            blocks=np.asarray(blocks, dtype=np.int64),
+            unit=self.unit,
+            peers=self.peers,
+        )
+
+
+def trainer_generator(
+    rng: RngTree, peer: int, *, t: int, draw: int = 0
+) -> np.random.Generator:
+    """Return the generator that ``ChunkWork.draws`` gives one peer."""
+    return rng.numpy("method", who=f"trainer:{peer}", round=t, draw=draw)
+
+
+def batch_plan(data: LocalData, config: SimulationConfig, rng: RngTree) -> BatchPlan:
+    """Return the batch plan for the peers of ``data``."""
+    return BatchPlan(
+        offsets=data.offsets,
+        keep=data.keep,
+        counted=data.counted,
+        local=config.local,
+        rng=rng,
+        block_peers=config.block_peers,
+        blocks=data.blocks,
+        unit=data.unit,
+    )
+
+
+Work = TypeVar("Work", bound=Callable[..., Any])
+
+
+def _with_peer_dropout(work: Work) -> Work:
+    """Decorate a method to apply dropout from each peer's own random stream.
+
+    A peer's steps in a round draw sequentially. Padding samples draw too, so results
+    depend on ``chunk_peers``, but never on the workers.
+    """
+
+    @wraps(work)
+    def working(self: "LocalWork", t: int, peers: NDArray[np.int64], *more: Any) -> Any:
+        if not self.model.random:
+            return work(self, t, peers, *more)
+        with per_peer_dropout(self.masks(t, peers)):
+            return work(self, t, peers, *more)
+
+    return cast(Work, working)
+
+
+def _with_update_weighting(work: Work) -> Work:
+    """Decorate a method to scale local updates under ``peer_weighting="updates"``.
+
+    Parameters x become x + N p_i (L(x) - x); a weight of 1 gives exactly L(x).
+    """
+
+    @wraps(work)
+    def working(
+        self: "LocalWork", t: int, peers: NDArray[np.int64], params: Tensor, *more: Any
+    ) -> Any:
+        if not self.weighs_updates:
+            return work(self, t, peers, params, *more)
+        before = params.clone()
+        loss, norms = work(self, t, peers, params, *more)
+        scale = to_device(self.scale[peers], self.device)
+        params.addcmul_(before.sub_(params), (1 - scale).to(params.dtype)[:, None])
+        return loss, norms * (scale if isinstance(norms, Tensor) else scale.numpy())
+
+    return cast(Work, working)
+
+
+class LocalWork:
+    """Runs the local steps of any chunk of its peers in any round.
+
+    Peer indices are local to ``data``, which consists of entire blocks.
+    """
+
+    def __init__(
+        self,
+        data: LocalData,
+        model: FlatModel,
+        config: SimulationConfig,
+        rng: RngTree,
+    ) -> None:
+        """Set up the batch plan and the kernel."""
+        self.config, self.model = config, model
+        self.device = device_of(config)
+        self._rng = rng
+        self._sizes = np.diff(data.offsets)
+        self._unit_peers = data.unit * config.block_peers
+        self._block_numbers = data.blocks
+        self._block_noise: tuple[int, int, Tensor] | None = None
+        self.scale = data.scale
+        known = config.local.known  # otherwise there is no gradient to weight
+        self.weighs_updates = config.peer_weighting == "updates" or not known
+        self._data = data
+        self.steps = config.local.per_round(self._sizes)
+        self.kernel_name = resolve_kernel(model, config)
+        self.chunk_peers = resolve_chunk(config)
+        self._plan: Batches = batch_plan(data, config, rng)
+        self._optimizer = _torch_optimizer(config)
+        by_kernel = config.local.optimizer == "sgd"
+        rule = StepRule(
+            l2=model.l2,
+            weight_decay=config.local.weight_decay if by_kernel else 0.0,
+            momentum=config.local.momentum,
+            clip_norm=config.clip_norm,
+        )
+        self._kernel = self._build_kernel(data, model, rule)
+
+    def _build_kernel(
+        self, data: LocalData, model: FlatModel, rule: StepRule
+    ) -> Kernel:
+        device = self.device
+        inputs, labels = data.inputs.to(device), data.labels.to(device)
+        dtype = self.config.torch_dtype
+        if self.kernel_name == "stacked" and device.type != "cpu":
+            return GpuStackedKernel(
+                model, rule, inputs=inputs, labels=labels, dtype=dtype
+            )
+        if self.kernel_name == "stacked":
+            assert model.perceptron is not None
+            return StackedKernel(
+                model.perceptron, rule, inputs=inputs, labels=labels, dtype=dtype
+            )
+        if self.kernel_name == "compiled":
+            return CompiledKernel(
+                require_program(model, inputs),
+                rule,
+                inputs=inputs,
+                labels=labels,
+                dtype=dtype,
+                threads=self.config.threads,
+            )
+        # On a CPU, per-sample clipping is faster one peer at a time.
+        together = rule.clip_norm is None or device.type != "cpu"
+        if self.kernel_name == "vmap" and together:
+            return BatchedKernel(model, rule, inputs=inputs, labels=labels, dtype=dtype)
+        gradient: PeerGradient
+        if self.kernel_name == "ghost":
+            assert rule.clip_norm is not None
+            x, y = torch.zeros_like(inputs[:1]), torch.zeros_like(labels[:1])
+            gradient = GhostGradient(
+                model, rule.clip_norm, x=as_features(x, dtype), y=y
+            )
+        elif rule.clip_norm is not None:
+            gradient = ClippedGradient(model, rule.clip_norm)
+        elif self.kernel_name == "convolutional":
+            assert model.convolutions is not None
+            gradient = ConvolutionGradient(model.convolutions, dtype)
+        else:
+            like = torch.empty(0, dtype=dtype, device=device)
+            gradient = LOOPS.get(self.kernel_name, ModuleGradient)(model, like)
+        return LoopedKernel(gradient, rule, inputs=inputs, labels=labels, dtype=dtype)
+
+    def chunks(self) -> list[list[NDArray[np.int64]]]:
+        """Return the peers of every chunk, unit by unit.
+
+        Within a unit, peers are sorted by descending steps per round, so that steps
+        taken by only some of them run on a prefix, and then by descending size, so that
+        adjacent peers have final batches of similar length.
+        """
+        units = []
+        for begin in range(0, len(self.steps), self._unit_peers):
+            unit = np.arange(begin, min(begin + self._unit_peers, len(self.steps)))
+            steps = self.steps[unit]
+            if (steps != steps[0]).any():
+                unit = unit[np.lexsort((-self._sizes[unit], -steps))]
+            units.append(
+                [
+                    unit[i : i + self.chunk_peers]
+                    for i in range(0, len(unit), self.chunk_peers)
+                ]
+            )
+        return units
+
+    def joined_chunks(self) -> list[NDArray[np.int64]]:
+        """Return all chunks, merging adjacent ones if results stay bitwise identical.
+
+        The compiled kernel processes peers one by one, and D-SGD does nothing with a
+        chunk but call the kernel. Fewer calls save a tenth of a small model's round.
+        """
+        config, chunks = self.config, list(chain.from_iterable(self.chunks()))
+        if (
+            type(self) is not LocalWork
+            or self.kernel_name != "compiled"
+            or trainers.find(config.trainer) != "d-sgd"
+            or config.local.optimizer != "sgd"
+            or self.model.random
+            or self.weighs_updates
+            or self._data.unit > 1
+            or (self.steps != self.steps[0]).any()
+        ):
+            return chunks
+        slots = self.steps[0] * (config.local.batch_size or self._sizes.max())
+        joined = chunks[:1]
+        for chunk in chunks[1:]:
+            both = np.concatenate([joined[-1], chunk])
+            if len(both) * slots <= _JOINED_SLOTS and index_to_slice(
+                self.numbers(both)
+            ):
+                joined[-1] = both
+            else:
+                joined.append(chunk)
+        return joined
+
+    def _step_scale(self, peers: NDArray[np.int64]) -> NDArray[np.float64]:
+        """Return the factors on the peers' gradients; 0 for a peer that only relays."""
+        scale = self.scale[peers]
+        return np.sign(scale) if self.weighs_updates else scale
+
+    @_with_update_weighting
+    @_with_peer_dropout
+    def round(
+        self,
+        t: int,
+        peers: NDArray[np.int64],
+        params: Tensor,
+        velocity: Tensor | None,
+    ) -> tuple[Figures, Figures]:
+        """Run one round's local steps of a chunk, in place.
+
+        Args:
+            t: Round, counted from 0.
+            peers: The chunk, by descending steps per round, shape ``(k,)``.
+            params: Their parameters, shape ``(k, P)``; updated in place.
+            velocity: Their momentum buffers or None; updated in place.
+
+        Returns:
+            The loss of the first batch (NaN if it has no retained sample) and the sum
+            over the steps of the data term's gradient norms, shape ``(k,)`` each.
+        """
+        if not self.config.local.known:
+            return self._external_round(t, peers, params)
+        steps, scale = self.steps[peers], self._step_scale(peers)
+        rates = np.where(scale > 0, self.config.local.rate(t, self.config.rounds), 0.0)
+        batches = iter(self._plan.several(peers, t * steps, steps))
+        first = next(batches)
+        loss, norms = self._kernel.steps(
+            params, chain([first], batches), rates, scale, velocity
+        )
+        return mark_empty_batches(loss, first), norms
+
+    @cached_property
+    def _external_runner(self) -> ExternalStepRunner:
+        steps = cast(ExternalSteps, self.config.local)
+        return steps.taker(self.model, int(self._data.peers))
+
+    def _external_round(
+        self, t: int, peers: NDArray[np.int64], params: Tensor
+    ) -> tuple[Figures, Figures]:
+        """Run external local steps; norms are the update norm / learning rate."""
+        data, numbers = self._data, self.numbers(peers)
+        loss, before = np.full(len(peers), np.nan), params.clone()
+        for i in np.flatnonzero(self.scale[peers]).tolist():
+            keep = data.keep[data.offsets[peers[i]] : data.offsets[peers[i] + 1]]
+            peer = int(numbers[i])
+            loss[i] = self._external_runner(
+                params[i], t=t, peer=peer, keep=keep, rng=self._rng
+            )
+        moves = before.sub_(params).norm(dim=1).double().numpy()
+        return loss, moves / self.config.local.learning_rate
+
+    @_with_update_weighting
+    @_with_peer_dropout
+    def optimized_round(
+        self,
+        t: int,
+        peers: NDArray[np.int64],
+        params: Tensor,
+        state: Mapping[str, Tensor],
+    ) -> tuple[Figures, Figures]:
+        """Like ``round``, but with an optimizer of ``torch.optim``.
+
+        ``state`` is the optimizer state, k rows per entry; it is updated in place.
+        """
+        steps, scale = self.steps[peers], self._step_scale(peers)
+        moving = np.where(scale > 0, 1.0, 0.0)
+        rate = self.config.local.rate(t, self.config.rounds)
+        if isinstance(self._kernel, CompiledKernel) and (
+            adam := AdamOptions.of(self.config.local)
+        ):
+            batches = list(self._plan.several(peers, t * steps, steps))
+            slots = [state[SLOT + key] for key in ("exp_avg", "exp_avg_sq", "step")]
+            loss, norms = self._kernel.adam_steps(
+                adam, [params, *slots], batches, rate * moving, scale
+            )
+            return mark_empty_batches(loss, batches[0]), norms
+        works = np.flatnonzero(scale > 0)
+        alone = {
+            i: LayerOptimizer(
+                self.config.local,
+                self.model.segments.values(),
+                row={"params": params[i]} | {k: each[i] for k, each in state.items()},
+                rate=rate,
+            )
+            for i in (works.tolist() if self._optimizer is None else ())
+        }
+        told, first = [], None
+        for batch in self._plan.several(peers, t * steps, steps):
+            first, k = first or batch, len(batch.index)
+            gradient = torch.zeros_like(params[:k])
+            told.append(
+                self._kernel.step(
+                    params[:k].clone(), batch, moving[:k], scale[:k], gradient
+                )
+            )
+            some = works[works < k]
+            if self._optimizer is None:
+                for i in some.tolist():
+                    alone[i].step(gradient[i])
+                continue
+            rows = {"params": params, "gradient": gradient, **state}
+            if len(some) == k:
+                rows = {name: each[:k] for name, each in rows.items()}
+                self._optimizer.step(rows, rate)
+                continue
+            with selected_rows(rows, some) as taken:
+                self._optimizer.step(taken, rate)
+        loss, norms = told[0]
+        for _, norm in told[1:]:
+            norms[: len(norm)] += norm
+        assert first is not None
+        return mark_empty_batches(loss, first), norms
+
+    @_with_peer_dropout
+    def private_round(
+        self, t: int, peers: NDArray[np.int64], params: Tensor
+    ) -> tuple[Figures, Figures]:
+        """Run a chunk's DP-SGD step of round t in place; see ``PrivateSteps``.
+
+        Returns:
+            The summed batch loss divided by the expected batch size (NaN for an empty
+            batch) and the norm of the clipped gradient before noise, shape ``(k,)``
+            each. Both are simulator diagnostics: they have no noise and are not sent.
+        """
+        private = self.config.private
+        assert private is not None
+        scale = self.scale[peers]
+        rates = np.where(scale > 0, self.config.local.rate(t, self.config.rounds), 0.0)
+        batch = self._plan.poisson(peers, t, private.rate)
+        loss, norms = self._kernel.step(params, batch, rates, scale, None)
+        spread = private.noise_multiplier * private.clip_norm
+        factor = rates * scale * spread / (private.rate * self._sizes[peers])
+        cuts = np.flatnonzero(np.diff(self._block_of(peers))) + 1  # on a GPU only
+        for begin, end in pairwise([0, *cuts.tolist(), len(peers)]):
+            noise = self._noise(peers[begin:end], t, params.shape[1])
+            noise = torch.from_numpy(factor[begin:end])[:, None] * noise
+            params[begin:end].sub_(
+                to_device(noise.to(params.dtype).numpy(), self.device)
+            )
+        return mark_empty_batches(loss, batch), norms
+
+    def _block_of(self, peers: NDArray[np.int64]) -> NDArray[np.int64]:
+        return peers // self.config.block_peers
+
+    def masks(self, t: int, peers: NDArray[np.int64]) -> list[torch.Generator]:
+        """Return the dropout generators of a chunk's peers in a round."""
+        return [
+            self._rng.torch("dropout", who=int(peer), round=t)
+            for peer in self.numbers(peers)
+        ]
+
+    def draws(
+        self, t: int, peers: NDArray[np.int64], draw: int
+    ) -> list[np.random.Generator]:
+        """Return the trainer's random generators for a chunk's peers in a round."""
+        return [
+            trainer_generator(self._rng, int(peer), t=t, draw=draw)
+            for peer in self.numbers(peers)
+        ]
+
+    def numbers(self, peers: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Return the peers' global indices."""
+        size = self.config.block_peers
+        return self._block_numbers[peers // size] * size + peers % size
+
+    def _noise(self, peers: NDArray[np.int64], t: int, size: int) -> Tensor:
+        """Return standard normal noise for peers of one block, ``(k, size)``.
+
+        One key per (block, round) generates the noise of the entire block.
+        """
+        block = int(peers[0]) // self.config.block_peers
+        first = block * self.config.block_peers
+        if self._block_noise is None or self._block_noise[:2] != (block, t):
+            count = min(self.config.block_peers, len(self._sizes) - first)
+            drawn = self._rng.normal(
+                (count, size),
+                "train-noise",
+                who=f"block:{self._block_numbers[block]}",
+                round=t,
+            )
+            self._block_noise = (block, t, drawn)
+        begin = int(peers[0]) - first  # a chunk's peers are consecutive
+        return self._block_noise[2][begin : begin + len(peers)]
+
+    @_with_peer_dropout
+    def gradient(
+        self, t: int, peers: NDArray[np.int64], params: Tensor
+    ) -> tuple[Tensor, Figures, Figures]:
+        """Return the gradients of a chunk's objectives on their batches of round t.
+
+        A round has a single batch here. ``params``, shape ``(k, P)``, is not modified.
+
+        Returns:
+            The gradients including l2, weight decay and ``scale``, shape ``(k, P)``;
+            the batch losses and the data term's gradient norms, shape ``(k,)`` each.
+
+        Raises:
+            InvalidArgumentError: If the steps run in external code.
+        """
+        if not self.config.local.known:
+            raise InvalidArgumentError(
+                "trainer: must use complete local steps when external code runs "
+                f"them, got {type(self.config.trainer).__name__}, which requests "
+                "gradients; use d-sgd"
+            )
+        # A momentum step from zero velocity leaves its gradient in the velocity.
+        gradient = torch.zeros_like(params)
+        scale = self.scale[peers]
+        moving = np.where(scale > 0, 1.0, 0.0)
+        batch = self._plan.batch(peers, np.full(len(peers), t))
+        loss, norms = self._kernel.step(params.clone(), batch, moving, scale, gradient)
+        return gradient, mark_empty_batches(loss, batch), norms

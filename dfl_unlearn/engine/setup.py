@@ -1,0 +1,34 @@
+"""The inputs that every backend needs, apart from the initial state."""
+
+from dataclasses import dataclass
+
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.failures.realization import FaultRealization
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.topology.graph import TopologySchedule
+
+
+@dataclass(frozen=True, kw_only=True)
+class EngineSetup:
+    """Everything a backend needs besides its initial state.
+
+    Attributes:
+        schedule: Topology of every round in the absence of faults.
+        data: The peers' data.
+        model: The model to train.
+        config: Simulation settings.
+        rng: Random streams of the run.
+        ahead: Offset in rounds of the network clock, which indexes faults, from the
+            training round.
+        draws: Realized faults, overriding those drawn from ``config.faults``.
+    """
+
+    schedule: TopologySchedule
+    data: PeerData
+    model: FlatModel
+    config: SimulationConfig
+    rng: RngTree
+    ahead: int = 0
+    draws: FaultRealization | None = None

@@ -1,1 +1,0 @@
-"""Influence between peers, computed by replaying and differentiating training."""

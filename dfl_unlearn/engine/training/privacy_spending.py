@@ -1,0 +1,73 @@
+"""Privacy accounting of private training; budget is spent before the rounds begin."""
+
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from dfl_unlearn.accounting.ledger.entries import EVERYONE
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.accounting.subsampling import sampled_gaussian
+from dfl_unlearn.engine.trainers.interface import PrivateSteps
+from dfl_unlearn.rng import RngTree
+
+if TYPE_CHECKING:
+    from dfl_unlearn.engine.config import SimulationConfig
+
+TRAINING = "training"
+"""Request id under which training appears in the ledger."""
+
+
+def spend_training_budget(
+    ledger: PrivacyLedger, private: PrivateSteps | None, rounds: int, *, first: int = 0
+) -> None:
+    """Spend the record-level privacy budget of private rounds, if any.
+
+    A record belongs to one peer, all of whose messages are covered: an adversary who
+    sees all messages of all peers observes one subsampled Gaussian mechanism per round.
+    The peers' noise is independent, so the cost of a record does not add up over peers.
+    """
+    if private is None:
+        return
+    ledger.charge(
+        TRAINING,
+        EVERYONE,
+        ("public",),
+        sampled_gaussian(
+            rate=private.rate,
+            noise_multiplier=private.noise_multiplier,
+            steps=rounds,
+            sampling="poisson",
+            batches_hidden=True,
+            noise_every_step=True,
+        ),
+        scope="view_joint",
+        status="certified",
+        assumptions=("clipped gradients", "Poisson batches", "public divisor"),
+        round=first,
+        noise_purpose="train-noise",
+    )
+    ledger.commit(TRAINING)
+
+
+def rng_after_request(
+    rng: RngTree, ledger: PrivacyLedger, private: PrivateSteps | None
+) -> RngTree:
+    """Return the random streams for the rounds that follow a request.
+
+    Every attempt continues from the same round. If two attempts ran private rounds with
+    the same noise and batches, the noise would cancel, so each gets its own streams.
+    """
+    if private is None or ledger.attempt is None:
+        return rng
+    return rng.child(ledger.attempt.key)
+
+
+def with_allowed_record(config: "SimulationConfig") -> "SimulationConfig":
+    """Return the configuration with only the record parts that it may store.
+
+    The training residual and the curvature statistics need noiseless all-reduces, so
+    private training omits them.
+    """
+    parts = config.record.parts - {"training_residual", "curvature"}
+    if config.private is None or parts == config.record.parts:
+        return config
+    return replace(config, record=replace(config.record, parts=parts))

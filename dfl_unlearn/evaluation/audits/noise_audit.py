@@ -1,0 +1,184 @@
+"""Noise audit: check that a protocol adds the noise its certificate states.
+
+After a near-exact correction a distinguisher cannot detect that half the noise is
+missing, but a measurement can. The protocol is run repeatedly from the exact target, so
+that only its noise varies, and again for a second request with the same random streams.
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.evaluation.audits.noise_checks import (
+    ENOUGH,
+    TOLERANCE,
+    correlation_limit,
+    degrees_of_freedom,
+    largest_correlation,
+    measured_std,
+)
+from dfl_unlearn.evaluation.audits.references.certifiers import build_audit_experiment
+from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
+    AuditExperiment,
+    ZeroNoiseTree,
+)
+from dfl_unlearn.evaluation.audits.references.replicas import (
+    Progress,
+    audited_setting,
+    map_replicas,
+    no_progress,
+    replica_rng_trees,
+)
+from dfl_unlearn.evaluation.audits.result import AuditResult
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import versions
+from dfl_unlearn.unlearning.contracts import UnlearningProtocol, unlearners
+
+_TRAINED = 20  # replicas whose correction is measured
+
+
+def audit_noise_std(
+    run: TrainedRun,
+    request: ForgetRequest,
+    protocol: UnlearningProtocol | str,
+    *,
+    replicas: int | None = None,
+    gamma: float = 1e-3,
+    progress: Progress | None = None,
+) -> AuditResult:
+    """Measure the noise that a protocol adds and the shift that it leaves.
+
+    Args:
+        run: The trained run.
+        request: The forget request, executed or not.
+        protocol: The protocol that issues the certificate, or its registered name.
+        replicas: Number of releases; None draws enough for a 3 % tolerance (6,100
+            values per noise source, more if there are many sources).
+        gamma: Probability that independent noise is reported as dependent.
+        progress: Progress callback.
+
+    Returns:
+        A result with test ``noise``. It holds the standard deviation of the noise
+        source that differs most from the certificate, the largest distance to the exact
+        target and, as flaws, any noise that is wrongly shared or wrongly independent.
+    """
+    validate.number(above=0, below=1, gamma=gamma)
+    if isinstance(protocol, str):
+        protocol = unlearners.build(protocol)
+    setting, told = audited_setting(run, request), progress or no_progress
+    with limited_threads(run.config.threads):
+        worlds = build_audit_experiment(setting, protocol)
+        target, claim = worlds.target.rows, worlds.claim
+        count = (
+            math.ceil(_required_sample_size(worlds.sources, gamma) / target.shape[1])
+            + 1
+        )
+        if replicas is not None:
+            validate.integer(at_least=2, replicas=replicas)
+            count = replicas
+        trees = replica_rng_trees(run, "noise", count)
+        first, second = release_twice(worlds, protocol, trees, told)
+        trained = replica_rng_trees(run, "unlearned", min(_TRAINED, count))
+        params = worlds.trained(trained)
+        still = [ZeroNoiseTree(tree.seed) for tree in trained]
+        rows = map_replicas("shift", worlds.bare, params, still, told)
+    samples = first[:, : worlds.sources].numpy()
+    stds = np.atleast_1d(measured_std(samples))
+    claimed = claim.noise_std or 0.0
+    return AuditResult(
+        claim=claim,
+        request_id=setting.request.request_id,
+        test="noise",
+        statistic="noise of every source",
+        replicas=(count, len(trained)),
+        evaluated=(count, len(trained)),
+        gamma=gamma,
+        noise_std_measured=float(stds[np.abs(stds - claimed).argmax()]),
+        noise_samples=degrees_of_freedom(samples),
+        noise_flaws=find_noise_flaws(first, second, worlds.sources, gamma),
+        shift_measured=max(worlds.shift(row) for row in rows),
+        seeds=(f"audit/{run.rng.seed}/noise", f"audit/{run.rng.seed}/unlearned"),
+        versions=versions(),
+    )
+
+
+def _required_sample_size(sources: int, gamma: float) -> int:
+    """Return the values needed per source for a 3 % tolerance, jointly over sources."""
+    from scipy.special import ndtri
+
+    quantile = -float(ndtri(gamma / (2 * sources)))
+    return max(ENOUGH, math.ceil(quantile**2 / (2 * TOLERANCE**2)))
+
+
+def release_twice(
+    worlds: AuditExperiment,
+    protocol: UnlearningProtocol,
+    trees: Sequence[RngTree],
+    progress: Progress = no_progress,
+) -> tuple[Tensor, Tensor]:
+    """Release the exact target for two requests with the same random streams.
+
+    Returns:
+        The noise of both releases divided by each row's scale, ``(R, N, P)`` each.
+    """
+    target = worlds.target.rows
+    request = worlds.setting.request
+    other = replace(request, request_id=f"{request.request_id}-again"[-64:])
+    again = build_audit_experiment(replace(worlds.setting, request=other), protocol)
+    starts = target.expand(len(trees), *target.shape)
+    found = [
+        (map_replicas(stage, one.bare, starts, trees, progress) - target)
+        / worlds.scales[:, None]
+        for stage, one in (("first release", worlds), ("second release", again))
+    ]
+    return found[0], found[1]
+
+
+def find_noise_flaws(
+    first: Tensor, second: Tensor, sources: int, gamma: float
+) -> tuple[str, ...]:
+    """Return a message for each way in which noise is wrongly shared or independent.
+
+    Args:
+        first: Noise of a release, shape ``(R, N, P)``.
+        second: Noise of another release with the same random streams, same shape.
+        sources: Number of independent noise sources: N, or 1 if all peers share one.
+        gamma: Probability that independent noise is reported as dependent.
+    """
+    found, level = [], gamma / 2
+    rows, again = (x[:, :sources].numpy() for x in (first, second))
+    numbers = degrees_of_freedom(rows)
+    if sources > 1:
+        alike = largest_correlation(rows)
+        limit = correlation_limit(numbers, sources, level)
+        if alike > limit:
+            found.append(
+                f"two peers' noises correlate by {alike:.3f} > {limit:.3f}, but the "
+                "accounting assumes independent noise"
+            )
+    elif not torch.allclose(
+        first,
+        first[:, :1].expand_as(first),
+        rtol=0,
+        atol=1e-9 * float(first.abs().max()),
+    ):
+        found.append(
+            "peers' noises differ, but the accounting assumes one shared noise"
+        )
+    flat = [x.reshape(len(x), 1, -1) for x in (rows, again)]
+    alike = largest_correlation(np.concatenate(flat, axis=1))
+    limit = correlation_limit(numbers * sources, 2, level)
+    if alike > limit:
+        found.append(
+            f"the noises of two releases correlate by {alike:.3f} > {limit:.3f}, but "
+            "the accounting assumes independent noise"
+        )
+    return tuple(found)

@@ -1,0 +1,156 @@
+"""Audit of Langevin unlearning; the reference trains privately on the retain set.
+
+Noise is added in every round, so the target is the end of that training without noise.
+All replicas share their initial parameters, since the guarantee holds for each
+initialization. Noise is measured on the peers' mean after one round, which mixing does
+not change.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dfl_unlearn.accounting.bounds.langevin import accumulated_noise_std
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
+from dfl_unlearn.engine.training.privacy_spending import spend_training_budget
+from dfl_unlearn.evaluation.audits.references.fixed_points import (
+    ExactTarget,
+    retain_set_of,
+)
+from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
+    AuditSetting,
+    ZeroNoiseTree,
+    in_float64,
+)
+from dfl_unlearn.evaluation.audits.result import AuditClaim
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.tracing.replicas import train_replicas
+from dfl_unlearn.unlearning.attempt_identity import identify_attempt
+from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.protocols.baselines.dp_gossip import DpGossipBaseline
+from dfl_unlearn.unlearning.protocols.baselines.langevin import Langevin, LangevinBound
+
+
+class LangevinExperiment:
+    """Private training with unlearning, compared with training on the retain set."""
+
+    stacked, single, first, sources = True, False, False, 1
+
+    def __init__(
+        self, setting: AuditSetting, protocol: DpGossipBaseline | Langevin
+    ) -> None:
+        """Train with and without the forget set, noise-free; run the protocol once."""
+        run = setting.run
+        if isinstance(protocol, Langevin):
+            trained = _replica_with_ledger(setting, run.state.params, run.rng)
+            rounds = protocol.rounds_for(trained, setting.request)
+        else:
+            rounds = protocol.rounds
+        self.setting, self.protocol, self._rounds = setting, protocol, rounds
+        certificate = self._run_protocol(
+            setting, rounds, run.state.params, run.rng
+        ).certificate
+        assert certificate is not None
+        self.claim = AuditClaim.of(certificate)
+        bound = LangevinBound.of(run, setting.request, rounds)
+        self._noise_std = bound.noise_std
+        # The distance allowed by contraction counts as the certified shift.
+        gathered = accumulated_noise_std(bound.contraction, run.config.rounds + rounds)
+        self._unit = gathered * bound.contracted / bound.shift
+        on_mean = (
+            float(np.linalg.norm(run.data.sizes.max() / run.data.sizes)) / run.data.n
+        )
+        self.scales = torch.full((run.data.n,), on_mean, dtype=torch.float64)
+        self._model = run.model.starting_from(run.model.init(run.rng))
+        exact, still = in_float64(setting), ZeroNoiseTree(0)
+        seen = replace(exact.run, model=self._model)
+        self._seen = train_replicas(seen, [still]).params[0]
+        self._still = self._run_protocol(exact, rounds, self._seen, still).state.params
+        self.target = ExactTarget(
+            rows=self._train_on_retain_set(exact, 1.0, [still])[0], slack=0.0
+        )
+
+    def trained(
+        self,
+        trees: Sequence[RngTree],
+        progress: Callable[[int], None] | None = None,
+    ) -> Tensor:
+        """Return the trained models of replicas, shape ``(R, N, P)``."""
+        run = replace(self.setting.run, model=self._model)
+        return train_replicas(run, trees, progress=progress).params
+
+    def before(self) -> Tensor:
+        """Return the end of noise-free training on all data, ``(N, P)``."""
+        return self._seen
+
+    def unlearned(self, params: Tensor, tree: RngTree) -> Tensor:
+        """Return all peers' models after the further rounds."""
+        outcome = self._run_protocol(self.setting, self._rounds, params, tree)
+        return outcome.state.params.double()
+
+    def noised_release(
+        self, starts: Tensor, noise_std: float, trees: Sequence[RngTree]
+    ) -> Tensor:
+        """Return the reference models, offset by ``starts`` minus the target."""
+        if noise_std == 0:
+            return starts
+        never = self._train_on_retain_set(
+            self.setting, noise_std / self._noise_std, trees
+        )
+        return never + (starts - self.target.rows)
+
+    def bare(self, params: Tensor, tree: RngTree) -> Tensor:
+        """Return the noise-free result, or the models plus one round's noise."""
+        if isinstance(tree, ZeroNoiseTree):
+            return self._still
+        noised, still = (
+            self._run_protocol(in_float64(self.setting), 1, params, draws).state.mean()
+            for draws in (tree, ZeroNoiseTree(0))
+        )
+        return params + (noised - still)
+
+    def uncorrected(self, params: Tensor) -> Tensor:
+        """Return the end of noise-free training, before the unlearning rounds."""
+        return self._seen.expand_as(params)
+
+    def shift(self, rows: Tensor) -> float:
+        """Return the stacked distance, rescaled to the noise of one round."""
+        return float((rows - self.target.rows).norm()) / self._unit
+
+    def _run_protocol(
+        self, setting: AuditSetting, rounds: int, params: Tensor, tree: RngTree
+    ) -> Outcome:
+        view, protocol = _replica_with_ledger(setting, params, tree), self.protocol
+        if rounds != self._rounds:
+            protocol = DpGossipBaseline(delta=protocol.delta, rounds=rounds)
+        if not isinstance(tree, ZeroNoiseTree):
+            view.ledger.attempt = identify_attempt(view, setting.request, protocol)
+        return protocol.unlearn(view, setting.request, tree)
+
+    def _train_on_retain_set(
+        self, setting: AuditSetting, noise: float, trees: Sequence[RngTree]
+    ) -> Tensor:
+        """Train all rounds on the retain set, with the noise scaled by ``noise``."""
+        run, trainer = setting.without, setting.run.config.trainer
+        assert isinstance(trainer, DpGossip)
+        config = replace(
+            run.config,
+            rounds=run.config.rounds + self._rounds,
+            trainer=replace(trainer, noise_multiplier=noise * trainer.noise_multiplier),
+        )
+        longer = replace(run, config=config, model=self._model)
+        unseen = retain_set_of(run, setting.request)
+        return train_replicas(longer, trees, data=unseen).params.double()
+
+
+def _replica_with_ledger(
+    setting: AuditSetting, params: Tensor, tree: RngTree
+) -> TrainedRun:
+    """Return a replica whose ledger records its private training."""
+    view = setting.view(params, tree)
+    spend_training_budget(view.ledger, view.config.private, view.config.rounds)
+    return view

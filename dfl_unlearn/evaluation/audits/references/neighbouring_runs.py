@@ -1,0 +1,247 @@
+"""The two sides of a certificate, as repeatable experiments.
+
+*Unlearned*: train on all data, run the protocol, and observe what the scope reveals.
+*Reference*: the mechanism that the certificate compares with, which never sees the
+forget set. It is the exact target plus noise of the certified size plus the same
+post-processing, implemented here independently and batched over replicas. Only the
+token walk after its noised start, the same randomized map on both sides, uses the
+protocol's code, on data whose forget set is overwritten. The two sides share only the
+data.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.rounds.objective import network_objective
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.evaluation.audits.references.fixed_points import (
+    ExactTarget,
+    exact_target,
+    overwrite_forget_set,
+    retain_set_of,
+)
+from dfl_unlearn.evaluation.audits.result import AuditClaim
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.tracing.replicas import train_replicas
+from dfl_unlearn.unlearning.contracts import UnlearningProtocol
+
+
+class ZeroNoiseTree(RngTree):
+    """An RNG tree whose normal samples are all 0, for noise-free releases."""
+
+    def normal(self, shape: tuple[int, ...], purpose: str, **key: Any) -> Tensor:
+        """Return zeros."""
+        return torch.zeros(tuple(shape), dtype=torch.float64)
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class AuditSetting:
+    """The run and request under audit.
+
+    Attributes:
+        run: The trained run, in the state that the certificate refers to.
+        request: The resolved request.
+        kept: The retain set.
+        without: The run with the forget set overwritten in its store.
+    """
+
+    run: TrainedRun
+    request: ForgetRequest
+    kept: PeerData
+    without: TrainedRun
+
+    @classmethod
+    def of(cls, run: TrainedRun, request: ForgetRequest) -> "AuditSetting":
+        """Return the setting for a resolved request."""
+        if request.leaves or run.topology.left:
+            raise UnsupportedRequestError(
+                "request: must be in a network that no peer leaves or has left for an "
+                f"audit, got {request!r}; audit it with departure='relay' on the run "
+                "as it was trained"
+            )
+        return cls(
+            run=run,
+            request=request,
+            kept=retain_set_of(run, request),
+            without=overwrite_forget_set(run, request),
+        )
+
+    def view(self, params: Tensor, tree: RngTree, *, seen: bool = True) -> TrainedRun:
+        """Return a replica with models ``params``, ``(N, P)``, as a separate run.
+
+        Its ledger is empty and in memory; its recorded training residual is that of
+        these models.
+        """
+        run = self.run if seen else self.without
+        state = PeerState(
+            params=params.to(run.config.torch_dtype), round=run.config.rounds
+        )
+        record = run.record
+        if record is not None and "training_residual" in record.plan.parts:
+            objective = network_objective(
+                run.model, run.data, run.config.peer_weighting
+            )
+            residual = float(objective.gradient(state.mean()).norm())
+            record = replace(record, training_residual={state.round: residual})
+        return replace(
+            run,
+            state=state,
+            rng=tree,
+            record=record,
+            ledger=PrivacyLedger(run.config.privacy_budget),
+            history=None,
+            folder=None,
+            digest="",
+        )
+
+
+class AuditExperiment(Protocol):
+    """The adversary's observations of the unlearned and the reference models.
+
+    Attributes:
+        setting: The run and request under audit.
+        claim: The audited guarantee.
+        target: The reference before noise is added.
+        stacked: Whether each peer has its own target.
+        single: Whether the adversary sees only one of the vectors.
+        sources: Number of rows of a release with independent noise; 1 if all share it.
+        scales: Noise multiplier of each row, shape ``(N,)``.
+        first: Whether the vectors form a path that begins with its starting point.
+    """
+
+    setting: AuditSetting
+    claim: AuditClaim
+    target: ExactTarget
+    stacked: bool
+    single: bool
+    sources: int
+    scales: Tensor
+    first: bool
+
+    def trained(
+        self,
+        trees: Sequence[RngTree],
+        progress: Callable[[int], None] | None = None,
+    ) -> Tensor:
+        """Return the trained models of replicas, shape ``(R, N, P)``.
+
+        Args:
+            trees: RNG tree of each replica.
+            progress: Called with the number of newly finished replicas.
+        """
+        ...
+
+    def before(self) -> Tensor:
+        """Return the end of training on all data, ``(N, P)`` float64."""
+        ...
+
+    def unlearned(self, params: Tensor, tree: RngTree) -> Tensor:
+        """Return the protocol's release ``(S, P)``, float64, for models ``(N, P)``."""
+        ...
+
+    def noised_release(
+        self, starts: Tensor, noise_std: float, trees: Sequence[RngTree]
+    ) -> Tensor:
+        """Return the observations when models are released without correction.
+
+        Args:
+            starts: Models before the noise, shape ``(R, N, P)`` float64.
+            noise_std: Noise per coordinate.
+            trees: RNG tree of each replica.
+
+        Returns:
+            Shape ``(R, S, P)`` float64.
+        """
+        ...
+
+    def bare(self, params: Tensor, tree: RngTree) -> Tensor:
+        """Return the protocol's release before any post-processing.
+
+        Args:
+            params: A replica's trained models, shape ``(N, P)``.
+            tree: Its RNG tree; a ``ZeroNoiseTree`` omits the noise.
+
+        Returns:
+            Shape ``(N, P)`` float64, in float64 arithmetic.
+        """
+        ...
+
+    def uncorrected(self, params: Tensor) -> Tensor:
+        """Return what would be released without the correction, ``(R, N, P)``."""
+        ...
+
+    def shift(self, rows: Tensor) -> float:
+        """Return the distance from the target, in the norm of the sensitivity.
+
+        Args:
+            rows: Models before the noise, shape ``(N, P)`` float64.
+        """
+        ...
+
+
+class ReplicatedExperiment:
+    """Base of experiments with independently trained replicas and an exact target."""
+
+    setting: AuditSetting
+    stacked: bool
+
+    def trained(
+        self,
+        trees: Sequence[RngTree],
+        progress: Callable[[int], None] | None = None,
+    ) -> Tensor:
+        """Return the trained models of replicas, shape ``(R, N, P)``."""
+        return train_replicas(self.setting.run, trees, progress=progress).params
+
+    def before(self) -> Tensor:
+        """Return the exact target on all data, shape ``(N, P)`` float64."""
+        run = self.setting.run
+        return exact_target(run, run.data, stacked=self.stacked).rows
+
+
+def stated_guarantee(setting: AuditSetting, protocol: UnlearningProtocol) -> AuditClaim:
+    """Execute the protocol once and return the guarantee of its certificate."""
+    if setting.run.config.faults:
+        raise UnsupportedRequestError(
+            "audit: must be of a network without faults, got a plan with "
+            f"{len(setting.run.config.faults.models)} fault models; audit the same "
+            "setting without training.faults"
+        )
+    view = setting.view(setting.run.state.params, setting.run.rng)
+    check = getattr(protocol, "check", None)
+    if check is not None:
+        check(view, setting.request)
+    outcome = protocol.unlearn(view, setting.request, view.rng)
+    if outcome.certificate is None:
+        raise UnsupportedRequestError(
+            f"protocol: must issue a certificate to be audited, got {protocol!r} "
+            "without one; set its epsilon or its noise"
+        )
+    return AuditClaim.of(outcome.certificate)
+
+
+def in_float64(setting: AuditSetting) -> AuditSetting:
+    """Return the setting with float64 arithmetic."""
+    config = replace(setting.run.config, dtype="float64")
+    return replace(
+        setting,
+        run=replace(setting.run, config=config),
+        without=replace(setting.without, config=config),
+    )
+
+
+def reference_noise(
+    shape: tuple[int, ...], noise_std: float, trees: Sequence[RngTree], request_id: str
+) -> Tensor:
+    """Return the reference's noise, one sample per replica, ``(R, *shape)``."""
+    drawn = [tree.normal(shape, "audit", request=request_id) for tree in trees]
+    return noise_std * torch.stack(drawn)

@@ -1,0 +1,145 @@
+"""Audit of rewinding; the reference retrains from the same initialization, plus noise.
+
+Covers a single peer's model, or all models of a network that rewinds together. The
+certificate compares two full-batch trainings from the same initial parameters, so only
+the noise is random, and the distinguisher may know the initialization, steps and data.
+The simulator therefore runs each training once from scratch. The first uses all data,
+and its checkpoints replace those of the audited run. The second, the reference, uses a
+store in which the forget set is overwritten. Only the releases are repeated.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.evaluation.audits.references.fixed_points import (
+    ExactTarget,
+    retain_set_of,
+)
+from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
+    AuditSetting,
+    in_float64,
+    reference_noise,
+    stated_guarantee,
+)
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import simulate
+from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
+
+
+class RewindExperiment:
+    """Rewound models, compared with retrained models under the same noise."""
+
+    stacked, single, first = True, False, False
+
+    def __init__(self, setting: AuditSetting, protocol: AtPeer) -> None:
+        """Train with and without the forget set, and execute the protocol once."""
+        _check_auditable(setting, protocol)
+        self.setting, self.protocol = setting, protocol
+        self.sources = setting.run.topology.n
+        self.scales = torch.ones(self.sources, dtype=torch.float64)
+        self.claim = stated_guarantee(setting, protocol)
+        if not self.claim.noise_std:
+            raise UnsupportedRequestError(
+                "protocol: must add noise to be audited, got noise of size "
+                f"{self.claim.noise_std or 0:g}; retraining (rewind=1) needs no audit, "
+                "and rewinding without noise claims nothing"
+            )
+        # Train in the audited run's dtype, and in float64 for targets and measurements.
+        self._exact = in_float64(setting)
+        runs = {one.run.config.dtype: one.run for one in (setting, self._exact)}
+        self._seen = {dtype: _repeat_training(run) for dtype, run in runs.items()}
+        without = self._exact.without
+        unseen = retain_set_of(without, setting.request)
+        self._never = _repeat_training(replace(without, data=unseen))
+        self.target = ExactTarget(rows=self._never.state.params, slack=0.0)
+
+    def trained(
+        self,
+        trees: Sequence[RngTree],
+        progress: Callable[[int], None] | None = None,
+    ) -> Tensor:
+        """Return the same trained models for each replica: training is not random."""
+        params = self._seen[self.setting.run.config.dtype].state.params
+        if progress is not None:
+            progress(len(trees))
+        return params.expand(len(trees), *params.shape)
+
+    def before(self) -> Tensor:
+        """Return the end of training on all data, ``(N, P)`` float64."""
+        return self._seen["float64"].state.params
+
+    def unlearned(self, params: Tensor, tree: RngTree) -> Tensor:
+        """Return all models after the protocol."""
+        return self._run_protocol(self.setting, params, tree)
+
+    def noised_release(
+        self, starts: Tensor, noise_std: float, trees: Sequence[RngTree]
+    ) -> Tensor:
+        """Return noised models."""
+        shape = tuple(starts.shape[1:])
+        rows = starts + reference_noise(
+            shape, noise_std, trees, self.setting.request.request_id
+        )
+        return rows.to(self.setting.run.config.torch_dtype).double()
+
+    def bare(self, params: Tensor, tree: RngTree) -> Tensor:
+        """Return all models after the protocol, in float64.
+
+        A state at the target is given the checkpoints of retraining. The repeated steps
+        then also end at the target, and only the noise remains.
+        """
+        return self._run_protocol(self._exact, params, tree)
+
+    def uncorrected(self, params: Tensor) -> Tensor:
+        """Return the trained models."""
+        return params.double()
+
+    def shift(self, rows: Tensor) -> float:
+        """Return the distance of the stacked models from the retrained ones."""
+        return float((rows - self.target.rows).norm())
+
+    def _run_protocol(
+        self, setting: AuditSetting, params: Tensor, tree: RngTree
+    ) -> Tensor:
+        view = setting.view(params, tree)
+        past = self._seen[setting.run.config.dtype]
+        if torch.equal(params.double(), self.target.rows):
+            past = self._never
+        view = replace(view, record=past.record)
+        outcome = self.protocol.unlearn(view, setting.request, tree)
+        return outcome.state.params.double()
+
+
+def _check_auditable(setting: AuditSetting, protocol: AtPeer) -> None:
+    run, together = setting.run, protocol.reentry == "rewind_network"
+    alone = run.topology.n == 1 and protocol.reentry == "requester"
+    if not together and (not alone or protocol.gossip_rounds):
+        needed = "be of one peer without further rounds, or of reentry='rewind_network'"
+        got = f"{run.topology.n} peers, reentry={protocol.reentry!r} and gossip_rounds="
+        got += f"{protocol.gossip_rounds}"
+        remedy = "otherwise the certificate is heuristic"
+    elif run.config.local.batch_size is not None:
+        needed = "train on full batches"
+        got = f"batch_size={run.config.local.batch_size}"
+        remedy = "the certificate assumes full batches; set batch_size to None"
+    elif not run.data.keep.all():
+        needed = "be of a run from which no samples were removed before"
+        got = f"{int((~run.data.keep).sum())} samples removed"
+        remedy = "audit one request for all of them, and do not use a one-run audit"
+    elif run.record is None:
+        needed, got = "be of a run with a record", "none"
+        remedy = "train it with record=RecordPlan.for_protocols(method)"
+    else:
+        return
+    raise UnsupportedRequestError(f"audit: must {needed}, got {got}; {remedy}")
+
+
+def _repeat_training(run: TrainedRun) -> TrainedRun:
+    """Repeat the training on the run's current data."""
+    config = replace(run.config, evaluate_every=0)
+    return simulate(run.topology, run.data, run.model, config)

@@ -1,0 +1,137 @@
+"""Audit of RR-DU; the reference is the same token walk from the exact minimizer."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.evaluation.audits.references.fixed_points import exact_target
+from dfl_unlearn.evaluation.audits.references.neighbouring_runs import (
+    AuditSetting,
+    ReplicatedExperiment,
+    in_float64,
+    stated_guarantee,
+)
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
+from dfl_unlearn.unlearning.protocols.rr_du.protocol import RrDu
+from dfl_unlearn.unlearning.protocols.rr_du.token import Token
+
+_PATH_NUMBERS = 48  # number of values of a token's path that the distinguisher sees
+
+
+class TokenWalkExperiment(ReplicatedExperiment):
+    """A token walk from the mean model, compared with one from the exact minimizer."""
+
+    stacked, single, sources, first = False, False, 1, True
+
+    def __init__(self, setting: AuditSetting, protocol: RrDu) -> None:
+        """Solve for the target and execute the protocol once."""
+        self.setting, self.protocol = setting, protocol
+        self.target = exact_target(setting.without, setting.kept, stacked=False)
+        run = setting.run
+        self.scales = torch.ones(run.topology.n, dtype=torch.float64)
+        claim = stated_guarantee(setting, protocol)
+        self._base = setting.view(run.state.params, run.rng)
+        route = protocol.route(self._base, setting.request)
+        self._claim = Claim.of(protocol, self._base, setting.request, route)
+        # The certificate's noise may cover several releases; audit the initial one.
+        self.claim = replace(
+            claim,
+            noise_std=self._claim.start_noise,
+            sensitivity=self._claim.start.sensitivity,
+        )
+        points = max(2, _PATH_NUMBERS // run.model.size)
+        hops = len(route.holders) if protocol.max_visits is None else protocol.hops
+        last = (hops or len(route.holders)) - 1
+        self._hops = np.unique(np.linspace(0, last, points).round()).astype(np.int64)
+
+    def unlearned(self, params: Tensor, tree: RngTree) -> Tensor:
+        """Return the token's model at selected hops."""
+        view = self.setting.view(params, tree)
+        path = _TokenPathRecorder(self._hops)
+        self.protocol.unlearn(view, self.setting.request, tree, watch=path)
+        return path.points()
+
+    def noised_release(
+        self, starts: Tensor, noise_std: float, trees: Sequence[RngTree]
+    ) -> Tensor:
+        """Return token paths from other starting points, without the forget set."""
+        found = []
+        for rows, tree in zip(starts, trees, strict=True):
+            view = self.setting.view(rows, tree, seen=False)
+            view = replace(view, state=PeerState(params=rows, round=view.state.round))
+            route = self.protocol.route(view, self.setting.request)
+            claim = self._claim
+            if claim.visit_noise > 0:  # calibrated to the number of visits
+                claim = Claim.of(self.protocol, self._base, self.setting.request, route)
+            claim = replace(claim, start=replace(claim.start, noise_std=noise_std))
+            token = _RetainOnlyToken(
+                self.protocol, view, self.setting.request, tree, route, claim
+            )
+            path = _TokenPathRecorder(self._hops)
+            token.walk(path)
+            found.append(path.points())
+        return torch.stack(found)
+
+    def bare(self, params: Tensor, tree: RngTree) -> Tensor:
+        """Return the noised starting point before projection onto the public ball."""
+        view = in_float64(self.setting).view(params, tree)
+        if self._claim.variant.ball is not None:  # the ball changes the release
+            request = self.setting.request
+            route = self.protocol.route(view, request)
+            claim = Claim.of(self.protocol, view, request, route)
+            token = Token(self.protocol, view, request, tree, route, claim)
+            return token.noised_start().expand(len(params), -1)
+        bare = replace(self.protocol, public_radius=None)
+        if not self._claim.visit_noise > 0:  # visits are not noised: skip the walk
+            bare = replace(bare, hops=1)
+        path = _TokenPathRecorder(np.array([0]))
+        bare.unlearn(view, self.setting.request, tree, watch=path)
+        return path.points().expand(len(params), -1)
+
+    def uncorrected(self, params: Tensor) -> Tensor:
+        """Return the mean model: the walk's only correction is its initial noise."""
+        rows = params.double()
+        return rows.mean(1, keepdim=True).expand_as(rows)
+
+    def shift(self, rows: Tensor) -> float:
+        """Return the distance of the clipped starting point from the clipped target."""
+        clipped = self._claim.variant.clipped
+        return float((clipped(rows[0]) - clipped(self.target.rows[0])).norm())
+
+
+class _TokenPathRecorder:
+    """Recorder of the token's model at selected hops."""
+
+    def __init__(self, hops: NDArray[np.int64]) -> None:
+        self._hops = hops.tolist()
+        self._kept: list[Tensor] = []
+        self._last = torch.empty(0)
+
+    def __call__(self, hop: int, theta: Tensor) -> None:
+        """Record the model after a hop; it was unchanged since the last call."""
+        self._fill_until(hop)
+        self._last = theta
+
+    def points(self) -> Tensor:
+        """Return the models, ``(S, P)``; a walk that ended early repeats its last."""
+        self._fill_until(self._hops[-1] + 1)
+        return torch.stack(self._kept)
+
+    def _fill_until(self, before: int) -> None:
+        while len(self._kept) < len(self._hops) and (
+            self._hops[len(self._kept)] < before
+        ):
+            self._kept.append(self._last)
+
+
+class _RetainOnlyToken(Token):
+    """A token whose gradient on the forget set is always 0."""
+
+    def _forget_gradient(self, theta: Tensor) -> Tensor:
+        return torch.zeros_like(theta)

@@ -1,0 +1,268 @@
+"""Four membership inference attacks (MIA) that fit a classifier.
+
+``mia-entropy`` and ``mia-confidence`` are fitted to retain and test samples and report
+a fraction of the forget set; their ideal is the retrained model's value.
+``mia-population-auc`` and ``mia-update`` distinguish forget samples from matched test
+samples; their ideal is 0.5. A value far below 0.5 is leakage too, so judge ``|value -
+0.5|``. Low membership after gradient ascent is not a success: forget samples that are
+predicted worse than all others are just as easy to identify.
+
+Deviations from the published code, all to treat the peers evenly: sets larger than
+``nonmembers.ROWS`` are subsampled evenly instead of truncated, and if an entire class
+is unlearned, the test samples are those of the other classes (as in Dt).
+"""
+
+import warnings
+from collections.abc import Callable
+from typing import Any, Literal
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.stats import auc
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.errors import MissingInputError
+from dfl_unlearn.evaluation.attack_formulas import entropy, modified_entropy, softmax
+from dfl_unlearn.evaluation.metrics import measures, metrics
+from dfl_unlearn.evaluation.nonmembers import (
+    MatchedSamples,
+    matched_nonmembers,
+    subsample_evenly,
+)
+from dfl_unlearn.evaluation.view import EvaluationView
+
+Key = Literal["confidence", "correctness", "entropy", "modified-entropy", "probability"]
+KEYS: tuple[Key, ...] = (
+    "confidence",
+    "correctness",
+    "entropy",
+    "modified-entropy",
+    "probability",
+)
+
+FOLDS = 5
+REPEATS = 2
+"""Cross-validation repeats of the metrics; ``population_auc`` uses the paper's 10."""
+UNDERSAMPLINGS = 5
+"""Non-member subsamples of the metrics; ``population_auc`` uses the paper's 100."""
+
+Floats = NDArray[np.float64]
+
+
+@metrics.register("mia-entropy")
+@measures(set="forget", default=False)
+def mia_entropy(view: EvaluationView) -> Tensor:
+    """Entropy-based membership inference: fraction of the forget set called members.
+
+    Attack (a): a class-balanced logistic regression on the prediction entropy, with the
+    retain set as members and the test set as non-members [code: SFRon]. The ideal is
+    the retrained model's value; lower is not better.
+    """
+    view.check_task("mia-entropy", classes=True)
+
+    def classifier() -> Any:
+        from sklearn.linear_model import LogisticRegression
+
+        return LogisticRegression(class_weight="balanced")
+
+    def feature(logits: Floats, labels: NDArray[np.int64]) -> Floats:
+        return entropy(softmax(logits))[:, None]
+
+    return _predicted_member_fraction(view, classifier, feature, equal=False)
+
+
+@metrics.register("mia-confidence")
+@measures(set="forget", default=False)
+def mia_confidence(view: EvaluationView) -> Tensor:
+    """Confidence-based MIA efficacy: fraction of the forget set called non-members.
+
+    Attack (b), on the confidence in the label; ``svc_efficacy`` offers other features.
+    The ideal is the retrained model's value; higher is not better.
+    """
+    return svc_efficacy(view, "confidence")
+
+
+def svc_efficacy(view: EvaluationView, key: Key = "confidence") -> Tensor:
+    """Return, per peer, the fraction of the forget set that an SVM calls non-members.
+
+    Attack (b): C = 3 and an RBF kernel with gamma = 1 / features. The non-members are
+    the test samples, the members equally many retain samples [code:
+    OPTML-Group/Unlearn-Sparse]. ``key`` selects the feature: probability of the label,
+    correctness, entropy, modified entropy, or all probabilities.
+    """
+    view.check_task("mia-confidence", classes=True)
+    validate.one_of(KEYS, key=key)
+
+    def classifier() -> Any:
+        from sklearn.svm import SVC
+
+        return SVC(C=3, gamma="auto", kernel="rbf")
+
+    def feature(logits: Floats, labels: NDArray[np.int64]) -> Floats:
+        p = softmax(logits)
+        if key == "probability":
+            return p
+        if key == "entropy":
+            return entropy(p)[:, None]
+        if key == "modified-entropy":
+            return modified_entropy(p, labels)[:, None]
+        if key == "correctness":
+            return np.asarray(p.argmax(1) == labels, dtype=np.float64)[:, None]
+        confidence: Floats = np.take_along_axis(p, labels[:, None], axis=1)
+        return confidence
+
+    return 1 - _predicted_member_fraction(view, classifier, feature, equal=True)
+
+
+@metrics.register("mia-population-auc")
+@measures(set="forget", default=False)
+def mia_population_auc(view: EvaluationView) -> Tensor:
+    """Membership inference AUC of a cross-validated population attack on the loss.
+
+    Attack (c); see ``population_auc``. It uses fewer repetitions than the paper. 0.5
+    means indistinguishable.
+    """
+    rows = matched_nonmembers(view)
+    inside, outside = view.losses(rows.members), view.losses(rows.others)
+    return _population_auc_per_peer(
+        rows, inside.numpy()[..., None], outside.numpy()[..., None]
+    )
+
+
+@metrics.register("mia-update")
+@measures(set="forget", default=False)
+def mia_update(view: EvaluationView) -> Tensor:
+    """Membership inference AUC from the change in predictions caused by unlearning.
+
+    Attack (d), as for R2D: attack (c) on the L2 distance between a peer's probabilities
+    before the request and in the evaluated model. 0.5 means indistinguishable, and is
+    the value of the original model.
+    """
+    view.check_task("mia-update", classes=True)
+    rows, before = matched_nonmembers(view), view.at("before")
+
+    def distances(batch: TensorBatch) -> Floats:
+        found = [
+            np.linalg.norm(
+                softmax(view.logits(batch, i)) - softmax(before.logits(batch, i)),
+                axis=1,
+            )
+            for i in range(view.n)
+        ]
+        return np.stack(found)[..., None]
+
+    return _population_auc_per_peer(
+        rows, distances(rows.members), distances(rows.others)
+    )
+
+
+def population_auc(
+    rows: MatchedSamples,
+    members: Floats,
+    others: Floats,
+    *,
+    repeats: int = 10,
+    undersamplings: int = 100,
+) -> float:
+    """Return the cross-validated AUC of a logistic regression, attack (c).
+
+    Each subsample has k members and k non-members with the same class distribution, and
+    is split into stratified folds ``repeats`` times. The result is the mean AUC over
+    all test folds, as for R2D; below 0.5 means that the fitted direction was wrong.
+    Features are standardized on each training fold, and ties count half.
+
+    ``members`` has shape ``(k, d)`` and ``others`` ``(times * k, d)``. There are
+    ``undersamplings`` subsamples, or one if ``times`` is 1.
+    """
+    validate.integer(at_least=1, repeats=repeats, undersamplings=undersamplings)
+    k = len(members)
+    if k < 2:
+        raise MissingInputError(
+            "forget: must have at least two samples with test samples of their "
+            f"classes for a fitted attack, got {k}; use mia-loss-auc"
+        )
+    direction = (
+        _single_feature_direction if members.shape[1] == 1 else _fitted_direction
+    )
+    folds = min(FOLDS, k)
+    areas = []
+    for draw in range(1 if rows.times == 1 else undersamplings):
+        rng = rows.generator(draw)
+        theirs = others[rows.subsample_nonmembers(rng)]
+        for _ in range(repeats):
+            inside, outside = (rng.permutation(k) % folds for _ in range(2))
+            for number in range(folds):
+                mine, yours = inside == number, outside == number
+                scored = direction(members[~mine], theirs[~yours])
+                areas.append(float(auc(members[mine] @ scored, theirs[yours] @ scored)))
+    return float(np.mean(areas))
+
+
+def _single_feature_direction(members: Floats, others: Floats) -> Floats:
+    """Return the sign of the weight that ``_fitted_direction`` gives to one feature.
+
+    With balanced classes and zero weight, the best intercept is 0, and the loss
+    decreases towards the side of the larger mean. By convexity that is the sign of the
+    optimal weight. The AUC depends only on the sign, so nothing has to be fitted.
+    """
+    sign: Floats = np.sign(members.mean(0) - others.mean(0))
+    return sign
+
+
+def _fitted_direction(members: Floats, others: Floats) -> Floats:
+    """Return the weights of a logistic regression on standardized features, (d,)."""
+    from sklearn.linear_model import LogisticRegression
+
+    x = np.concatenate([members, others])
+    std = x.std(0)
+    scale = np.where(std > 0, std, 1)
+    labels = np.repeat([1, 0], [len(members), len(others)])
+    fitted = LogisticRegression().fit((x - x.mean(0)) / scale, labels)
+    weights: Floats = fitted.coef_[0] / scale
+    return weights
+
+
+def _population_auc_per_peer(
+    rows: MatchedSamples, members: Floats, others: Floats
+) -> Tensor:
+    """Return the AUC of attack (c) per peer, from features ``(N, k, d)``."""
+    areas = [
+        population_auc(
+            rows, mine, theirs, repeats=REPEATS, undersamplings=UNDERSAMPLINGS
+        )
+        for mine, theirs in zip(members, others, strict=True)
+    ]
+    return torch.tensor(areas, dtype=torch.float64)
+
+
+def _predicted_member_fraction(
+    view: EvaluationView,
+    classifier: Callable[[], Any],
+    feature: Callable[[Floats, NDArray[np.int64]], Floats],
+    *,
+    equal: bool,
+) -> Tensor:
+    """Return, per peer, the fraction of the forget set that an attack calls members.
+
+    The attack is fitted to retain samples against test samples.
+    """
+    outside = subsample_evenly(view.test_rows(forgotten=False))
+    inside = subsample_evenly(view.rows("retain"))
+    if equal:
+        inside = subsample_evenly(inside, len(outside))
+    forgotten = view.rows("forget")
+    labels = np.repeat([1, 0], [len(inside), len(outside)])
+    shares = []
+    for peer in range(view.n):
+        x = [
+            feature(view.logits(batch, peer), batch.labels.numpy())
+            for batch in (inside, outside, forgotten)
+        ]
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # constant features do not converge
+            fitted = classifier().fit(np.concatenate(x[:2]), labels)
+        shares.append(float(fitted.predict(x[2]).mean()))
+    return torch.tensor(shares, dtype=torch.float64)

@@ -1,0 +1,47 @@
+"""Average gap to the retrained model, over the four metrics that papers compare.
+
+The four are forget, retain and test accuracy (without entirely unlearned classes) and
+attack (a), ``mia-entropy``. The published gap averages over peers before it takes the
+absolute difference, so errors of opposite sign cancel; in the paired gap they do not.
+For several forget sets see ``evaluation.benchmark``.
+"""
+
+import torch
+from torch import Tensor
+
+from dfl_unlearn.evaluation.metrics import measures, metrics
+from dfl_unlearn.evaluation.metrics.accuracy import (
+    forget_accuracy,
+    retain_accuracy,
+    test_accuracy_kept,
+)
+from dfl_unlearn.evaluation.metrics.classifier_attacks import mia_entropy
+from dfl_unlearn.evaluation.view import EvaluationView
+
+_FOUR = (forget_accuracy, retain_accuracy, test_accuracy_kept, mia_entropy)
+
+
+@metrics.register("gap")
+@measures(worlds=("before", "after"), default=False)
+def gap(view: EvaluationView) -> Tensor:
+    """Average gap to retraining in forget, retain and test accuracy and MIA.
+
+    One value for the network: the metrics are first averaged over peers.
+    """
+    return _metric_differences(view)[:, view.members].mean(dim=1).abs().mean()
+
+
+@metrics.register("paired-gap")
+@measures(worlds=("before", "after"), default=False)
+def paired_gap(view: EvaluationView) -> Tensor:
+    """Paired average gap: the gap of each peer to its own retrained model.
+
+    Its mean over peers is never below ``gap``.
+    """
+    return _metric_differences(view).abs().mean(dim=0)
+
+
+def _metric_differences(view: EvaluationView) -> Tensor:
+    """Return each peer's metrics minus its retrained model's, shape ``(4, N)``."""
+    reference = view.at("reference")
+    return torch.stack([figure(view) - figure(reference) for figure in _FOUR])

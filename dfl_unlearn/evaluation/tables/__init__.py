@@ -1,0 +1,1 @@
+"""Tables of metric values: columns, summaries and export."""

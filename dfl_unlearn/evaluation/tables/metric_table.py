@@ -1,0 +1,452 @@
+"""Table of metric values, with filtering, pivoting, printing, CSV and Parquet.
+
+A row is one value of one metric, for one peer or the whole network, before a request,
+after it, or for the retrained reference. pandas is imported only when a data frame is
+requested.
+
+Values in one cell are replicates if they differ only in the seed (and in the peer, when
+pivoting by hop). Any other difference within a cell becomes a column level.
+"""
+
+import csv
+import html
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import repeat
+from operator import itemgetter
+from pathlib import Path
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.atomic import write_file
+from dfl_unlearn._core.key_value import (
+    distinguishing_settings,
+    distinguishing_settings_by_group,
+)
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.evaluation.tables.columns import (
+    ATTACKS,
+    COLUMNS,
+    EXACT,
+    INTEGER_COLUMNS,
+    MORE_COLUMNS,
+    NETWORK,
+    TEXT_COLUMNS,
+    WORLDS,
+    World,
+    validate_row,
+)
+from dfl_unlearn.evaluation.tables.summary import Summary, summarize_rows
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+
+__all__ = [
+    "ATTACKS",
+    "COLUMNS",
+    "INTEGER_COLUMNS",
+    "MORE_COLUMNS",
+    "NETWORK",
+    "TEXT_COLUMNS",
+    "WORLDS",
+    "ResultsTable",
+    "Summary",
+    "World",
+    "escape_formula",
+]
+
+_FORMULA = ("=", "+", "-", "@")
+_HEADER = ("metric", "set", "before", "after", "retrained", "worst peer", "spread", "")
+_LEFT = (0, 1, 7)
+_TELLING = ("metric", "set", "world", "protocol", "settings", "request", "run", "unit")
+"""Columns that distinguish values, in the order in which they become levels."""
+_LAST = ("case", "round")
+"""Columns that distinguish values of one seed if the others do not."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ResultsTable:
+    """Metric values, one per row.
+
+    Attributes:
+        rows: One mapping per value, with the keys ``COLUMNS`` and the non-empty ones of
+            ``MORE_COLUMNS``. ``peer`` and ``hop`` are -1 for the whole network; ``hop``
+            is the distance from the requester; ``value`` is float64, and NaN if missing
+            (None is accepted as input).
+    """
+
+    rows: tuple[Mapping[str, Any], ...] = ()
+
+    def __post_init__(self) -> None:
+        """Validate every row and convert its values to built-in types."""
+        object.__setattr__(self, "rows", tuple(validate_row(row) for row in self.rows))
+
+    @classmethod
+    def from_columns(cls, columns: Mapping[str, Sequence[Any]]) -> "ResultsTable":
+        """Build a table from columns, which is faster than from rows.
+
+        Args:
+            columns: Equally long lists of plain Python values for all of ``COLUMNS``,
+                and any of ``MORE_COLUMNS``.
+
+        Returns:
+            The same table as built from the corresponding rows.
+        """
+        more = [c for c in MORE_COLUMNS if any(columns.get(c, ()))]
+        names = (*COLUMNS, *more)
+        lines = zip(*(columns[c] for c in names), strict=True)
+        rows = list(map(dict, map(zip, repeat(names), lines)))
+        kinds = tuple(set(map(type, columns[c])) for c in names)
+        exact = (*EXACT, *(str for _ in more))
+        if (
+            not set(columns["world"]) <= set(WORLDS)
+            or not all(map(all, (columns[c] for c in more)))
+            or any(found - {kind} for found, kind in zip(kinds, exact, strict=True))
+        ):
+            return cls(rows=tuple(rows))
+        return cls._from_validated(rows)
+
+    @classmethod
+    def _from_validated(cls, rows: Iterable[Mapping[str, Any]]) -> "ResultsTable":
+        """Build a table from rows that are already validated."""
+        table = cls()
+        object.__setattr__(table, "rows", tuple(rows))
+        return table
+
+    @classmethod
+    def concat(
+        cls, tables: "Iterable[ResultsTable] | Mapping[str, ResultsTable]"
+    ) -> "ResultsTable":
+        """Concatenate several tables, in order.
+
+        Args:
+            tables: The tables. For a mapping, each key becomes the ``case`` of its
+                rows.
+
+        Returns:
+            One table.
+        """
+        if not isinstance(tables, Mapping):
+            return cls._from_validated(
+                dict(row) for table in tables for row in table.rows
+            )
+        named = (
+            {**row, "case": name}
+            for name, table in tables.items()
+            for row in table.rows
+        )
+        return cls(rows=tuple(named))
+
+    def __len__(self) -> int:
+        """Number of rows."""
+        return len(self.rows)
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        """The columns of exported data frames and files.
+
+        These are ``COLUMNS``, then ``name`` if peers have names, then ``settings`` and
+        ``run`` if they vary within one case, protocol and request.
+        """
+        names = any(self._column("name"))
+        about = list(map(itemgetter("case", "protocol", "request"), self.rows))
+        groups = len(set(about))
+        apart = [
+            column
+            for column in ("settings", "run")
+            if len(set(zip(about, self._column(column), strict=True))) > groups
+        ]
+        return (*COLUMNS, *(("name",) if names else ()), *apart)
+
+    @property
+    def frame(self) -> "pd.DataFrame":
+        """A new pandas frame with one row per value and the table's ``columns``."""
+        return self._frame(self.columns)
+
+    def to_frame(self) -> "pd.DataFrame":
+        """Return ``frame``; the alias matches the API of comparisons."""
+        return self.frame
+
+    def _cells(self, columns: tuple[str, ...]) -> dict[str, list[Any]]:
+        return {c: self._column(c) for c in columns}
+
+    def _column(self, name: str) -> list[Any]:
+        if name in COLUMNS:
+            return list(map(itemgetter(name), self.rows))
+        return [row.get(name, "") for row in self.rows]
+
+    def _frame(self, columns: tuple[str, ...]) -> "pd.DataFrame":
+        import pandas as pd
+
+        cells = self._cells(columns)
+        texts = [c for c in columns if c in TEXT_COLUMNS or c in MORE_COLUMNS]
+        types = dict.fromkeys(INTEGER_COLUMNS, "int64") | {"value": "float64"}
+        frame = pd.DataFrame(cells, columns=list(columns))
+        return frame.astype(dict.fromkeys(texts, "str") | types)
+
+    def filter(self, **columns: Any) -> "ResultsTable":
+        """Return the rows whose columns have the given values.
+
+        Args:
+            **columns: A value, or a list, tuple or set of allowed values, per column.
+
+        Returns:
+            A table, possibly empty.
+        """
+        _check_columns(tuple(columns))
+        wanted = {
+            c: set(v) if isinstance(v, list | tuple | set | frozenset) else {v}
+            for c, v in columns.items()
+        }
+        rows: Sequence[Mapping[str, Any]] = self.rows
+        for column, values in wanted.items():
+            rows = [row for row in rows if row.get(column, "") in values]
+        return self._from_validated(map(dict, rows))
+
+    def pivot(
+        self, index: str | Sequence[str], columns: str | Sequence[str]
+    ) -> "pd.DataFrame":
+        """Return a pivot table of the values, averaged over replicates.
+
+        Replicates differ only in the seed (and in the peer, when pivoting by hop). A
+        protocol that was tried with several settings is labelled with those that
+        differ, as in ``newton-fisher epsilon=0.01``. Any other difference within a cell
+        (``world``, metric, request, run) becomes a further column level.
+
+        Args:
+            index: Column or columns whose values name the rows.
+            columns: Column or columns whose values name the columns.
+
+        Returns:
+            A frame of means. A pivot by ``peer``, ``name`` or ``hop`` uses the per-peer
+            rows and any other uses the network-level rows, so that no value counts
+            twice.
+
+        Raises:
+            InvalidArgumentError: If a column is unknown, or values of one seed differ
+                in no column.
+        """
+        from dfl_unlearn.evaluation.tables.metric_table import pivot_replicates
+
+        down, across = _as_tuple(index), _as_tuple(columns)
+        _check_columns(down + across)
+        by_peer = {"peer", "name", "hop"} & {*down, *across}
+        chosen = (row for row in self.rows if (row["peer"] == NETWORK) != bool(by_peer))
+        frame = ResultsTable(rows=tuple(chosen))._frame((*COLUMNS, *MORE_COLUMNS))
+        return pivot_replicates(frame, down, across)
+
+    def to_csv(self, path: str | Path) -> Path:
+        """Write the rows as CSV, atomically.
+
+        Strings that a spreadsheet would evaluate as a formula get a leading apostrophe,
+        and control characters are removed. Non-finite values are written as ``nan``,
+        ``inf`` or ``-inf``.
+
+        Args:
+            path: The file; its directory must exist.
+
+        Returns:
+            The path.
+        """
+        path = Path(path)
+        write_file(path, _csv_bytes(self._cells(self.columns)))
+        return path
+
+    def to_parquet(self, path: str | Path) -> Path:
+        """Write the rows as Parquet, atomically.
+
+        Args:
+            path: The file; its directory must exist.
+
+        Returns:
+            The path.
+        """
+        path = Path(path)
+        write_file(path, _parquet_bytes(self._cells(self.columns)))
+        return path
+
+    def _to_csv_and_parquet(self, csv: Path, parquet: Path) -> None:
+        """Write CSV and Parquet in a single pass over the rows."""
+        cells = self._cells(self.columns)
+        write_file(csv, _csv_bytes(cells))
+        write_file(parquet, _parquet_bytes(cells))
+
+    def summary(self) -> tuple[Summary, ...]:
+        """Summarize each metric and set of every case, protocol and request.
+
+        Values of a membership inference attack are withheld if the retrained reference
+        has none. Rows of different settings or runs are never combined.
+
+        Returns:
+            The summaries, in order of first appearance.
+        """
+        return summarize_rows(self.rows)
+
+    def __repr__(self) -> str:
+        """Return the number of rows; ``str`` gives their summary."""
+        return f"ResultsTable({len(self.rows)} rows)"
+
+    def __str__(self) -> str:
+        """Return the summary as aligned text."""
+        blocks = []
+        for title, lines in self._summaries_by_title():
+            cells = [_HEADER, *(line.texts() for line in lines)]
+            widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+            text = [
+                "  ".join(
+                    c.ljust(w) if k in _LEFT else c.rjust(w)
+                    for k, (c, w) in enumerate(zip(line, widths, strict=True))
+                ).rstrip()
+                for line in cells
+            ]
+            blocks.append("\n".join([title, *text]))
+        return "\n\n".join(blocks) or "no results"
+
+    def _repr_html_(self) -> str:
+        """Return the summary as escaped HTML tables."""
+        parts = []
+        for title, lines in self._summaries_by_title():
+            head = "".join(f"<th>{c}</th>" for c in _HEADER)
+            body = "".join(
+                "<tr>"
+                + "".join(f"<td>{html.escape(c)}</td>" for c in line.texts())
+                + "</tr>"
+                for line in lines
+            )
+            parts.append(
+                f"<table><caption>{html.escape(title)}</caption>"
+                f"<thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>"
+            )
+        return "".join(parts) or "<p>no results</p>"
+
+    def _summaries_by_title(self) -> list[tuple[str, list[Summary]]]:
+        blocks: dict[str, list[Summary]] = {}
+        for line in self.summary():
+            blocks.setdefault(line.title, []).append(line)
+        return list(blocks.items())
+
+
+def escape_formula(text: str) -> str:
+    """Escape spreadsheet formulas and remove control characters."""
+    text = validate.clean(text)
+    return f"'{text}" if text.startswith(_FORMULA) else text
+
+
+def _csv_bytes(cells: Mapping[str, list[Any]]) -> bytes:
+    written = [_format_csv_column(name, column) for name, column in cells.items()]
+    return "\n".join(map(",".join, [cells, *zip(*written, strict=True), ()])).encode()
+
+
+def _parquet_bytes(cells: Mapping[str, list[Any]]) -> bytes:
+    import pyarrow as pa
+    from pyarrow.parquet import write_table
+
+    kinds = dict.fromkeys(INTEGER_COLUMNS, pa.int64()) | {"value": pa.float64()}
+    arrays = {
+        name: pa.array(column, kinds.get(name, pa.large_string()), from_pandas=True)
+        for name, column in cells.items()
+    }
+    buffer = pa.BufferOutputStream()
+    write_table(pa.table(arrays), buffer)
+    return bytes(buffer.getvalue())
+
+
+def _format_csv_column(name: str, column: list[Any]) -> Iterable[str]:
+    """Format a column's cells for CSV; each distinct cell is formatted once."""
+    if name == "value":
+        return map(repr, column)
+    cells = list(set(column))
+    texts = [escape_formula(cell) if isinstance(cell, str) else cell for cell in cells]
+    lines: list[str] = []
+    writer = csv.writer(SimpleNamespace(write=lines.append), lineterminator="\n")
+    writer.writerows((text, "") for text in texts)  # a lone empty cell would be quoted
+    written = {cell: line[:-2] for cell, line in zip(cells, lines, strict=True)}
+    return map(written.__getitem__, column)
+
+
+def _as_tuple(columns: str | Sequence[str]) -> tuple[str, ...]:
+    return (columns,) if isinstance(columns, str) else tuple(columns)
+
+
+def _check_columns(columns: tuple[str, ...]) -> None:
+    for column in columns:
+        if column not in (*COLUMNS, *MORE_COLUMNS):
+            raise InvalidArgumentError(
+                f"column: must be one of {', '.join((*COLUMNS, *MORE_COLUMNS))}, "
+                f"got {validate.show(column)}"
+            )
+
+
+def pivot_replicates(
+    frame: "pd.DataFrame", down: Sequence[str], across: Sequence[str]
+) -> "pd.DataFrame":
+    """Pivot metric rows, averaging over replicates.
+
+    Args:
+        frame: Metric rows with ``COLUMNS``, ``settings`` and ``run``, either all per
+            peer or all network-level.
+        down: Columns whose values name the rows.
+        across: Columns whose values name the columns.
+
+    Returns:
+        A frame of means.
+
+    Raises:
+        InvalidArgumentError: If two values of one seed differ in no known column.
+    """
+    by = [*down, *across]
+    if "protocol" in by:
+        frame["protocol"] = _protocol_labels(frame)
+        frame["settings"] = ""
+    if frame["run"].nunique() > 1:
+        frame["run"] = frame["run"].map(distinguishing_settings(frame["run"]))
+    for column in _TELLING:
+        if column not in by and _varies_within_cell(frame, by, column):
+            by.append(column)
+    one = ["seed", "peer"]
+    frame = frame.drop_duplicates([*dict.fromkeys([*by, *one, "value"])])
+    for column in _LAST:
+        if column not in by:
+            again = frame[frame.duplicated([*dict.fromkeys([*by, *one])], keep=False)]
+            if _varies_within_cell(again, [*dict.fromkeys([*by, *one])], column):
+                by.append(column)
+    again = frame[frame.duplicated([*dict.fromkeys([*by, *one])], keep=False)]
+    if len(again):
+        raise InvalidArgumentError(_ambiguous_rows_message(again))
+    return frame.pivot_table(
+        index=list(down), columns=by[len(down) :], values="value", aggfunc="mean"
+    )
+
+
+def _protocol_labels(frame: "pd.DataFrame") -> list[str]:
+    """Label each protocol with the settings in which its variants differ."""
+    pairs = list(zip(frame["protocol"], frame["settings"], strict=True))
+    words = distinguishing_settings_by_group(pairs)
+    return [f"{pair[0]} {words[pair]}".rstrip() for pair in pairs]
+
+
+def _varies_within_cell(frame: "pd.DataFrame", by: list[str], column: str) -> bool:
+    """Return whether a column has several values within one cell."""
+    if frame[column].nunique() < 2:
+        return False
+    return bool((frame.groupby(by, observed=True)[column].nunique() > 1).any())
+
+
+def _ambiguous_rows_message(rows: "pd.DataFrame") -> str:
+    """Return the error message for values that no column distinguishes."""
+    first = rows.iloc[0]
+    same = ["metric", "world", "protocol", "request", "seed", "peer", "case"]
+    alike = (rows[same] == first[same]).all(axis=1)
+    values = " and ".join(f"{value:.6g}" for value in rows[alike]["value"][:2])
+    about = validate.clean(
+        f"{first['metric']} {first['world']} {first['protocol']}, request "
+        f"{first['request'] or '-'}, seed {first['seed']}"
+    )
+    return (
+        f"rows: must differ in some column unless they are replicates, got {values} "
+        f"for {about}; they come from different settings or runs and cannot be "
+        "averaged: name them, "
+        "ResultsTable.concat({'first': table, 'second': other})"
+    )

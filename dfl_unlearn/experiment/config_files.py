@@ -1,0 +1,296 @@
+"""Reading of experiments from TOML or JSON, and serialization to plain tables."""
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.dataclass_parsing import declared_settings, read_strict
+from dfl_unlearn._core.files.config_file import parse_override, read_config_file
+from dfl_unlearn._core.stored_fields import (
+    MEANT,
+    stored_fields,
+    stored_options,
+    to_tables,
+)
+from dfl_unlearn.data.datasets import datasets
+from dfl_unlearn.data.extractors.interface import FeatureOptions
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.partition import partitions
+from dfl_unlearn.engine.config import trainers
+from dfl_unlearn.engine.failures.plan import FaultModel, fault_models
+from dfl_unlearn.engine.trainers.interface import Trainer
+from dfl_unlearn.engine.trainers.least_squares import closed_form_config
+from dfl_unlearn.engine.training.defaults import converging
+from dfl_unlearn.errors import (
+    ConfigError,
+)
+from dfl_unlearn.experiment.components import build_parts
+from dfl_unlearn.experiment.definition import Experiment
+from dfl_unlearn.experiment.overrides import override
+from dfl_unlearn.experiment.schema import (
+    DataSection,
+    GraphForm,
+    ModelSection,
+    PartitionSection,
+    RequestForm,
+    Section,
+    TopologySection,
+)
+from dfl_unlearn.models.zoo import models
+from dfl_unlearn.registry import Registry
+from dfl_unlearn.topology.files import graph_names
+from dfl_unlearn.topology.generators import topologies
+from dfl_unlearn.topology.graph import TopologySchedule
+from dfl_unlearn.topology.schedules import schedules
+from dfl_unlearn.unlearning.protocol_json import REGISTRIES, fill_omitted_fields
+
+_REGISTRIES: dict[Any, Registry[Any]] = {
+    TopologySection: topologies,
+    PartitionSection: partitions,
+    DataSection: datasets,
+    ModelSection: models,
+    Trainer: trainers,
+    FaultModel: fault_models,
+    TopologySchedule: schedules,
+    **REGISTRIES,
+}
+_HEADS = ("head", "ridge-head")
+_FORMS = {ForgetRequest: RequestForm}
+FORMAT = 1
+"""Format version of a run folder's ``config.json`` and ``config.toml``."""
+
+
+def load_experiment(path: str | Path, overrides: Sequence[str] = ()) -> Experiment:
+    """Read an experiment from a TOML or JSON file.
+
+    Args:
+        path: The file.
+        overrides: Strings ``a.b.0=value`` with dotted keys and TOML values, which take
+            precedence over the file.
+
+    Returns:
+        The experiment with every default filled in.
+
+    Raises:
+        ConfigError: If the file is invalid; the message lists up to 20 errors.
+    """
+    table = read_config_file(path)
+    if "sweep" in table:
+        where = validate.clean(Path(path).name)
+        raise ConfigError(
+            f"{where}: must be one experiment, got a sweep; run it with: dfl-unlearn "
+            f"sweep {where}, or remove its table [sweep]"
+        )
+    if Path(path).name == "config.toml" and Path(path).with_suffix(".json").is_file():
+        table = {"format": FORMAT, **table}  # stored by a run; 0.1.0 wrote no format
+    for text in overrides:
+        keys, value = parse_override(text)
+        override(table, keys, value)
+    return read_experiment(table, Path(path).name)
+
+
+def read_stored_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
+    """Build a stored experiment, with the defaults of the version that wrote it."""
+    return read_experiment({"format": FORMAT, **table}, where)
+
+
+def read_experiment(table: Mapping[str, Any], where: str = "") -> Experiment:
+    """Build an experiment from plain tables; see ``load_experiment``.
+
+    Args:
+        table: The tables. If they have the key ``format``, as stored ones do, missing
+            fields take the defaults of version 0.1.0.
+        where: The file's name, for messages.
+
+    Returns:
+        The experiment with every default filled in.
+
+    Raises:
+        ConfigError: If the tables are invalid; the message lists up to 20 errors.
+    """
+    if "format" in table:
+        table = _with_legacy_defaults(table, where)
+    elif _is_head_with_default_trainer(table):
+        table = {**table, "training": {"converge": True, **table.get("training", {})}}
+    if isinstance(table.get("training"), dict) and "converge" in table["training"]:
+        table = _expand_converge(table, where)
+    # Omitted sections are read too, so that all defaults are filled in.
+    table = {
+        "topology": {"use": "ring", "n": 8},
+        "data": {},
+        "model": {},
+        "training": {},
+        **table,
+    }
+    seed = table.get("seed", 0)
+    data, training = table["data"], table["training"]
+    if isinstance(data, dict):
+        table["data"] = {"partition": {}, **data}
+    if isinstance(training, dict):
+        trainer = training.get("trainer", {})
+        if isinstance(trainer, dict):
+            training = {**training, "trainer": {"use": "d-sgd", **trainer}}
+        table["training"] = {"seed": seed, **training}
+    topology, graph = table["topology"], None
+    if isinstance(topology, dict) and isinstance(topology.get("use"), str):
+        name = topology["use"]
+        if name in topologies:
+            if "seed" in declared_settings(topologies.get(name)):
+                table["topology"] = {"seed": seed, **topology}
+        elif Path(name).suffix.lower() == ".toml":  # a preset: its family has the keys
+            mixing = topology.get("mixing")
+            fields = {k: v for k, v in topology.items() if k not in ("use", "mixing")}
+            del table["topology"]
+            graph = TopologySection(use=name, mixing=mixing, fields=fields)
+        elif _is_graph(name):
+            form = read_strict(GraphForm, table.pop("topology"), where, path="topology")
+            graph = form.build()
+    requests = table.get("forget")
+    if isinstance(requests, list):
+        table["forget"] = [
+            {"seed": seed, **r} if isinstance(r, dict) and "fraction" in r else r
+            for r in requests
+        ]
+    experiment = read_strict(
+        Experiment, table, where, registries=_REGISTRIES, forms=_FORMS
+    )
+    if experiment.model.use == "ridge-head":
+        experiment = replace(
+            experiment, training=closed_form_config(experiment.training)
+        )
+    return experiment if graph is None else replace(experiment, topology=graph)
+
+
+def to_config(experiment: Experiment) -> dict[str, Any]:
+    """Serialize an experiment to plain tables; the inverse of ``read_experiment``."""
+    tables = to_tables(
+        experiment,
+        _REGISTRIES.values(),
+        entries=_serialized_fields,
+        scalar=lambda value: str(value) if isinstance(value, Path) else value,
+    )
+    return {"format": FORMAT, **tables}
+
+
+def _is_head_with_default_trainer(table: Mapping[str, Any]) -> bool:
+    """Return whether the model is a head with the default trainer."""
+    model, training = table.get("model"), table.get("training", {})
+    usual = isinstance(training, dict) and "trainer" not in training
+    return usual and isinstance(model, dict) and model.get("use") in _HEADS
+
+
+def _expand_converge(table: Mapping[str, Any], where: str) -> dict[str, Any]:
+    """Expand ``training.converge`` into settings; explicit keys take precedence."""
+    given = dict(table["training"])
+    asked = given.pop("converge")
+    if not isinstance(asked, bool):
+        raise ConfigError(
+            f"training.converge: must be true or false, got {validate.show(asked)}"
+        )
+    plain = {**table, "training": given}
+    if not asked:
+        return plain
+    experiment = read_experiment(
+        {**table, "training": {**given, "converge": False}}, where
+    )
+    _, data, model = build_parts(_small_proxy(experiment))
+    config = converging(data, model, rounds=given.get("rounds"))
+    chosen = to_tables(config, _REGISTRIES.values())
+    own = given.get("local", {})
+    local = chosen["local"]
+    # Defaults chosen for one optimizer or schedule do not apply to another.
+    for key, replaced in (
+        ("epochs", "steps"),
+        ("optimizer", "momentum"),
+        ("optimizer", "learning_rate"),
+        ("lr_schedule", "lr_steps"),
+    ):
+        if key in own:
+            local.pop(replaced, None)
+    kept = {key: chosen[key] for key in ("rounds", "dtype", "evaluate_every")}
+    return {**table, "training": {**kept, **given, "local": {**local, **own}}}
+
+
+def _small_proxy(experiment: Experiment) -> Experiment:
+    """Return a small proxy of a large dataset with the same shapes and bounds."""
+    source = experiment.data
+    if source.use not in ("mnist", "cifar10"):
+        return experiment
+    features = source.features
+    if features is not None and experiment.model.use in _HEADS:
+        # Any samples of norm 1 give the same learning rates.
+        features = type(features)(use="random", width=8)
+    elif features is not None:
+        return experiment
+    fields = dict(source.fields)
+    if source.use == "cifar10":  # mnist is always read completely
+        fields |= {"rows": 64, "test_rows": 64}
+    few = DataSection(use=source.use, fields=fields, features=features)
+    return Experiment(data=few, model=experiment.model)
+
+
+def _with_legacy_defaults(table: Mapping[str, Any], where: str) -> dict[str, Any]:
+    """Fill stored tables with the implicit defaults of the version that wrote them."""
+    found = {key: value for key, value in table.items() if key != "format"}
+    if table["format"] != FORMAT:
+        raise ConfigError(
+            f"{where or 'experiment'}: format must be {FORMAT}, got "
+            f"{validate.show(table['format'])}; read it with the version that wrote "
+            "it, or omit format in a file that you wrote"
+        )
+    topology, data = found.get("topology"), found.get("data")
+    if isinstance(topology, dict) and _is_graph(topology.get("use")):
+        found["topology"] = {**MEANT.get("GraphForm", {}), **topology}
+    if isinstance(data, dict):
+        meant = MEANT.get(f"datasets {data.get('use')}", {})
+        found["data"] = {**meant, **data}
+    if isinstance(found.get("unlearning"), list):
+        found["unlearning"] = [
+            fill_omitted_fields(form) for form in found["unlearning"]
+        ]
+    return found
+
+
+def _is_graph(name: object) -> bool:
+    """Return whether a topology name refers to a pinned graph or a graph file."""
+    if not isinstance(name, str) or name in topologies:
+        return False
+    ending = Path(name).suffix.lower()
+    return name in graph_names() or ending not in ("", ".toml")
+
+
+def _serialized_fields(value: Any) -> Mapping[str, Any]:
+    """Return the serialized fields of a dataclass, without its registered name."""
+    if isinstance(value, ForgetRequest):
+        kept = _without_none(stored_fields(RequestForm.of(value)))
+        if value.fraction is None:
+            kept.pop("seed")
+        return kept
+    if isinstance(value, FeatureOptions):
+        return _without_none(stored_fields(value))
+    if isinstance(value, Section):
+        own = {
+            f.name: getattr(value, f.name)
+            for f in dataclasses.fields(value)
+            if f.name not in ("use", "fields")
+        }
+        options = _section_options(_REGISTRIES[type(value)], value)
+        return {"use": value.use, **_without_none(options), **_without_none(own)}
+    return stored_fields(value)
+
+
+def _section_options(registry: Registry[Any], section: Section) -> Mapping[str, Any]:
+    """Return a section's arguments in their stored form."""
+    if section.use in registry:
+        kind = f"{registry.kind} {section.use}"
+        return stored_options(kind, registry.get(section.use), section.fields)
+    if "directed" in section.fields:  # a graph file
+        return stored_options("GraphForm", GraphForm, section.fields)
+    return section.fields
+
+
+def _without_none(table: Mapping[str, Any]) -> dict[str, Any]:
+    return {k: v for k, v in table.items() if v is not None}

@@ -1,0 +1,260 @@
+"""Execution and resumption of an experiment in its run folder."""
+
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dfl_unlearn._core.files.atomic import together
+from dfl_unlearn._core.files.config_file import to_toml
+from dfl_unlearn.data.evaluation_subset import describe_test_subset
+from dfl_unlearn.engine.callbacks import Callback
+from dfl_unlearn.engine.config import ExecutionConfig
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.scoring.sampled_estimate import ESTIMATED, describe_scoring
+from dfl_unlearn.engine.training.loop import TrainingPlan
+from dfl_unlearn.engine.training.memory import large_allowed
+from dfl_unlearn.errors import (
+    InputFileError,
+    RefusedError,
+)
+from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
+from dfl_unlearn.evaluation.view import evaluate_each
+from dfl_unlearn.experiment.components import (
+    build_parts,
+    check_requests,
+    resolved_requests,
+)
+from dfl_unlearn.experiment.config_files import read_stored_experiment, to_config
+from dfl_unlearn.experiment.definition import Experiment
+from dfl_unlearn.experiment.trials import Refusal, run_trials, write_results
+from dfl_unlearn.reporting.tensorboard import TensorBoard, check_installed
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.run_io import read_manifest, read_parts
+from dfl_unlearn.simulation.simulator import (
+    kept_open,
+    plan_training,
+    resume,
+    run_training,
+)
+from dfl_unlearn.simulation.training_cache.index import TrainingIndex
+from dfl_unlearn.simulation.training_cache.reuse import train_cached
+from dfl_unlearn.unlearning.contracts import Outcome
+
+if TYPE_CHECKING:
+    from dfl_unlearn.reporting.html.runs.comparison import Example
+
+
+def run_experiment(
+    experiment: Experiment,
+    runs: str | Path | None = None,
+    *,
+    tell: Callable[[str], None] | None = None,
+    refusals: list[Refusal] | None = None,
+    max_graph_mb: int | None = None,
+    also: "Iterable[Example]" = (),
+    index: TrainingIndex | None = None,
+) -> tuple[TrainedRun, list[Outcome], list[ResultsTable]]:
+    """Train, unlearn, evaluate and report, storing everything in one run folder.
+
+    Topology, data, model and requests are built and checked before the folder is
+    created. Every protocol is an independent trial on the trained run, and all share
+    one retrained reference per request. A protocol that rejects a request does not stop
+    the others. After a kill, continue with ``resume_experiment``.
+
+    Args:
+        experiment: The experiment.
+        runs: The parent directory of run folders; None means ``DFL_UNLEARN_RUNS`` or
+            ``runs``.
+        tell: Called with a progress message before each stage.
+        refusals: Collects rejected requests. If None, the first rejection is raised
+            after everything else has been completed and written.
+        max_graph_mb: Size limit of a graph file in MB; None means 256.
+        also: Further runs for the HTML report; see ``write_report``.
+        index: For a sweep case, the index of other cases whose training it may reuse.
+
+    Returns:
+        The run, the outcomes, and one table of metrics per outcome.
+    """
+    occasion = None if index is None else index.occasion
+    parts = build_parts(experiment, max_graph_mb=max_graph_mb, occasion=occasion)
+    plan = plan_training(*parts, experiment.training, experiment.execution)
+    check_requests(experiment, *parts)
+    if experiment.report.tensorboard:
+        check_installed()
+    folder = RunFolder.create(runs, experiment.name)
+    config = to_config(experiment)
+    with together():
+        folder.write_text("config.toml", to_toml(config))
+        folder.write_json("config.json", config)
+    return _run_missing_stages(experiment, folder, plan, tell, refusals, index, also)
+
+
+def resume_experiment(
+    folder: str | Path,
+    *,
+    execution: ExecutionConfig | None = None,
+    tell: Callable[[str], None] | None = None,
+    refusals: list[Refusal] | None = None,
+    max_graph_mb: int | None = None,
+    index: TrainingIndex | None = None,
+) -> tuple[TrainedRun, list[Outcome], list[ResultsTable]]:
+    """Resume an experiment that was interrupted at any point.
+
+    Training resumes from its newest checkpoint and an attempt from its last ledger
+    entry or release; completed parts are loaded. The results equal those of an
+    uninterrupted experiment, and no result row is written twice.
+
+    Args:
+        folder: The run folder of ``run_experiment``.
+        execution: Settings that affect only speed and display; None uses the stored
+            ones.
+        tell: As in ``run_experiment``.
+        refusals: As in ``run_experiment``.
+        max_graph_mb: As in ``run_experiment``.
+        index: As in ``run_experiment``.
+
+    Returns:
+        As ``run_experiment``.
+
+    Raises:
+        InputFileError: If the folder has no experiment.
+        RefusedError: If a request has been committed since, which replaced the trained
+            run.
+    """
+    run_folder = RunFolder(folder)
+    if not run_folder.path("config.json").is_file():
+        raise InputFileError(
+            f"{run_folder.root}: must be the folder of an experiment, got no "
+            "config.json; continue a run of simulate(folder=...) with resume, and "
+            "restart an experiment that was killed before it began"
+        )
+    experiment = read_stored_experiment(
+        run_folder.read_json("config.json"), "config.json"
+    )
+    if execution is not None:
+        experiment = replace(experiment, execution=execution)
+    if run_folder.path("manifest.json").is_file():
+        # The input files may have changed since; ``resume`` validates the stored run.
+        plan = TrainingPlan(*read_parts(run_folder.root), experiment.training)
+    else:
+        parts = build_parts(experiment, max_graph_mb=max_graph_mb)
+        plan = plan_training(*parts, experiment.training, experiment.execution)
+    with run_folder.locked():
+        run_folder.remove_leftovers()
+    return _run_missing_stages(experiment, run_folder, plan, tell, refusals, index)
+
+
+def unfinished_experiment(folder: str | Path) -> Experiment | None:
+    """Return the experiment of a run folder, if it can be resumed.
+
+    Returns:
+        The experiment of its ``config.json``. None if that only trains, or if the
+        trained run has since been replaced by a committed request or extended.
+    """
+    run_folder = RunFolder(folder)
+    experiment = read_stored_experiment(
+        run_folder.read_json("config.json"), "config.json"
+    )
+    if not experiment.forget:
+        return None
+    if run_folder.path("manifest.json").is_file():
+        manifest = read_manifest(run_folder)
+        if manifest["forgotten"] or manifest.get("goes_on"):
+            return None
+    return experiment
+
+
+def stored_callbacks(folder: str | Path) -> list[Callback]:
+    """Return the callbacks that a run folder's ``config.json``, if any, asks for."""
+    run_folder = RunFolder(folder)
+    if not run_folder.path("config.json").is_file():
+        return []
+    config = run_folder.read_json("config.json")
+    return _build_callbacks(read_stored_experiment(config, "config.json"), run_folder)
+
+
+def _run_missing_stages(
+    experiment: Experiment,
+    folder: RunFolder,
+    plan: TrainingPlan,
+    tell: Callable[[str], None] | None,
+    refusals: list[Refusal] | None,
+    index: TrainingIndex | None,
+    also: "Iterable[Example]" = (),
+) -> tuple[TrainedRun, list[Outcome], list[ResultsTable]]:
+    """Execute the stages of an experiment that its folder does not hold yet."""
+    tell = tell if tell is not None else _silent
+    execution = experiment.execution
+    with kept_open(execution), large_allowed(execution.allow_large):
+        train = partial(_train_or_resume, experiment, folder, plan, tell)
+        if index is None or experiment.report.tensorboard:  # it must observe the rounds
+            run = train()
+        else:
+            parts = plan.topology, plan.data, plan.model
+            run = train_cached(
+                folder, parts, experiment.training, index=index, train=train
+            )
+        if run.requests:
+            raise RefusedError(
+                f"{folder.root}: must hold the trained run, got one with "
+                f"{run.requests} committed requests; unlearn on it, or run the "
+                "experiment again from its config.toml"
+            )
+        outcomes, refused = run_trials(
+            run,
+            resolved_requests(experiment, plan.data, plan.topology.labels),
+            experiment.unlearning,
+            reference=experiment.evaluation.reference,
+            execution=experiment.execution,
+            tell=tell,
+            index=index,
+        )
+    tables = evaluate_each(outcomes, experiment.evaluation.metrics, tell=tell)
+    if experiment.report.figures or experiment.report.html:
+        tell("writing figures and the HTML report")
+    write_results(
+        folder, run, outcomes, tables, experiment.report, refusals=refused, also=also
+    )
+    if refusals is not None:
+        refusals.extend(refused)
+    elif refused:
+        raise refused[0].error
+    return run, outcomes, tables
+
+
+def _train_or_resume(
+    experiment: Experiment,
+    folder: RunFolder,
+    plan: TrainingPlan,
+    tell: Callable[[str], None],
+) -> TrainedRun:
+    """Train, resume training, or load the trained run."""
+    topology, data = plan.topology, plan.data
+    callbacks = _build_callbacks(experiment, folder)
+    if folder.path("manifest.json").is_file():
+        tell("resuming the run in the folder")
+        return resume(folder.root, execution=experiment.execution, callbacks=callbacks)
+    tell(
+        f"training {topology.n} peers on {topology.name} with {data.name}, "
+        f"{experiment.training.rounds} rounds"
+    )
+    if part := describe_test_subset(len(data.test), data.n):
+        tell(f"in a network of this size, peers are {part}")
+    rows = experiment.training.evaluate_rows
+    if rows and (part := describe_test_subset(len(data.test), data.n, rows)):
+        tell(f"during training, peers are {part}")
+    elif few := describe_scoring(data, experiment.training).get(ESTIMATED):
+        tell(f"during training, scores are estimated from {few} test samples")
+    return run_training(plan, callbacks, folder.root)
+
+
+def _build_callbacks(experiment: Experiment, folder: RunFolder) -> list[Callback]:
+    if not experiment.report.tensorboard:
+        return []
+    return [TensorBoard(folder.path("tensorboard"))]
+
+
+def _silent(line: str) -> None:
+    """Discard a progress message."""

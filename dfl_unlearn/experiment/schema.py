@@ -1,0 +1,257 @@
+"""Schema of the sections of an experiment file."""
+
+import dataclasses
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, Literal
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.extractors.interface import FeatureOptions
+from dfl_unlearn.data.forget import Departure, ForgetRequest, Normalization, RowKind
+from dfl_unlearn.data.poisoning import BackdoorSettings
+from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
+from dfl_unlearn.evaluation.metrics import metrics
+
+
+@dataclass(frozen=True, kw_only=True)
+class Section:
+    """A registered name and the arguments to build it with.
+
+    Attributes:
+        use: The name.
+        fields: Its keyword arguments; in a file they are siblings of ``use``.
+    """
+
+    use: str
+    fields: Mapping[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, kw_only=True)
+class TopologySection(Section):
+    """The communication graph.
+
+    Attributes:
+        mixing: Name of the mixing rule, or None for the topology's default.
+    """
+
+    positional: ClassVar[bool] = True
+
+    use: str = "ring"
+    mixing: str | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class GraphForm:
+    """A pinned graph or a graph file, used instead of a graph family.
+
+    Attributes:
+        use: Name of a pinned graph, e.g. ``karate-34``, or the path of a file.
+        mixing: Name of the mixing rule; None means Metropolis-Hastings, or
+            ``out-degree`` for a directed graph.
+        directed: Whether directed edges stay directed.
+        make_undirected: Whether directed edges become undirected.
+        strict: Whether self-loops are errors.
+        merge_parallel: Whether parallel edges are merged.
+        largest_component: Whether peers outside the largest component are left out.
+        order: ``file`` numbers the peers in file order; ``name`` sorts them by name, as
+            version 0.1.0 did.
+    """
+
+    use: str
+    mixing: str | None = None
+    directed: bool = False
+    make_undirected: bool = False
+    strict: bool = False
+    merge_parallel: bool = False
+    largest_component: bool = False
+    order: Literal["file", "name"] = "file"
+
+    def build(self) -> TopologySection:
+        """Return the section that ``load_topology`` is called with."""
+        options = dataclasses.asdict(self)
+        del options["use"], options["mixing"]
+        return TopologySection(use=self.use, mixing=self.mixing, fields=options)
+
+
+@dataclass(frozen=True, kw_only=True)
+class PartitionSection(Section):
+    """The partition of the samples among the peers."""
+
+    use: str = "iid"
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataSection(Section):
+    """The peers' data; the number of peers is the topology's.
+
+    Attributes:
+        partition: The partition.
+        seed: Seed of the partition; None uses the experiment's.
+        backdoor: A trigger that is planted in one peer's images, or None.
+        features: An extractor whose features replace the inputs, or None.
+    """
+
+    use: str = "digits"
+    partition: PartitionSection = field(default_factory=PartitionSection)
+    seed: int | None = None
+    backdoor: BackdoorSettings | None = None
+    features: FeatureOptions | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelSection(Section):
+    """The model that every peer trains."""
+
+    use: str = "logistic"
+
+
+@dataclass(frozen=True, kw_only=True)
+class EvaluationSection:
+    """The metrics to compute.
+
+    Attributes:
+        metrics: Registered names, or ``default``.
+        reference: Whether to retrain without the forget set, for comparison.
+    """
+
+    metrics: Literal["default"] | tuple[str, ...] = "default"
+    reference: bool = True
+
+    def __post_init__(self) -> None:
+        """Check that every metric is registered."""
+        validate.of_type(bool, reference=self.reference)
+        if self.metrics != "default":
+            for name in self.metrics:
+                if name not in metrics:
+                    raise UnknownNameError(
+                        f"metrics: must be among {', '.join(metrics.names())}, got "
+                        f"{validate.show(name)}"
+                    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReportSection:
+    """The figures and reports to write.
+
+    Attributes:
+        figures: File formats of the figures; empty for none. ``gif`` adds
+            ``influence.gif``, an animation of influence over the rounds; ``mp4`` adds
+            the same as a video and needs ffmpeg.
+        html: Whether ``report.html`` is written.
+        tensorboard: Whether event files are written to ``tensorboard/`` in the run
+            folder; see ``reporting.tensorboard``.
+    """
+
+    figures: tuple[Literal["png", "svg", "pdf", "gif", "mp4"], ...] = ("png",)
+    html: bool = True
+    tensorboard: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class RequestForm:
+    """A forget request as written in a file; see ``ForgetRequest``.
+
+    Attributes:
+        kind: ``samples``, ``class`` or ``peer``.
+        peer: The owner, for ``samples`` and ``peer``: its index, or its vertex name as
+            a string.
+        indices: Local sample indices, for ``samples``; an alternative to ``fraction``.
+        fraction: Fraction of the owner's samples.
+        class_id: The class.
+        peers: The owners, for ``class``, given as for ``peer``; None means every peer
+            that holds the class.
+        seed: Seed for sampling a ``fraction``; by default the experiment's.
+        normalization: ``local_mean`` or ``fixed``.
+        adaptive: Whether it was chosen after seeing released models.
+        reason: Free text, for information only.
+        request_id: The request's name in the run folder.
+        departure: For ``peer``: ``relay``, or ``leave`` the network.
+    """
+
+    kind: RowKind
+    peer: int | str | None = None
+    indices: tuple[int, ...] | None = None
+    fraction: float | None = None
+    class_id: int | None = None
+    peers: tuple[int | str, ...] | None = None
+    seed: int = 0
+    normalization: Normalization = "local_mean"
+    adaptive: bool = False
+    reason: str = ""
+    request_id: str = ""
+    departure: Departure = "relay"
+
+    def build(self) -> ForgetRequest:
+        """Return the request.
+
+        Raises:
+            InvalidArgumentError: If a field is missing or does not belong to the kind.
+        """
+        belongs = {
+            "samples": {"peer", "indices", "fraction"},
+            "peer": {"peer"},
+            "class": {"class_id", "peers"},
+        }[self.kind]
+        for name in ("peer", "indices", "fraction", "class_id", "peers"):
+            if getattr(self, name) is not None and name not in belongs:
+                raise InvalidArgumentError(
+                    f"{name}: must be left out for kind {self.kind!r}; it takes "
+                    f"{', '.join(sorted(belongs))}"
+                )
+        options: Any = {
+            "normalization": self.normalization,
+            "adaptive": self.adaptive,
+            "reason": self.reason,
+            "request_id": self.request_id,
+            "departure": self.departure,
+        }
+        if self.kind == "class":
+            if self.class_id is None:
+                raise InvalidArgumentError("class_id: is missing; give an integer")
+            return ForgetRequest.class_(self.class_id, self.peers, **options)
+        if self.peer is None:
+            raise InvalidArgumentError("peer: is missing; give its number or name")
+        if self.kind == "peer":
+            return ForgetRequest.whole_peer(self.peer, **options)
+        return ForgetRequest.samples(
+            self.peer, self.indices, self.fraction, self.seed, **options
+        )
+
+    @classmethod
+    def of(cls, request: ForgetRequest) -> "RequestForm":
+        """Return the form that builds the given request."""
+        drawn = request.fraction is not None
+        return cls(
+            kind=request.row_kind,
+            peer=request.peers[0] if request.kind != "class" else None,
+            indices=request.items[0]
+            if request.kind == "samples" and not drawn
+            else None,
+            fraction=request.fraction,
+            class_id=request.class_id,
+            peers=(request.peers or None) if request.kind == "class" else None,
+            seed=request.seed,
+            normalization=request.normalization,
+            adaptive=request.adaptive,
+            reason=request.reason,
+            request_id=request.request_id,
+            departure=request.departure,
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class RequestList:
+    """A file with several requests, each under ``[[forget]]`` as in an experiment.
+
+    Attributes:
+        forget: The requests, in the order in which they are applied.
+    """
+
+    forget: tuple[ForgetRequest, ...]
+
+    def __post_init__(self) -> None:
+        """Reject an empty list."""
+        if not self.forget:
+            raise InvalidArgumentError(
+                "forget: must name at least one request, got none; add [[forget]]"
+            )

@@ -1,0 +1,199 @@
+"""Axes of a sweep, their values, and the resulting points.
+
+An axis is a dotted field of an experiment, such as ``training.rounds`` or
+``unlearning.0.epsilon``, or several comma-separated fields that take the same value.
+Its values are scalars, lists or tables. In random mode they are a list of choices or a
+range ``{low, high}``, which is log-uniform with ``log = true``.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from itertools import product
+from pathlib import Path
+from typing import Any, Literal
+
+from dfl_unlearn._core.validate import integer, number, one_of, show
+from dfl_unlearn.errors import ConfigError
+from dfl_unlearn.rng import RngTree
+
+Mode = Literal["grid", "zip", "random"]
+MODES: tuple[Mode, ...] = ("grid", "zip", "random")
+
+MAX_CASES = 100_000
+_RANGE = {"low", "high", "log"}
+# Fields that cannot vary: the seed belongs to the replicate, the rest affect no result.
+_NOT_AXES = {
+    "seed": "give seeds instead",
+    "name": "a case is named by its configuration",
+    "execution": "it changes no result; set it once in the experiment",
+    "report": "it changes no result; set it once in the experiment",
+}
+
+
+def swept_fields(axis: str) -> tuple[tuple[str, ...], ...]:
+    """Parse an axis such as ``a.b.0`` or ``a.b,c.d``.
+
+    Returns:
+        One tuple of keys per field.
+
+    Raises:
+        ConfigError: If a key is empty, or the field cannot vary.
+    """
+    found = tuple(
+        tuple(key.strip() for key in field.split(".")) for field in axis.split(",")
+    )
+    for keys in found:
+        if not all(keys):
+            raise ConfigError(
+                "axes: must be dotted fields, e.g. training.rounds, got "
+                f"{show(axis)}; separate fields that vary together by commas"
+            )
+        if keys[0] in _NOT_AXES:
+            raise ConfigError(
+                f"axes: {show(axis)} cannot vary: {_NOT_AXES[keys[0]]}, got an axis"
+            )
+    if len(set(found)) != len(found):
+        raise ConfigError(f"axes: must name a field once, got {show(axis)}; drop one")
+    return found
+
+
+def check_axes(axes: Mapping[str, Any], mode: Mode, samples: int | None) -> None:
+    """Validate the names and values of the axes for the given mode."""
+    one_of(MODES, mode=mode)
+    if (mode == "random") != (samples is not None):
+        raise ConfigError(
+            f"samples: must be given for mode 'random' and left out otherwise, got "
+            f"{show(samples)} for {mode!r}"
+        )
+    if samples is not None:
+        integer(error=ConfigError, at_least=1, at_most=MAX_CASES, samples=samples)
+    known: dict[tuple[str, ...], str] = {}
+    for axis, values in axes.items():
+        for keys in swept_fields(axis):
+            if keys in known:
+                raise ConfigError(
+                    f"axes: {'.'.join(keys)} must vary once, got it in "
+                    f"{show(known[keys])} and in {show(axis)}; drop one"
+                )
+            known[keys] = axis
+        _check_values(axis, values, mode)
+    if mode == "zip" and len({len(values) for values in axes.values()}) > 1:
+        sizes = ", ".join(f"{axis}: {len(values)}" for axis, values in axes.items())
+        raise ConfigError(
+            f"axes: must have equally many values in mode 'zip', got {sizes[:500]}; "
+            "add the missing ones or use mode 'grid'"
+        )
+    if mode == "grid":
+        size = math.prod(len(values) for values in axes.values())
+        if size > MAX_CASES:
+            raise ConfigError(
+                f"axes: must make at most {MAX_CASES} points, got {size}; drop values "
+                "or use mode 'random'"
+            )
+
+
+def _check_values(axis: str, values: Any, mode: Mode) -> None:
+    if mode == "random" and isinstance(values, Mapping):
+        _check_range(axis, values)
+        return
+    if not isinstance(values, list) or not values:
+        ranged = " or a table {low, high, log}" if mode == "random" else ""
+        raise ConfigError(
+            f"axes: {show(axis)} must have a list of values{ranged}, got "
+            f"{show(values)}; write a single value as a list of one"
+        )
+
+
+def _check_range(axis: str, bounds: Mapping[str, Any]) -> None:
+    if not {"low", "high"} <= bounds.keys() <= _RANGE:
+        raise ConfigError(
+            f"axes: the range of {show(axis)} must have low and high, and may have "
+            f"log, got {', '.join(map(str, bounds)) or 'nothing'}; give choices as a "
+            "list"
+        )
+    low, high, log = bounds["low"], bounds["high"], bounds.get("log", False)
+    for name, bound in (("low", low), ("high", high)):
+        if isinstance(bound, int):  # floats are exact for integers up to 2**53
+            named: dict[str, Any] = {f"{axis}: {name}": bound}
+            integer(error=ConfigError, at_least=-(2**53), at_most=2**53, **named)
+    number(error=ConfigError, **{f"{axis}: low": low})
+    number(error=ConfigError, above=low, **{f"{axis}: high": high})
+    if not isinstance(log, bool):
+        raise ConfigError(f"axes: {axis}: log must be true or false, got {show(log)}")
+    if log and low <= 0:
+        raise ConfigError(
+            f"axes: {axis}: low must be > 0 with log, got {show(low)}; raise it or "
+            "drop log"
+        )
+
+
+def sweep_points(
+    axes: Mapping[str, Any], mode: Mode, samples: int | None, seed: int
+) -> list[dict[str, Any]]:
+    """Return axis -> value for each point; a grid's last axis changes fastest."""
+    if mode == "random":
+        assert samples is not None
+        return [
+            {axis: _sample_axis(axis, values, seed, k) for axis, values in axes.items()}
+            for k in range(samples)
+        ]
+    if mode == "zip" and axes:
+        rows: Any = zip(*axes.values(), strict=True)
+    else:
+        rows = product(*axes.values())
+    return [dict(zip(axes, row, strict=True)) for row in rows]
+
+
+def _sample_axis(axis: str, values: Any, seed: int, k: int) -> Any:
+    """Draw the k-th value of an axis, independently of all other draws.
+
+    Returns:
+        One of the choices, or a value of the range, both ends included; an integer if
+        both ends are.
+    """
+    u = float(RngTree(seed).numpy("sweep", who=axis, draw=k).random())
+    if not isinstance(values, Mapping):
+        return values[int(u * len(values))]
+    low, high = values["low"], values["high"]
+    whole = isinstance(low, int) and isinstance(high, int)
+    top = high + 1 if whole else high
+    if values.get("log", False):
+        drawn = low * (top / low) ** u
+    else:
+        drawn = low + u * (top - low)
+    return min(math.floor(drawn), high) if whole else min(drawn, high)
+
+
+def to_json_value(value: Any) -> Any:
+    """Convert to JSON types: arrays and tuples become lists, paths become strings.
+
+    Returns:
+        The converted value. Unsupported types are unchanged, so that the experiment
+        reader rejects them.
+    """
+    if hasattr(value, "tolist"):  # NumPy and torch
+        return value.tolist()
+    if isinstance(value, Mapping):
+        return {str(k): to_json_value(v) for k, v in value.items()}
+    if isinstance(value, Sequence) and not isinstance(value, str | bytes):
+        return [to_json_value(item) for item in value]
+    return str(value) if isinstance(value, Path) else value
+
+
+def split_values(text: str) -> list[str]:
+    """Split ``a,b,c`` at commas outside brackets, braces and quotes; strip blanks."""
+    parts, depth, quote, begin = [], 0, "", 0
+    for k, letter in enumerate(text):
+        if quote:
+            escaped = quote == '"' and text[k - 1] == "\\"
+            quote = "" if letter == quote and not escaped else quote
+        elif letter in "\"'":
+            quote = letter
+        elif letter in "[{":
+            depth += 1
+        elif letter in "]}":
+            depth -= 1
+        elif letter == "," and depth <= 0:
+            parts.append(text[begin:k].strip())
+            begin = k + 1
+    return [*parts, text[begin:].strip()]

@@ -1,0 +1,149 @@
+"""Execution of one sweep case: start it, resume it, or find it complete."""
+
+import logging
+import shutil
+import time
+import warnings
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from dfl_unlearn._core.files.atomic import from_json
+from dfl_unlearn._core.files.deferred_flush import (
+    defer_flushes,
+    may_have_lost_writes,
+    quarantine_folder,
+)
+from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.errors import ConfigMismatchError, InputFileError
+from dfl_unlearn.experiment import (
+    Experiment,
+    read_experiment,
+    resume_experiment,
+    run_experiment,
+)
+from dfl_unlearn.experiment.sweeps.plan import name_of_config
+from dfl_unlearn.experiment.trials import Refusal
+from dfl_unlearn.reporting.results.sweep import CASE
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.training_cache.index import TrainingIndex
+
+_log = logging.getLogger(__name__)
+
+FORMAT = 1
+# Files written before config.json; a case with only these has not started.
+_BEFORE = {"lock", "log.jsonl", "config.toml"}
+
+
+def run_case(
+    place: str | Path,
+    config: Experiment | Mapping[str, Any],
+    max_graph_mb: int | None = None,
+    sharing: Mapping[str, Any] | None = None,
+) -> None:
+    """Run or resume a case in its folder, in this process and with one thread.
+
+    Args:
+        place: Its run folder, named after the case; need not exist.
+        config: Its experiment, or the same as plain tables for other processes.
+        max_graph_mb: Size limit of a graph file in MB; None means 256.
+        sharing: Fields of a ``TrainingIndex``; None disables reuse of trainings.
+
+    Raises:
+        ConfigMismatchError: If the folder holds another experiment.
+        InputFileError: If it holds something other than a run.
+    """
+    began, folder = time.monotonic(), Path(place)
+    if not isinstance(config, Experiment):
+        config = read_experiment(config, CASE)
+    refusals: list[Refusal] = []
+    index = None if sharing is None else TrainingIndex(**sharing)
+    if may_have_lost_writes(folder) and (aside := quarantine_folder(folder)):
+        _log.warning(
+            "case %s restarts from scratch; its old files are in %s", folder.name, aside
+        )
+    with limited_threads(1), _log_warnings(), defer_flushes(folder):
+        if (folder / "config.json").is_file():
+            check_case(folder)
+            run, *_ = resume_experiment(
+                folder,
+                execution=config.execution,
+                refusals=refusals,
+                max_graph_mb=max_graph_mb,
+                index=index,
+            )
+        else:
+            _remove_stub(folder)
+            run, *_ = run_experiment(
+                config,
+                folder.parent,
+                refusals=refusals,
+                max_graph_mb=max_graph_mb,
+                index=index,
+            )
+    RunFolder(folder).write_json(
+        CASE,
+        {
+            "format": FORMAT,
+            "digest": run.digest,
+            "seconds": time.monotonic() - began,
+            "refused": [
+                {
+                    "request": refused.request_id,
+                    "protocol": refused.protocol,
+                    "error": type(refused.error).__name__,
+                    "message": str(refused.error),
+                }
+                for refused in refusals
+            ],
+        },
+    )
+
+
+def check_case(folder: Path) -> None:
+    """Check that a case's folder holds the experiment that it is named after."""
+    place = folder / "config.json"
+    try:
+        found = name_of_config(from_json(place.read_text("utf-8")))
+    except (OSError, ValueError, AttributeError) as error:
+        raise ConfigMismatchError(
+            f"{place}: must be the configuration of case {folder.name}, got nothing "
+            f"readable ({type(error).__name__}); move the folder away, and the case is "
+            "run again"
+        ) from error
+    if found != folder.name:
+        raise ConfigMismatchError(
+            f"{place}: must be the configuration of case {folder.name}, got that of "
+            f"{found}; the folder was changed: move it away, and the case is run again"
+        )
+
+
+def _remove_stub(folder: Path) -> None:
+    """Remove the remains of a case that was killed before it started."""
+    if not folder.is_dir():
+        return
+    more = [
+        path.name
+        for path in folder.iterdir()
+        if path.name not in _BEFORE and ".tmp-" not in path.name
+    ]
+    if more:
+        raise InputFileError(
+            f"{folder}: must be a case's run folder, got {sorted(more)[0]} without "
+            "config.json; move the folder away, and the case is run again"
+        )
+    shutil.rmtree(folder)
+
+
+@contextmanager
+def _log_warnings() -> Iterator[None]:
+    """Send warnings to the case's ``log.jsonl`` instead of the terminal."""
+
+    def note(message: Any, category: type[Warning], *where: Any, **more: Any) -> None:
+        _log.warning("%s: %s", category.__name__, message)
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("default")
+        warnings.showwarning = note
+        yield

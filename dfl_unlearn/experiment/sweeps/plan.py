@@ -1,0 +1,266 @@
+"""Definition of a sweep and its expansion into validated cases."""
+
+import json
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from dataclasses import dataclass, replace
+from hashlib import sha256
+from typing import Any, NamedTuple
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.stored_fields import drop_legacy_options
+from dfl_unlearn.errors import ConfigError, DflUnlearnError
+from dfl_unlearn.experiment import Experiment, override, read_experiment, to_config
+from dfl_unlearn.experiment.schema import ReportSection
+from dfl_unlearn.experiment.sweeps.axes import (
+    MAX_CASES,
+    Mode,
+    check_axes,
+    sweep_points,
+    swept_fields,
+    to_json_value,
+)
+from dfl_unlearn.reporting.results.sweep import shown
+from dfl_unlearn.unlearning.protocol_json import fill_omitted_fields
+
+MAX_ERRORS = 20
+_NOT_HASHED = ("format", "name", "execution", "report")
+"""Keys that do not affect a case's results."""
+_NO_PAGES = ReportSection(figures=(), html=False)
+
+
+class PlannedCase(NamedTuple):
+    """One experiment of a sweep.
+
+    Attributes:
+        name: First 12 hex digits of its configuration's hash.
+        point: Axis -> value.
+        seed: Its seed.
+        experiment: The experiment to run.
+    """
+
+    name: str
+    point: dict[str, Any]
+    seed: int
+    experiment: Experiment
+
+    def __str__(self) -> str:
+        """Return point and seed in one line of at most 300 characters."""
+        said = [f"{axis}={_format_value(value)}" for axis, value in self.point.items()]
+        text = " ".join(said)
+        text = text if len(text) <= 280 else f"{text[:277]}..."
+        return validate.clean(f"{text} seed={self.seed}".strip())
+
+
+@dataclass(frozen=True, kw_only=True)
+class Sweep:
+    """A base experiment and the settings to vary in it.
+
+    A replicate's seed applies to every section, except to a section whose own seed
+    differs from the base's; that seed is kept for all replicates.
+
+    Attributes:
+        base: Tables of an experiment file, or an ``Experiment``.
+        axes: Dotted field (or comma-separated fields that take the same value) -> its
+            values. Mode ``random`` also accepts ``{"low": a, "high": b, "log": True}``,
+            with both ends included, and draws integers if both ends are. Axes are
+            applied in order.
+        mode: ``grid`` (all combinations), ``zip`` (the k-th values together) or
+            ``random``.
+        samples: Number of random draws, made with the base's seed. Increasing it keeps
+            the earlier draws. A point that is drawn twice is run once.
+        seeds: Seeds of the replicates; each point is run once per seed.
+        name: The sweep's name, which the command line uses for its folder.
+        earlier_defaults: Whether a ``fine-tune`` without a ``learning_rate`` uses
+            ``last``. ``run_sweep`` sets it for a folder whose cases began that way.
+
+    Example:
+        >>> from dfl_unlearn import Sweep
+        >>> sweep = Sweep(
+        ...     base={"topology": {"use": "ring", "n": 4}},
+        ...     axes={"topology.n": [4, 8], "training.rounds": [10, 20]},
+        ...     seeds=(0, 1),
+        ... )
+        >>> len(sweep.cases())
+        8
+    """
+
+    base: Mapping[str, Any] | Experiment
+    axes: Mapping[str, Any]
+    mode: Mode = "grid"
+    samples: int | None = None
+    seeds: Sequence[int] = (0,)
+    name: str = "sweep"
+    earlier_defaults: bool = False
+
+    def __post_init__(self) -> None:
+        """Check the fields; the cases are validated by ``cases``."""
+        validate.identifier(error=ConfigError, **{"sweep name": self.name})
+        object.__setattr__(self, "axes", to_json_value(dict(self.axes)))
+        object.__setattr__(self, "seeds", tuple(to_json_value(self.seeds)))
+        check_axes(self.axes, self.mode, self.samples)
+        if not self.seeds:
+            raise ConfigError("seeds: must hold at least one, got none; give (0,)")
+        for seed in self.seeds:
+            validate.integer(
+                error=ConfigError, at_least=0, at_most=2**63 - 1, seeds=seed
+            )
+        if len(set(self.seeds)) != len(self.seeds):
+            raise ConfigError(
+                f"seeds: must differ, got {validate.show(list(self.seeds))}; a "
+                "replicate with the same seed is the same run"
+            )
+
+    @property
+    def tables(self) -> dict[str, Any]:
+        """The base as plain tables, without the seeds that replicates replace."""
+        if not isinstance(self.base, Experiment):
+            return _without_seeds(to_json_value(self.base))
+        tables = to_config(self.base)
+        for form in tables["unlearning"] if self.earlier_defaults else ():
+            if (form["use"], form.get("learning_rate")) == ("fine-tune", "restart"):
+                del form["learning_rate"]
+        return _without_seeds(tables)
+
+    def points(self) -> list[dict[str, Any]]:
+        """Return axis -> value of every point, in the order in which cases are run."""
+        seed = self.tables.get("seed", 0)
+        validate.integer(error=ConfigError, at_least=0, at_most=2**63 - 1, seed=seed)
+        return sweep_points(self.axes, self.mode, self.samples, seed)
+
+    def cases(self, *, pages: bool = False) -> list[PlannedCase]:
+        """Build and validate the experiment of every point and seed.
+
+        Args:
+            pages: Whether cases write the figures and HTML reports that the base's
+                ``report`` asks for; otherwise they write none.
+
+        Returns:
+            The cases, all different.
+
+        Raises:
+            ConfigError: If any case is invalid (up to 20 errors are listed), or two
+                cases are the same experiment.
+        """
+        base, points = self.tables, self.points()
+        if len(points) * len(self.seeds) > MAX_CASES:
+            raise ConfigError(
+                f"sweep: must have at most {MAX_CASES} cases, got {len(points)} points "
+                f"with {len(self.seeds)} seeds; drop values or seeds"
+            )
+        found: dict[str, PlannedCase] = {}
+        errors: dict[str, list[str]] = {}
+        for point in points:
+            for seed in self.seeds:
+                try:
+                    experiment = _build_experiment(
+                        base, point, seed, self.earlier_defaults
+                    )
+                except DflUnlearnError as error:
+                    case = PlannedCase("", point, seed, Experiment())
+                    errors.setdefault(str(error), []).append(str(case))
+                    continue
+                name = case_name(experiment)
+                experiment = replace(
+                    experiment,
+                    name=name,
+                    execution=replace(experiment.execution, progress=False),
+                    report=experiment.report if pages else _NO_PAGES,
+                )
+                case = PlannedCase(name, point, seed, experiment)
+                if name in found and self.mode != "random":
+                    raise ConfigError(
+                        f"axes: must give different experiments, got the same one for "
+                        f"{found[name]} and for {case}; drop one of the two"
+                    )
+                found.setdefault(name, case)
+        if errors:
+            raise ConfigError(_format_errors(errors))
+        return list(found.values())
+
+
+def case_name(experiment: Experiment) -> str:
+    """Return the first 12 hex digits of the hash of all result-relevant settings."""
+    return name_of_config(to_config(experiment))
+
+
+def name_of_config(config: Mapping[str, Any]) -> str:
+    """Return the case name of a resolved configuration, e.g. a ``config.json``."""
+    hashed = {k: v for k, v in config.items() if k not in _NOT_HASHED}
+    kinds = {"topology": "GraphForm", "data": f"datasets {config['data'].get('use')}"}
+    hashed |= {
+        name: drop_legacy_options(kind, config[name]) for name, kind in kinds.items()
+    }
+    text = json.dumps(hashed, sort_keys=True, separators=(",", ":"))
+    return sha256(text.encode()).hexdigest()[:12]
+
+
+def _build_experiment(
+    base: Mapping[str, Any], point: Mapping[str, Any], seed: int, earlier_defaults: bool
+) -> Experiment:
+    """Build one case."""
+    table: dict[str, Any] = {**deepcopy(dict(base)), "seed": seed}
+    wanted = [(keys, v) for axis, v in point.items() for keys in swept_fields(axis)]
+    for keys, value in wanted:
+        override(table, keys, deepcopy(value))
+    for keys, value in wanted:
+        refined = any(other[: len(keys)] == keys != other for other, _ in wanted)
+        if not refined and _lookup(table, keys) != value:
+            raise ConfigError(
+                f"axes: {'.'.join(keys)} is overwritten by a later axis that sets its "
+                "parent; list that axis first"
+            )
+    if earlier_defaults and isinstance(forms := table.get("unlearning"), list):
+        table["unlearning"] = [
+            fill_omitted_fields(f, earlier_defaults=True) for f in forms
+        ]
+    return read_experiment(table)
+
+
+def _lookup(table: Any, keys: Sequence[str]) -> Any:
+    """Return the entry of nested tables at ``keys``, or None."""
+    for key in keys:
+        if isinstance(table, list):
+            table = table[int(key)] if int(key) < len(table) else None
+        else:
+            table = table.get(key) if isinstance(table, dict) else None
+    return table
+
+
+def _without_seeds(tables: dict[str, Any]) -> dict[str, Any]:
+    """Drop the sections' seeds that equal the experiment's own."""
+    seed = tables.get("seed", 0)
+
+    def kept(section: Any) -> Any:
+        if isinstance(section, dict) and section.get("seed") == seed:
+            return {k: v for k, v in section.items() if k != "seed"}
+        return section
+
+    found = dict(tables)
+    for name in ("topology", "data", "training"):
+        if name in found:
+            found[name] = kept(found[name])
+    if isinstance(found.get("forget"), list):
+        found["forget"] = [kept(request) for request in found["forget"]]
+    return found
+
+
+def _format_value(value: Any) -> str:
+    try:
+        return str(shown(value))
+    except ValueError:  # integers beyond Python's limit for decimal conversion
+        return validate.show(value)
+
+
+def _format_errors(errors: Mapping[str, Sequence[str]]) -> str:
+    """Format each distinct error once, with the cases that it affects."""
+    number = sum(map(len, errors.values()))
+    lines = []
+    for message, cases in errors.items():
+        more = f" and {len(cases) - 1} more" if len(cases) > 1 else ""
+        lines += [f"{cases[0]}{more}: {line}" for line in message.split("\n")]
+    if len(lines) > MAX_ERRORS:
+        more = f"{len(lines) - MAX_ERRORS} more errors are not shown"
+        lines = [*lines[:MAX_ERRORS], more]
+    said = f"sweep: {number} of its cases cannot be run, so nothing was started:"
+    return "\n".join([said, *lines])

@@ -1,0 +1,177 @@
+"""``sweep.json``: the stored plan of a sweep, and the rules for extending it."""
+
+import json
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.atomic import to_json, write_file
+from dfl_unlearn.errors import (
+    ConfigMismatchError,
+    DflUnlearnError,
+    InputFileError,
+    UnsafeFormatError,
+)
+from dfl_unlearn.experiment import FORMAT as STORED
+from dfl_unlearn.experiment import read_experiment, to_config
+from dfl_unlearn.experiment.sweeps.axes import to_json_value
+from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep
+from dfl_unlearn.reporting.results.sweep import PLAN, shown
+from dfl_unlearn.reporting.results.sweep_cases import PLAN_FORMAT, read_plan
+from dfl_unlearn.simulation.training_cache.index import INDEX
+
+
+def with_folder_defaults(root: Path, sweep: Sweep) -> Sweep:
+    """Adapt a sweep to the defaults that its folder's earlier cases used.
+
+    Returns:
+        The sweep. In a folder of an earlier version, omitted settings take that
+        version's defaults.
+    """
+    if not (root / PLAN).is_file():
+        return sweep
+    plan = read_plan(root)
+    sweep = replace(sweep, earlier_defaults=bool(plan.get("earlier_defaults", True)))
+    if "format" in plan.get("base", {}):
+        return sweep
+    return replace(sweep, base={"format": STORED, **sweep.tables})
+
+
+def stored_plan(sweep: Sweep, cases: Sequence[PlannedCase]) -> dict[str, Any]:
+    """Serialize a sweep and its cases for ``sweep.json``.
+
+    Returns:
+        JSON values; ``base`` has all defaults filled in if it is valid on its own.
+    """
+    base = sweep.tables
+    with suppress(DflUnlearnError):  # the axes may supply what the base lacks
+        base = to_json_value(to_config(read_experiment(base)))
+    plan = {
+        "format": PLAN_FORMAT,
+        "name": sweep.name,
+        "mode": sweep.mode,
+        "samples": sweep.samples,
+        "base": base,
+        "earlier_defaults": sweep.earlier_defaults,
+        "axes": dict(sweep.axes),
+        "seeds": list(sweep.seeds),
+        "cases": [{"case": c.name, "point": c.point, "seed": c.seed} for c in cases],
+    }
+    to_json(PLAN, plan)  # rejects non-JSON values before anything is written
+    return plan
+
+
+def write_plan(root: Path, plan: Mapping[str, Any]) -> None:
+    """Write ``sweep.json`` unless it is already up to date."""
+    # Keys are not sorted, since the order of the axes matters.
+    text = json.dumps(plan, indent=2, ensure_ascii=False, allow_nan=False).encode()
+    place = root / PLAN
+    if not place.is_file() or place.read_bytes() != text:
+        write_file(place, text)
+
+
+def check_plan(root: Path, plan: Mapping[str, Any]) -> None:
+    """Check that a folder is new, empty, or holds a subset of this sweep.
+
+    Raises:
+        UnsafeFormatError: If it is a symbolic link.
+        InputFileError: If it holds something other than a sweep.
+        ConfigMismatchError: If it holds cases that are not in the plan.
+    """
+    if root.is_symlink():
+        raise UnsafeFormatError(
+            f"{root}: must be a real folder, got a symbolic link; give the folder that "
+            "it points to"
+        )
+    place = root / PLAN
+    if not place.is_file():
+        more = _first_foreign_entry(root)
+        if more:
+            raise InputFileError(
+                f"{root}: must be a sweep's folder or a new one, got {more} there and "
+                f"no {PLAN}; choose another name"
+            )
+        return
+    old = read_plan(root)
+    kept = {entry["case"] for entry in plan["cases"]}
+    gone = [entry for entry in old["cases"] if entry["case"] not in kept]
+    if not gone:
+        return
+    first = " ".join(
+        [f"{axis}={shown(value)}" for axis, value in gone[0]["point"].items()]
+        + [f"seed={gone[0]['seed']}"]
+    )
+    raise ConfigMismatchError(
+        validate.clean(
+            f"{root}: must be this sweep's folder or a new one, got another sweep: "
+            f"{len(gone)} of its {len(old['cases'])} cases are not in this one, the "
+            f"first is {first}; {'; '.join(_differences(old, plan))}. Values or seeds "
+            "may be added to a sweep; for any other change choose another name"
+        )
+    )
+
+
+def _first_foreign_entry(root: Path) -> str:
+    """Return the name of a folder entry that no new sweep would have, or ""."""
+    if root.exists() and not root.is_dir():
+        return "a file"
+    begun = {"lock", "log.jsonl", "cases", INDEX}
+    names = sorted(p.name for p in root.iterdir()) if root.is_dir() else []
+    others = [n for n in names if n not in begun and ".tmp-" not in n]
+    if (
+        "cases" in names
+        and (root / "cases").is_dir()
+        and any((root / "cases").iterdir())
+    ):
+        others.append("cases")
+    return others[0] if others else ""
+
+
+def _differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> list[str]:
+    """Describe how two plans differ, ignoring additions."""
+    found = []
+    for axis in old["axes"].keys() | new["axes"].keys():
+        before, after = old["axes"].get(axis), new["axes"].get(axis)
+        if before == after:
+            continue
+        if before is None:
+            found.append(f"{axis} is a new axis")
+        elif after is None:
+            found.append(f"{axis} is no longer an axis")
+        elif not isinstance(before, list) or not isinstance(after, list):
+            found.append(f"{axis} was {shown(before)}, now {shown(after)}")
+        else:
+            lost = [v for v in before if v not in after]
+            if lost:
+                found.append(f"{axis} lacks {', '.join(str(shown(v)) for v in lost)}")
+    found.sort()
+    lost = [seed for seed in old["seeds"] if seed not in new["seeds"]]
+    if lost:
+        found.append(f"seeds lack {', '.join(map(str, lost))}")
+    if old["mode"] != new["mode"]:
+        found.append(f"mode was {old['mode']}, now {new['mode']}")
+    if old.get("samples") != new["samples"]:
+        found.append(f"samples were {old.get('samples')}, now {new['samples']}")
+    changed = sorted(_changed_paths(old.get("base"), new["base"], ""))
+    if changed:
+        more = f" and {len(changed) - 5} more" if len(changed) > 5 else ""
+        found.append(f"the base differs in {', '.join(changed[:5])}{more}")
+    return found or ["the package's defaults have changed since"]
+
+
+def _changed_paths(old: Any, new: Any, path: str) -> list[str]:
+    """Return the dotted paths at which two bases differ."""
+    if isinstance(old, Mapping) and isinstance(new, Mapping):
+        return [
+            place
+            for key in old.keys() | new.keys()
+            if path or key not in ("name", "execution", "report")
+            for place in _changed_paths(old.get(key), new.get(key), f"{path}.{key}")
+        ]
+    if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
+        pairs = enumerate(zip(old, new, strict=True))
+        return [p for k, (a, b) in pairs for p in _changed_paths(a, b, f"{path}.{k}")]
+    return [] if old == new else [path.removeprefix(".") or "all"]

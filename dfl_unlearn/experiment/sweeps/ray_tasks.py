@@ -1,0 +1,78 @@
+"""Parallel execution of cases as Ray tasks, e.g. on a cluster.
+
+All participating machines must share the sweep's folder.
+"""
+
+import json
+import time
+from collections import deque
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from dfl_unlearn.engine.ray.runtime import ray_session
+from dfl_unlearn.errors import ResourceError
+from dfl_unlearn.experiment.sweeps.cases import run_case
+from dfl_unlearn.experiment.sweeps.failures import describe_error
+from dfl_unlearn.experiment.sweeps.plan import PlannedCase
+from dfl_unlearn.experiment.sweeps.process_pool import (
+    LOOK_S,
+    CaseResult,
+    TaskOf,
+    failed_result,
+    task_to_json,
+)
+
+
+def run_on_ray(
+    cases: Sequence[PlannedCase], jobs: int, task_of: TaskOf
+) -> Iterator[CaseResult | None]:
+    """Run cases in order as Ray tasks of one CPU each, at most ``jobs`` at a time.
+
+    Yields:
+        Each case as it ends, and None periodically while waiting.
+    """
+    left = deque(cases)
+    running: dict[Any, tuple[PlannedCase, float]] = {}
+    with ray_session(jobs) as session:
+        ray = session.ray
+        task = ray.remote(_run_task).options(num_cpus=1, max_retries=0)
+        while left or running:
+            while left and len(running) < jobs:
+                case = left.popleft()
+                ref = task.remote(task_to_json(task_of(case)))
+                running[ref] = case, time.monotonic()
+            heard, _ = ray.wait(list(running), num_returns=1, timeout=LOOK_S)
+            session.check()
+            for ref in heard:
+                case, began = running.pop(ref)
+                yield _collect_result(ray, ref, case, began)
+            if not heard:
+                yield None
+
+
+def _collect_result(ray: Any, ref: Any, case: PlannedCase, began: float) -> CaseResult:
+    try:
+        answer = ray.get(ref)
+    except ray.exceptions.RayError as error:
+        first = str(error).split("\n")[0]
+        answer = (
+            type(error).__name__,
+            f"its Ray worker was lost: {first}; if the machine was short of memory, "
+            "use fewer jobs, and try again with retry_failed",
+            ResourceError.exit_code,
+        )
+    seconds = time.monotonic() - began
+    return (
+        CaseResult(case, seconds)
+        if answer is None
+        else failed_result(case, seconds, *answer)
+    )
+
+
+def _run_task(arguments: str) -> tuple[str, str, int] | None:
+    """Run a case from JSON arguments; return its error description, or None."""
+    try:
+        run_case(**json.loads(arguments))
+    except Exception as error:
+        return describe_error(error)
+    return None

@@ -1,0 +1,216 @@
+"""Execution of a sweep: run the missing cases in parallel, then write the tables."""
+
+import os
+import time
+from collections.abc import Generator, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Literal
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.atomic import make_folder, writing
+from dfl_unlearn._core.files.checksummed_lines import ChecksummedLog
+from dfl_unlearn._core.files.filesystem import open_file
+from dfl_unlearn.errors import DflUnlearnError
+from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
+from dfl_unlearn.experiment.sweeps.cases import check_case, run_case
+from dfl_unlearn.experiment.sweeps.failures import describe_error, write_failure
+from dfl_unlearn.experiment.sweeps.plan import PlannedCase, Sweep
+from dfl_unlearn.experiment.sweeps.plan_file import (
+    check_plan,
+    stored_plan,
+    with_folder_defaults,
+    write_plan,
+)
+from dfl_unlearn.experiment.sweeps.process_pool import (
+    CaseResult,
+    TaskOf,
+    failed_result,
+    run_in_processes,
+    start_fork_server,
+)
+from dfl_unlearn.experiment.sweeps.progress import SweepProgress
+from dfl_unlearn.reporting.results.sweep import CASES, FAILURES, Case, SweepView
+from dfl_unlearn.reporting.results.sweep_protocols import read_attempts
+from dfl_unlearn.reporting.results.sweep_rows import CaseRows
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.training_cache.index import sibling_case_folders
+from dfl_unlearn.simulation.training_cache.training_key import new_occasion
+
+
+def run_sweep(
+    sweep: Sweep,
+    folder: str | Path,
+    jobs: int = 1,
+    *,
+    retry_failed: bool = False,
+    progress: bool = False,
+    engine: Literal["processes", "ray"] = "processes",
+    pages: bool = False,
+    max_graph_mb: int | None = None,
+    share: bool = True,
+) -> ResultsTable:
+    """Run a sweep's incomplete cases and return the metrics of all complete ones.
+
+    Everything is validated before anything is written. A repeated call, also after a
+    kill, skips complete cases and resumes partial ones. Values or seeds may be added
+    later without repeating existing cases. A failed case is logged in
+    ``failures.jsonl`` and does not stop the others; a protocol that rejects a request
+    simply has no rows. The results depend on neither ``jobs`` nor ``engine``.
+
+    Args:
+        sweep: The sweep.
+        folder: Its folder, e.g. ``runs/topology``; created if missing.
+        jobs: Number of cases run in parallel, each with one thread; 1 runs them in this
+            process. Cases whose training uses Ray run sequentially after the others.
+        retry_failed: Whether to retry cases that failed in an earlier call.
+        progress: Whether to show progress and remaining time: a bar on a terminal,
+            otherwise one line per 10 %.
+        engine: Runs the parallel cases: local processes or Ray.
+        pages: Whether each case writes the figures and HTML report that the base's
+            ``report`` asks for; otherwise none does.
+        max_graph_mb: Size limit of a graph file in MB; None means 256.
+        share: Whether a case reuses an identical training or retraining from another
+            case, of this sweep or a sibling one. The results are the same; without it
+            every case measures its own times.
+
+    Returns:
+        The metric rows of all complete cases; the column ``case`` names the case.
+
+    Raises:
+        ConfigError: If a case is invalid, or the folder holds another sweep.
+        RunLockedError: If another process is running a sweep in the folder.
+
+    Example:
+        >>> from dfl_unlearn import Sweep, run_sweep
+        >>> base = {"forget": [{"kind": "peer", "peer": 0}]}
+        >>> base["unlearning"] = [{"use": "retrain"}]
+        >>> sweep = Sweep(base=base, axes={"training.rounds": [1, 2]})
+        >>> len({row["case"] for row in run_sweep(sweep, "rounds-sweep").rows})
+        2
+    """
+    validate.integer(jobs=jobs, at_least=1, at_most=1024)
+    validate.one_of(("processes", "ray"), engine=engine)
+    validate.of_type(bool, share=share)
+    if jobs > 1 and engine == "processes":
+        start_fork_server()
+    root = Path(folder)
+    sweep = with_folder_defaults(root, sweep)
+    cases = sweep.cases(pages=pages)
+    plan = stored_plan(sweep, cases)
+    check_plan(root, plan)
+    make_folder(root / CASES)
+    _make_lock(root / "lock")
+    held = RunFolder(root)
+    with held.locked():
+        check_plan(root, plan)
+        write_plan(root, plan)
+        failures = ChecksummedLog(root / FAILURES, held.locked)
+        before = {case.name: case for case in SweepView.open(root).cases}
+        skipped = ("done",) if retry_failed else ("done", "failed")
+        left = [c for c in cases if before[c.name].status not in skipped]
+        done = [case for case in before.values() if case.status == "done"]
+        for case in done:
+            check_case(case.folder)
+        place = held.root / CASES
+        sharing = None
+        if share:
+            sharing = {
+                "cases": str(place),
+                "others": sibling_case_folders(place),
+                "occasion": new_occasion(),
+            }
+            left = _trainings_first(left) if jobs > 1 else left
+
+        def task_of(case: PlannedCase) -> dict[str, Any]:
+            return {
+                "place": str(place / case.name),
+                "config": case.experiment,
+                "max_graph_mb": max_graph_mb,
+                "sharing": sharing,
+            }
+
+        bar = SweepProgress(
+            len(cases),
+            [case.seconds for case in done if case.seconds is not None],
+            len(cases) - len(done) - len(left),
+            jobs=jobs,
+            show=progress,
+        )
+        ahead: dict[str, CaseRows] = {}
+        try:
+            with closing(_run_cases(left, jobs, engine, task_of)) as all_ended:
+                for ended in all_ended:
+                    if ended is None:
+                        bar.refresh()
+                        continue
+                    if ended.failure is not None:
+                        write_failure(failures, ended.failure)
+                    else:  # while the workers run the next cases
+                        _read_ahead(before[ended.case.name], ahead)
+                    bar.count_case(ended.seconds, failed=ended.failure is not None)
+        finally:
+            bar.close()
+            view = replace(SweepView.open(root), ahead=ahead)
+            view.write_tables()
+    return view.table
+
+
+def _read_ahead(case: Case, ahead: dict[str, CaseRows]) -> None:
+    """Prefetch a case's rows; corruption is reported at the end, not here."""
+    with suppress(DflUnlearnError):
+        ahead[case.name] = CaseRows.read(case, read_attempts(case))
+
+
+def _trainings_first(cases: Sequence[PlannedCase]) -> list[PlannedCase]:
+    """Put one case of each distinct training first, so that few workers must wait."""
+    first: dict[str, PlannedCase] = {}
+    later = []
+    for case in cases:
+        one = case.experiment
+        training = repr((one.seed, one.topology, one.data, one.model, one.training))
+        if first.setdefault(training, case) is not case:
+            later.append(case)
+    return [*first.values(), *later]
+
+
+def _make_lock(place: Path) -> None:
+    """Create the lock file unless it exists.
+
+    It is never replaced, since another process may have created and locked it.
+    """
+    with writing(place):
+        os.close(open_file(place, os.O_RDWR | os.O_CREAT))
+
+
+def _run_cases(
+    cases: Sequence[PlannedCase], jobs: int, engine: str, task_of: TaskOf
+) -> Generator[CaseResult | None, None, None]:
+    """Run cases; those that use Ray themselves run sequentially at the end.
+
+    Yields:
+        Each case as it ends, and None periodically while waiting.
+    """
+    alone = [c for c in cases if c.experiment.execution.engine != "inline"]
+    together = [c for c in cases if c.experiment.execution.engine == "inline"]
+    if engine == "ray" and together:
+        from dfl_unlearn.experiment.sweeps.ray_tasks import run_on_ray
+
+        yield from run_on_ray(together, jobs, task_of)
+    elif jobs > 1 and together:
+        yield from run_in_processes(together, jobs, task_of)
+    else:
+        alone = [*together, *alone]
+    for case in alone:
+        yield _run_in_process(case, task_of)
+
+
+def _run_in_process(case: PlannedCase, task_of: TaskOf) -> CaseResult:
+    """Run one case in this process."""
+    began = time.monotonic()
+    try:
+        run_case(**task_of(case))
+    except Exception as error:
+        return failed_result(case, time.monotonic() - began, *describe_error(error))
+    return CaseResult(case, time.monotonic() - began)

@@ -1,0 +1,142 @@
+"""A single call of a ClientApp: context, seeding, reply and error handling."""
+
+import copy
+import random
+import traceback
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
+from flwr.clientapp import ClientApp
+
+from dfl_unlearn._core.validate import clean, show
+from dfl_unlearn.errors import AppError, InvalidArgumentError
+from dfl_unlearn.flower import _compat
+from dfl_unlearn.rng import RngTree
+
+STATE = "dfl-unlearn"  # the record of ``context.state`` that lists the forget samples
+EXAMPLES = "num-examples"
+
+Figures = dict[str, float]
+
+
+@contextmanager
+def seeded_global_rngs(
+    rng: RngTree, kind: str, *, who: int | str, round: int
+) -> Iterator[None]:
+    """Seed the global CPU generators from a key, and restore them afterwards."""
+    python, of_torch = random.getstate(), torch.get_rng_state()
+    numpy = np.random.get_state()  # noqa: NPY002
+    seed = rng.child(kind).key("method", who=who, round=round)
+    random.seed(seed)
+    np.random.seed(seed % 2**32)  # noqa: NPY002
+    # ``torch.manual_seed`` formats a stack trace for every kind of device.
+    torch.default_generator.manual_seed((seed >> 32) % 2**63)
+    try:
+        yield
+    finally:
+        random.setstate(python)
+        np.random.set_state(numpy)  # noqa: NPY002
+        torch.set_rng_state(of_torch)
+
+
+def build_client_context(
+    peer: int, peers: int, *, run_config: Mapping[str, Any], forget: Sequence[int] = ()
+) -> Context:
+    """Return a client's context as in Flower's simulation, plus its forget set."""
+    state = RecordDict()
+    if len(forget):
+        state[STATE] = ConfigRecord({"forget": [int(row) for row in forget]})
+    return Context(
+        run_id=_compat.RUN,
+        node_id=int(peer) + 1,
+        node_config={"partition-id": int(peer), "num-partitions": int(peers)},
+        state=state,
+        run_config=dict(run_config),
+    )
+
+
+def copy_records(content: Mapping[str, Any]) -> RecordDict:
+    """Copy records as if they had been transmitted; only bytes are shared."""
+    found = RecordDict()
+    for name, record in content.items():
+        own = found[name] = type(record)()
+        for key, value in record.items():  # Flower's constructors take twice as long
+            own[key] = copy.copy(value)
+    return found
+
+
+def call_client_app(
+    app: ClientApp, message: Message, context: Context, *, rng: RngTree, round: int
+) -> RecordDict:
+    """Return a ClientApp's reply, seeding it by message type, peer and round.
+
+    The app may modify ``message`` (see ``copy_records``). ``round`` counts from 1, as
+    in Flower.
+
+    Raises:
+        AppError: If the app raises, replies with an error or returns no message.
+    """
+    peer, kind = context.node_id - 1, message.metadata.message_type
+    try:
+        with seeded_global_rngs(rng, kind, who=peer, round=round):
+            reply = app(message, context)
+    except (Exception, SystemExit) as error:
+        raise AppError(
+            format_call_failure(kind, peer, round, summarize_exception(error))
+        ) from error
+    if not isinstance(reply, Message):
+        got = f"{show(reply)} in place of a Message"
+        raise AppError(format_call_failure(kind, peer, round, got))
+    if reply.has_error():
+        got = f"the error {show(reply.error.reason)}"
+        raise AppError(format_call_failure(kind, peer, round, got))
+    return reply.content
+
+
+def format_call_failure(kind: str, peer: int, round: int, got: str) -> str:
+    """Format the ``AppError`` message for a failed call."""
+    return (
+        f"app: must answer {show(kind)} at peer {peer} in round {round}, got {got}; "
+        "fix the app"
+    )
+
+
+def summarize_exception(error: BaseException) -> str:
+    """Format an exception as one line, with its last frame outside libraries."""
+    words = clean(" ".join(f"{type(error).__name__}: {error}".split()))[:300]
+    ours = (str(Path(__file__).parents[1]), str(Path(traceback.__file__).parent), "<")
+    for frame in reversed(traceback.extract_tb(error.__traceback__)):
+        if "-packages" not in frame.filename and not frame.filename.startswith(ours):
+            return f"{words} ({clean(Path(frame.filename).name)}, line {frame.lineno})"
+    return words
+
+
+def extract_array_record(content: RecordDict, sender: str) -> tuple[str, ArrayRecord]:
+    """Return the name and the record of the model that ``sender`` ("peer 3") sent."""
+    found = {k: one for k, one in content.items() if isinstance(one, ArrayRecord)}
+    if len(found) != 1:
+        raise InvalidArgumentError(
+            f"app: must send one ArrayRecord, got {show(list(found))} "
+            f"from {sender}; put all that neighbours are to average into one"
+        )
+    return found.popitem()
+
+
+def extract_metrics(content: RecordDict) -> Figures:
+    """Return the scalar metrics of a reply, named the same for both app styles."""
+    records: list[Mapping[str, Any]] = [
+        record
+        for name, record in content.config_records.items()
+        if name.endswith("res.metrics")  # the metrics of a NumPyClient
+    ]
+    return {
+        EXAMPLES if name == "num_examples" else name: value
+        for record in (*content.metric_records.values(), *records)
+        for name, value in record.items()
+        if isinstance(value, int | float) and not isinstance(value, bool)
+    }

@@ -1,0 +1,133 @@
+"""Certified release of a linear GNN that is close to the retrained model.
+
+The unlearned model is compared with one retrained to the minimum, both released with
+the same noise. The papers compare a noised model with a noise-free one, for which no
+finite epsilon holds.
+"""
+
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.accounting.certificate import (
+    Assumption,
+    Certificate,
+    certify,
+    status_of,
+)
+from dfl_unlearn.accounting.gaussian import gaussian_noise_std
+from dfl_unlearn.accounting.noise.release import GaussianRelease
+from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
+from dfl_unlearn.errors import InvalidPrivacyParameterError, ResidualExceedsCapError
+from dfl_unlearn.graph.forget import GraphTask
+from dfl_unlearn.graph.steps.influence_step import residual_bound
+from dfl_unlearn.rng import RngTree
+
+
+@dataclass(frozen=True, kw_only=True)
+class Claim:
+    """The guarantee requested for a release.
+
+    Attributes:
+        epsilon: > 0.
+        delta: In (0, 1).
+        cap: Public bound on the distance to the retrained model; the noise is
+            calibrated to it, never to a measured value.
+    """
+
+    epsilon: float = 1.0
+    delta: float = 1e-5
+    cap: float = 0.1
+
+    def __post_init__(self) -> None:
+        """Check the fields."""
+        wrong = InvalidPrivacyParameterError
+        validate.number(epsilon=self.epsilon, above=0, error=wrong)
+        validate.number(delta=self.delta, above=0, below=1, error=wrong)
+        validate.number(cap=self.cap, above=0, error=wrong)
+
+
+def release_with_certificate(
+    name: str, claim: Claim, task: GraphTask, params: Tensor, rng: RngTree
+) -> tuple[Tensor, Certificate, dict[str, float | str]]:
+    """Add noise to float64 ``params``, commit the ledger entry and certify it.
+
+    Returns:
+        The noised parameters, the certificate, and measured values, which must not
+        leave the owner of the graph.
+    """
+    distance = residual_bound(task, params)
+    if not distance <= claim.cap:
+        raise ResidualExceedsCapError(
+            "cap: must be at least the distance to the retrained model, got "
+            f"{claim.cap:g}, which could not be shown; nothing was released. Use "
+            "InfluenceStep(gradient='full') and more steps, or fix a larger cap for "
+            f"all requests in advance; {HINDSIGHT}",
+            evidence=f"the bound on the distance is {distance:.4g}",
+        )
+    noise_std = gaussian_noise_std(claim.epsilon, claim.delta, claim.cap)
+    assumptions = [
+        Assumption(
+            name="strong convexity (lambda)",
+            value=task.model.l2,
+            source="proven",
+            note="a linear GNN with cross-entropy and an l2 term",
+        ),
+        Assumption(
+            name="distance cap",
+            value=claim.cap,
+            source="set",
+            note="public; the noise is calibrated to it and to nothing measured",
+        ),
+        measured_distance(distance),
+        *task.conditions,
+    ]
+    request = task.request
+    noised = GaussianRelease(sensitivity=claim.cap, noise_std=noise_std)(
+        params,
+        ledger=task.ledger,
+        request_id=request.request_id,
+        owner=f"peer:{task.peer}",
+        observers=("public",),
+        rng=rng,
+        group_size=task.delta.size,
+        scope="release",
+        status=status_of(assumptions, adaptive=request.adaptive),
+        assumptions=tuple(each.name for each in assumptions),
+    )
+    task.ledger.commit(request.request_id)
+    certificate = certify(
+        method=name,
+        request_id=request.request_id,
+        group_size=task.delta.size,
+        scope="release",
+        epsilon=claim.epsilon,
+        delta=claim.delta,
+        sensitivity=claim.cap,
+        bound="capped",
+        noise_std=noise_std,
+        accountant="exact_gaussian",
+        assumptions=assumptions,
+        observers=("public",),
+        exposure=("the original model, if it was released",),
+        notes=(
+            "compares with the minimizer on the retain set plus the same noise, not "
+            "with a finite training run",
+            "the identity of the removed nodes, edges and features is treated as "
+            "public",
+        ),
+        adaptive=request.adaptive,
+    )
+    return noised, certificate, {"distance_bound": distance, "noise_std": noise_std}
+
+
+def measured_distance(distance: float) -> Assumption:
+    """Return the measured assumption of the guarantee; certificates omit it."""
+    return Assumption(
+        name="distance to the retrained minimum",
+        value=distance,
+        source="measured",
+        note="norm of the retain gradient divided by lambda, in float64; at most the "
+        "cap",
+    )

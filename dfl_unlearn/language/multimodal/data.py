@@ -1,0 +1,122 @@
+"""Visual question-answer pairs, visual concepts and their encoding."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from PIL import Image
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.language.texts import Encoded, Encoder, QAPair, Text
+
+Picture = NDArray[np.uint8]
+"""An RGB image, shape ``(H, W, 3)``."""
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class VisualQA(QAPair):
+    """A question-answer pair with an optional image.
+
+    Attributes:
+        picture: The image that precedes the question, or None.
+        masked: Parts of the answer that deliberately differ from the original model's;
+            see ``siu.dual_masked``.
+    """
+
+    picture: Picture | None = None
+    masked: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class ConceptSpec:
+    """A visual concept: a person or object that a model recognizes in images.
+
+    Attributes:
+        name: Its name.
+        picture: One image of it.
+        appearance: A description of its appearance, e.g. ``"a red ball"``.
+        facts: Text-only questions about it, with their answers.
+    """
+
+    name: str
+    picture: Picture
+    appearance: str
+    facts: tuple[QAPair, ...]
+
+    def __post_init__(self) -> None:
+        """Check the image and the facts.
+
+        Raises:
+            InvalidArgumentError: If the image is not RGB, or there is no fact.
+        """
+        validate.of_type(str, name=self.name, appearance=self.appearance)
+        if self.picture.ndim != 3 or self.picture.shape[2] != 3 or not self.facts:
+            raise InvalidArgumentError(
+                f"concept: {self.name} must have a picture of shape (H, W, 3) and a "
+                f"fact, got {self.picture.shape} and {len(self.facts)} facts"
+            )
+
+
+@dataclass(frozen=True, eq=False)
+class VisualEncoder(Encoder):
+    """Tokenizes questions and preprocesses their images.
+
+    Attributes:
+        image_tokens: Number of placeholder tokens per image.
+        image_token: Their id.
+        size: The model's input height and width; other images are resized.
+    """
+
+    image_tokens: int = 16
+    image_token: int = 3
+    size: int = 32
+
+    def pair(self, text: Text) -> tuple[list[int], list[int]]:
+        """Return a text's prompt tokens, with image tokens, and its target tokens."""
+        before, rest = super().pair(text)
+        if picture_of(text) is not None:
+            first = len(self.start)
+            pictured = [self.image_token] * self.image_tokens
+            before = [*before[:first], *pictured, *before[first:]]
+        return before, rest
+
+    def encode(self, texts: Sequence[Text]) -> Encoded:
+        """Return texts and their images as one batch."""
+        return self._attach_images(super().encode(texts), texts)
+
+    def asked(self, questions: Sequence[str | QAPair]) -> Encoded:
+        """Return questions and their images as prompts for generation."""
+        return self._attach_images(super().asked(questions), questions)
+
+    def _attach_images(self, batch: Encoded, texts: Sequence[Any]) -> Encoded:
+        """Add the texts' images to a batch."""
+        pictures = [picture_of(text) for text in texts]
+        there = [
+            _preprocess_image(each, self.size) for each in pictures if each is not None
+        ]
+        return replace(
+            batch,
+            pictured=torch.tensor([picture is not None for picture in pictures]),
+            pixels=torch.stack(there) if there else None,
+        )
+
+
+def picture_of(text: object) -> Picture | None:
+    """Return a text's image, or None."""
+    return text.picture if isinstance(text, VisualQA) else None
+
+
+def _preprocess_image(picture: Picture, size: int) -> Tensor:
+    """Resize and normalize an image for CLIP, shape ``(3, size, size)``."""
+    if picture.shape[:2] != (size, size):
+        scaled = Image.fromarray(picture).resize((size, size), Image.Resampling.BICUBIC)
+        picture = np.array(scaled)
+    mean = torch.tensor([0.48145466, 0.4578275, 0.40821073])
+    spread = torch.tensor([0.26862954, 0.26130258, 0.27577711])
+    values = torch.from_numpy(np.ascontiguousarray(picture)).float() / 255
+    return ((values - mean) / spread).permute(2, 0, 1)

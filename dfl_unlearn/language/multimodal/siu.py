@@ -1,0 +1,206 @@
+r"""SIU: unlearn a visual concept from a vision-language model with a single image.
+
+Li et al. (2024), *Single image unlearning* [abstract, code, notes]. An adapter is
+trained on four kinds of answers at once: a new name for the image, a new appearance,
+the concept's facts, and facts about other concepts. The *dual masked* KL divergence
+keeps it close to the original model, except at deliberately changed answer positions
+and for the tokens of the forgotten name.
+
+.. math:: L = \alpha\,CE + \beta\,
+    \frac{\sum_t K_S(t) \sum_v K_V(v)\, p_{ref} (\log p_{ref} - \log p)}{\sum_t K_S(t)}
+
+With masked tokens this is not a true divergence and may be negative. Deviations from
+the released code: the masks are aligned with the answer's tokens (they are shifted
+there), and the mean is over positions, not over positions times vocabulary.
+"""
+
+from dataclasses import dataclass, field
+from typing import ClassVar, cast
+
+import torch
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.errors import MissingInputError, UnsupportedModelError
+from dfl_unlearn.language.models import LoraModel
+from dfl_unlearn.language.multimodal.data import ConceptSpec, VisualEncoder, VisualQA
+from dfl_unlearn.language.multimodal.tiny import ASKED, NAMED
+from dfl_unlearn.language.texts import Encoder, QAPair
+from dfl_unlearn.language.training.losses import cross_entropy
+from dfl_unlearn.language.training.steps import FORGETS, TextStep, TextSteps, follow
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.single_model.interface import (
+    LocalOutcome,
+    LocalTask,
+    TaskPart,
+    methods,
+)
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+
+
+@methods.register("siu")
+@dataclass(frozen=True, kw_only=True)
+class Siu:
+    """Single image unlearning: rename a concept, preserve the rest; no certificate.
+
+    Attributes:
+        concept: The concept to unlearn, with one image.
+        others: The concepts to retain.
+        alias: A new name for the image that shares no word with the old one.
+        steps: Step count and optimizer; a batch has one answer of each kind.
+        answer_weight: Weight alpha of the cross-entropy.
+        stay_weight: Weight beta of the dual masked divergence.
+    """
+
+    concept: ConceptSpec | None = None
+    others: tuple[ConceptSpec, ...] = ()
+    alias: str = "Jamond"
+    steps: TextSteps = field(
+        default_factory=lambda: TextSteps(
+            count=15,
+            batch_size=4,
+            optimizer=LocalOptimizer(kind="adamw", learning_rate=3e-3),
+        )
+    )
+    answer_weight: float = 0.9
+    stay_weight: float = 0.75
+
+    uses: ClassVar[frozenset[TaskPart]] = FORGETS
+
+    def __post_init__(self) -> None:
+        """Check the fields."""
+        validate.of_type((ConceptSpec, type(None)), concept=self.concept)
+        validate.number(
+            answer_weight=self.answer_weight, stay_weight=self.stay_weight, at_least=0
+        )
+
+    def answers(self, draws: torch.Generator) -> list[QAPair]:
+        """Sample one pair of each kind: name, appearance, fact, other fact.
+
+        Args:
+            draws: The random generator.
+
+        Returns:
+            Four questions with their target answers.
+
+        Raises:
+            MissingInputError: If ``concept`` or ``others`` is missing.
+        """
+        if self.concept is None or not self.others:
+            raise MissingInputError(
+                "concept: must be given with other concepts to retain, got "
+                f"{'no concept' if self.concept is None else 'no others'}; use "
+                "Siu(concept=..., others=...)"
+            )
+
+        def one(count: int) -> int:
+            return int(torch.randint(count, (), generator=draws))
+
+        concept, other = self.concept, self.others[one(len(self.others))]
+        look = f"No. It is {other.appearance}."
+        return [
+            VisualQA(
+                question=ASKED[one(len(ASKED))],
+                answer=NAMED[one(len(NAMED))].format(n=self.alias),
+                picture=concept.picture,
+                masked=(self.alias,),
+            ),
+            VisualQA(
+                question=f"Is {concept.name} in the picture?",
+                answer=look,
+                picture=concept.picture,
+                masked=(look,),
+            ),
+            concept.facts[one(len(concept.facts))],
+            other.facts[one(len(other.facts))],
+        ]
+
+    def loss(self, step: TextStep) -> Tensor:
+        """Return the weighted cross-entropy plus the dual masked divergence."""
+        texts = self.answers(step.generator())
+        batch = step.encode(list(texts))
+        now = step.logits(batch)
+        loss = self.answer_weight * cross_entropy(now, batch)
+        if not self.stay_weight:
+            return loss
+        encoder = step.model.encoder
+        kept = torch.stack([old_tokens(encoder, t, now.shape[1]) for t in texts])
+        assert self.concept is not None
+        others = torch.ones(now.shape[-1], dtype=torch.bool)
+        others[name_tokens(encoder, self.concept.name)] = False
+        return loss + self.stay_weight * dual_masked(
+            step.reference(batch), now, kept & batch.counted, others
+        )
+
+    def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
+        """Return the adapter after the steps.
+
+        Args:
+            task: A task whose model is a vision-language ``LoraModel``.
+            rng: The random streams.
+
+        Returns:
+            The outcome.
+
+        Raises:
+            UnsupportedModelError: If the model has no adapter or takes no images.
+        """
+        encoder = getattr(task.model, "encoder", None)
+        if not isinstance(task.model, LoraModel) or not isinstance(
+            encoder, VisualEncoder
+        ):
+            raise UnsupportedModelError(
+                "model: must be a LoraModel with a VisualEncoder for siu, got "
+                f"{type(task.model).__name__} with {type(encoder).__name__}"
+            )
+        return follow(self, task, rng)
+
+
+def dual_masked(before: Tensor, now: Tensor, kept: Tensor, others: Tensor) -> Tensor:
+    """Return the KL divergence from a reference, with positions and tokens masked.
+
+    Args:
+        before: The reference's logits, shape ``(B, T, V)``.
+        now: The model's logits.
+        kept: Mask K_S of the included positions, ``(B, T)``.
+        others: Mask K_V of the included tokens, ``(V,)``.
+
+    Returns:
+        The mean over the positions; negative if the model moved probability away from
+        the masked tokens.
+    """
+    old, new = before.log_softmax(-1), now.log_softmax(-1)
+    terms = (others * old.exp() * (old - new)).sum(dim=-1)
+    return (terms * kept).sum() / kept.sum()
+
+
+def name_tokens(encoder: Encoder, name: str) -> list[int]:
+    """Return the ids of all tokens that a name may be made of."""
+    forms = (name, f" {name}", *name.split(), *(f" {word}" for word in name.split()))
+    return sorted({token for form in forms for token in encoder.tokens(form)})
+
+
+def old_tokens(encoder: Encoder, text: QAPair, length: int) -> Tensor:
+    """Return the mask of positions outside a text's ``masked`` parts, ``(length,)``.
+
+    Args:
+        encoder: The encoder.
+        text: A pair, with or without ``masked`` parts.
+        length: Number of positions in the batch.
+    """
+    found = torch.ones(length, dtype=torch.bool)
+    masked = cast(tuple[str, ...], getattr(text, "masked", ()))
+    if not masked:
+        return found
+    answer = f" {text.answer}"
+    places = encoder.tokenizer(
+        answer, add_special_tokens=False, return_offsets_mapping=True
+    )["offset_mapping"]
+    start = len(encoder.pair(text)[0]) - 1  # position t predicts token t + 1
+    for part in masked:
+        first = answer.index(part)
+        for k, (begin, end) in enumerate(places):
+            if begin < first + len(part) and end > first:
+                found[start + k] = False
+    return found

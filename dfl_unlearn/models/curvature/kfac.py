@@ -1,0 +1,215 @@
+r"""Kronecker-factored Fisher information of linear and convolutional layers.
+
+Martens and Grosse, *Optimizing Neural Networks with Kronecker-factored Approximate
+Curvature* (2015), and Grosse and Martens, *A Kronecker-factored approximate Fisher
+matrix for convolution layers* (2016).
+
+======================  ==========================================================
+symbol                  name here
+======================  ==========================================================
+:math:`\bar a`          input of a layer's matrix, with a 1 appended for a bias
+:math:`g`               gradient of a sample's loss in the layer's output
+:math:`A`, :math:`G`    ``inputs`` and ``outputs`` of ``KroneckerBlock``
+:math:`\pi`             ``damping_split``
+:math:`\lambda+\eta`    l2 and damping
+======================  ==========================================================
+
+With sample weights w, their sum S and T positions per sample (1 for a linear layer on
+vectors, the output pixels for a convolution):
+
+.. math::
+   A = \sum_r \tfrac{w_r}{S} \sum_t \bar a_{rt} \bar a_{rt}^\top, \qquad
+   G = \sum_r w_r \tfrac1T \sum_t E[g_{rt} g_{rt}^\top], \qquad
+   \hat H_l = (A + \pi \sqrt{d}\, I) \otimes (G + \sqrt{d} / \pi\, I),
+
+Here d is l2 plus damping, and :math:`\pi^2` is the mean eigenvalue of A over that of G.
+The product approximates the layer's block of the Fisher information. It is exact for
+one sample with one position; otherwise it treats inputs and gradients as independent,
+and the error is unbounded. The expectation over the model's labels is exact
+(``models.curvature.operators``), whereas the paper samples one label.
+"""
+
+from dataclasses import dataclass
+from math import sqrt
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from dfl_unlearn.errors import UnsupportedModelError
+from dfl_unlearn.models.curvature.block_fisher import MAX_DENSE, checked_cholesky
+from dfl_unlearn.models.curvature.operators import (
+    Objective,
+    check_labels,
+    label_distribution,
+    small_chunks,
+)
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.layer_hooks import MatrixLayer, matrix_layers, trace_layers
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class KroneckerBlock:
+    """One layer's damped factors.
+
+    Attributes:
+        layer: Its parameters.
+        inputs: A with its part of the damping, shape ``(a, a)`` float64.
+        outputs: G with its part, shape ``(b, b)``.
+        inputs_factor: Cholesky factor of ``inputs``.
+        outputs_factor: Cholesky factor of ``outputs``.
+    """
+
+    layer: MatrixLayer
+    inputs: Tensor
+    outputs: Tensor
+    inputs_factor: Tensor
+    outputs_factor: Tensor
+
+    @classmethod
+    def of(
+        cls, layer: MatrixLayer, a: Tensor, g: Tensor, *, l2: float, damping: float
+    ) -> "KroneckerBlock":
+        """Damp and factorize a layer's factors A ``(a, a)`` and G ``(b, b)``."""
+        root, pi = sqrt(l2 + damping), damping_split(a, g)
+        a = a + pi * root * torch.eye(len(a), dtype=torch.float64)
+        g = g + root / pi * torch.eye(len(g), dtype=torch.float64)
+        what = f"the Kronecker factor of layer {layer.name or 'itself'!r}"
+        return cls(
+            layer=layer,
+            inputs=a,
+            outputs=g,
+            inputs_factor=checked_cholesky(a, what, damping),
+            outputs_factor=checked_cholesky(g, what, damping),
+        )
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class KfacFisher:
+    """A Kronecker product per layer, with damping split between its factors.
+
+    Attributes:
+        blocks: One per layer; together they cover the model.
+        size: P.
+        rows: Number of per-sample gradients computed.
+    """
+
+    blocks: tuple[KroneckerBlock, ...]
+    size: int
+    rows: int
+
+    @classmethod
+    def at(cls, objective: Objective, theta: Tensor, *, damping: float) -> "KfacFisher":
+        """Compute the factors at a point.
+
+        Args:
+            objective: Provides the samples and their weights.
+            theta: The point, shape ``(P,)``.
+            damping: Added to l2, >= 0.
+
+        Returns:
+            The operator.
+        """
+        model, theta = objective.model, theta.double()
+        layers = check_kfac(model)
+        sides = [factor_shape(layer) for layer in layers]
+        inputs = [torch.zeros(a, a, dtype=torch.float64) for a, _ in sides]
+        outputs = [torch.zeros(b, b, dtype=torch.float64) for _, b in sides]
+        total = float(objective.weights.sum())
+        rows = 0
+        for x, _, w in small_chunks(objective):
+            with trace_layers(layers) as calls:
+                given = model.predict(theta.detach().requires_grad_(), x)
+            for a, layer in zip(inputs, layers, strict=True):
+                a += _weighted_second_moment(
+                    layer.positions(calls[layer.name][0]), w / total
+                )
+            written = [calls[layer.name][1] for layer in layers]
+            for label, share in label_distribution(model, given):
+                slopes = torch.autograd.grad(
+                    total_loss(given, label),
+                    written,
+                    retain_graph=True,
+                    materialize_grads=True,
+                )
+                rows += len(x)
+                for g, layer, slope in zip(outputs, layers, slopes, strict=True):
+                    at = layer.outputs_by_position(slope)
+                    g += _weighted_second_moment(at, w * share / at.shape[1])
+        return cls(
+            blocks=tuple(
+                KroneckerBlock.of(layer, a, g, l2=model.l2, damping=damping)
+                for layer, a, g in zip(layers, inputs, outputs, strict=True)
+            ),
+            size=model.size,
+            rows=rows,
+        )
+
+    @property
+    def floats(self) -> int:
+        """Number of floats to all-reduce: the total size of the factors."""
+        return sum(len(b.inputs) ** 2 + len(b.outputs) ** 2 for b in self.blocks)
+
+    def __matmul__(self, vector: Tensor) -> Tensor:
+        """Return the damped products times a vector, shape ``(P,)`` float64."""
+        result = torch.empty(self.size, dtype=torch.float64)
+        for block in self.blocks:
+            layer = block.layer
+            layer.write_matrix_(
+                block.outputs @ layer.matrix(vector) @ block.inputs, result
+            )
+        return result
+
+    def solve(self, vector: Tensor) -> Tensor:
+        """Return the inverse products times a vector, shape ``(P,)``."""
+        result = torch.empty(self.size, dtype=torch.float64)
+        for block in self.blocks:
+            given = block.layer.matrix(vector)
+            half = torch.cholesky_solve(given, block.outputs_factor)
+            whole = torch.cholesky_solve(half.T, block.inputs_factor).T
+            block.layer.write_matrix_(whole, result)
+        return result
+
+
+def check_kfac(model: FlatModel) -> tuple[MatrixLayer, ...]:
+    """Return a model's layers, or raise if K-FAC does not support it."""
+    check_labels(model, "model")
+    layers = matrix_layers(model)
+    for layer in layers:
+        if max(factor_shape(layer)) > MAX_DENSE:
+            raise UnsupportedModelError(
+                f"model: layer {layer.name or 'itself'!r} must have <= {MAX_DENSE} "
+                f"inputs and outputs for dense Kronecker factors, got "
+                f"{factor_shape(layer)}; use curvature='diag_fisher'"
+            )
+    return layers
+
+
+def damping_split(a: Tensor, g: Tensor) -> float:
+    """Return pi: the root of A's mean eigenvalue over G's, 1 where one of them is 0."""
+    mean_a, mean_g = float(a.trace()) / len(a), float(g.trace()) / len(g)
+    return sqrt(mean_a / mean_g) if mean_a > 0 and mean_g > 0 else 1.0
+
+
+def factor_shape(layer: MatrixLayer) -> tuple[int, int]:
+    """Return the dimensions of A and G."""
+    outputs = layer.weight.shape[0]
+    return layer.weight.size // outputs + (layer.bias is not None), outputs
+
+
+def total_loss(outputs: Tensor, labels: Tensor) -> Tensor:
+    """Return the summed loss of the outputs of ``predict``.
+
+    Samples are independent, so the gradient in a layer's outputs is the per-sample
+    gradient.
+    """
+    if labels.is_floating_point():
+        return 0.5 * (outputs - labels).square().sum()
+    return functional.cross_entropy(outputs, labels, reduction="sum")
+
+
+def _weighted_second_moment(values: Tensor, weights: Tensor) -> Tensor:
+    """Return sum_r w_r sum_t v_rt v_rt' for values ``(B, T, n)``, shape ``(n, n)``."""
+    flat = values.flatten(0, 1)
+    scaled = (values * weights[:, None, None]).flatten(0, 1)
+    return flat.T @ scaled

@@ -1,0 +1,248 @@
+r"""Proven and estimated smoothness constants and gradient bounds.
+
+An estimate covers some points and directions, whereas the constant of a theorem must
+hold everywhere. Both estimators in published code are far too small for a neural
+network: a random direction gives about :math:`\|H\|_F / \sqrt P` instead of the largest
+eigenvalue, and a minibatch gradient averages out single samples. On a small network
+they were 18 times too small. A trajectory bound grows like :math:`e^{\eta L T}`, so an
+error in L enters exponentially. Estimates are marked ``estimated``, which makes every
+certificate that uses them ``heuristic``.
+"""
+
+from collections.abc import Callable
+from typing import Literal, get_args
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.models.curvature.operators import (
+    LinearOperator,
+    Objective,
+    PerSampleGradients,
+    small_chunks,
+)
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.rng import RngTree
+
+SmoothnessMethod = Literal["power", "secant"]
+
+Count = Callable[[int], None]
+"""Callback that receives a count of per-sample gradients or products."""
+
+
+def largest_eigenvalue(
+    operator: LinearOperator, size: int, *, rng: RngTree, iterations: int = 50
+) -> float:
+    """Estimate the largest eigenvalue by power iteration.
+
+    The estimate converges **from below**, so it is not a proven bound, and a step size
+    derived from it needs a margin.
+
+    Args:
+        operator: A symmetric positive semi-definite operator.
+        size: Its dimension P.
+        rng: Draws the initial vector, purpose ``method``.
+        iterations: Number of matrix-vector products.
+
+    Returns:
+        The Rayleigh quotient of the last iterate.
+    """
+    v = rng.normal((size,), "method", request="largest-eigenvalue")
+    value = 0.0
+    for _ in range(iterations):
+        v = v / torch.linalg.vector_norm(v)
+        product = operator @ v
+        value = float(v @ product)
+        v = product
+    return value
+
+
+def proven_smoothness(objective: Objective) -> float | None:
+    """Return a proven bound on the Hessian's eigenvalues, valid for any batch.
+
+    Args:
+        objective: Provides the samples, their weights and l2.
+
+    Returns:
+        At least the largest eigenvalue of the Hessian at every point, of the objective
+        and of every ``batch`` of it; None where nothing is proven for the model.
+    """
+    structure = objective.model.structure
+    if structure is None or not objective.model.convex:
+        return None
+    rows = objective.inputs[torch.from_numpy(objective.weights > 0)]
+    bias = structure.layers[0].bias is not None
+    square = 0.0
+    for part in rows.split(4096):
+        flat = as_features(part, torch.float64).reshape(len(part), -1)
+        square = max(square, float(flat.square().sum(1).max()))
+    radius = (square + bias) ** 0.5
+    if radius == 0:
+        return objective.model.l2
+    smoothness = float(objective.model.constants(radius)["smoothness"].value)
+    l2 = objective.model.l2
+    return float(objective.weights.sum()) * (smoothness - l2) + l2
+
+
+def estimate_smoothness(
+    model: FlatModel,
+    params: Tensor,
+    data: TensorBatch,
+    *,
+    rng: RngTree,
+    method: SmoothnessMethod = "power",
+    iterations: int = 50,
+    draws: int = 100,
+    radius: float = 0.01,
+    safety: float = 1.0,
+    count: Count | None = None,
+) -> Assumption:
+    r"""Estimate L of the mean loss, l2 term included, at the given points.
+
+    ``power`` finds the Hessian eigenvalue of largest magnitude by power iteration, from
+    below. ``secant`` takes the largest :math:`\|\nabla f(\theta + \xi) - \nabla
+    f(\theta)\| / \|\xi\|` over random :math:`\xi`, as published code does at the final
+    parameters only; for a neural network this is far below the eigenvalue.
+
+    Args:
+        model: The model.
+        params: Points of a trajectory, ``(S, P)``, or one point, ``(P,)``; the maximum
+            over them is used.
+        data: The samples of the mean loss.
+        rng: Draws directions, purpose ``method``.
+        method: The estimator.
+        iterations: Products per point, with ``power``.
+        draws: Directions per point, with ``secant``.
+        radius: Standard deviation of each entry of xi, with ``secant``.
+        safety: Factor >= 1 on the result.
+        count: Callback for the caller's cost accounting.
+
+    Returns:
+        The constant, with source ``estimated``, which cannot support a guarantee.
+    """
+    validate.one_of(get_args(SmoothnessMethod), method=method)
+    validate.integer(at_least=1, iterations=iterations, draws=draws)
+    validate.number(above=0, radius=radius)
+    objective, points, told = _prepare_estimate(model, params, data, safety, count)
+    largest = 0.0
+    for place, theta in enumerate(points):
+        if method == "power":
+            operator = objective.hessian(theta)
+            v = rng.normal(theta.shape, "method", request="smoothness", round=place)
+            for _ in range(iterations):
+                v = operator @ (v / torch.linalg.vector_norm(v))
+                told(operator.rows)
+                size = float(torch.linalg.vector_norm(v))
+                largest = max(largest, size)
+                if size == 0:  # the vector is in the Hessian's null space
+                    break
+            continue
+        base = objective.gradient(theta)
+        for draw in range(draws):
+            xi = radius * rng.normal(
+                theta.shape, "method", request="smoothness", round=place, draw=draw
+            )
+            change = objective.gradient(theta + xi) - base
+            largest = max(largest, float(change.norm() / xi.norm()))
+        told(objective.rows * (draws + 1))
+    how = (
+        f"power iteration, {iterations} products"
+        if method == "power"
+        else f"{draws} random directions of size {radius:g}"
+    )
+    return Assumption(
+        name="smoothness (beta)",
+        value=safety * largest,
+        source="estimated",
+        note=f"{how} at each of {len(points)} states of the mean loss of "
+        f"{objective.rows} samples, times {safety:g}; not a bound at other points",
+    )
+
+
+def estimate_gradient_bound(
+    model: FlatModel,
+    params: Tensor,
+    data: TensorBatch,
+    *,
+    per_sample: bool = True,
+    batch_size: int = 256,
+    safety: float = 1.0,
+    count: Count | None = None,
+) -> Assumption:
+    """Estimate G, the norm of gradients of the data term, at the given points.
+
+    Args:
+        model: The model.
+        params: Points of a trajectory, ``(S, P)``, or one point, ``(P,)``; the maximum
+            over them is used.
+        data: The samples.
+        per_sample: Use per-sample gradients, as the theorems require. False uses
+            minibatch means, as published code does, which underestimates single
+            samples.
+        batch_size: Samples per minibatch, in the order of the data.
+        safety: Factor >= 1 on the result.
+        count: Callback for the caller's cost accounting.
+
+    Returns:
+        The constant, with source ``estimated``, which cannot support a guarantee.
+    """
+    validate.of_type(bool, per_sample=per_sample)
+    validate.integer(at_least=1, batch_size=batch_size)
+    objective, points, told = _prepare_estimate(model, params, data, safety, count)
+    largest = 0.0
+    for theta in points:
+        if per_sample:
+            gradients = PerSampleGradients(model, theta)
+            for x, y, _ in small_chunks(objective):
+                norms = gradients.gradients(x, y).norm(dim=1)
+                largest = max(largest, float(norms.max()))
+        else:
+            for rows in torch.arange(len(data)).split(batch_size):
+                part = TensorBatch(data.inputs[rows], data.labels[rows])
+                mean = _mean_objective(model, part).gradient(theta) - model.l2 * theta
+                largest = max(largest, float(mean.norm()))
+        told(objective.rows)
+    what = "single samples" if per_sample else f"minibatches of {batch_size} samples"
+    return Assumption(
+        name="gradient bound (L)",
+        value=safety * largest,
+        source="estimated",
+        note=f"largest gradient of {what} at {len(points)} states, {objective.rows} "
+        f"samples in total, times {safety:g}; not a bound at other points",
+    )
+
+
+def _mean_objective(model: FlatModel, data: TensorBatch) -> Objective:
+    weights = np.full(len(data), 1 / len(data))
+    return Objective(
+        model=model, inputs=data.inputs, labels=data.labels, weights=weights
+    )
+
+
+def _prepare_estimate(
+    model: FlatModel,
+    params: Tensor,
+    data: TensorBatch,
+    safety: float,
+    count: Count | None,
+) -> tuple[Objective, Tensor, Count]:
+    """Validate the arguments; return objective, points ``(S, P)`` and callback."""
+    validate.number(at_least=1, safety=safety)
+    points = params.detach().double()
+    points = points[None] if points.ndim == 1 else points
+    if points.ndim != 2 or points.shape[1] != model.size or not len(points):
+        raise InvalidArgumentError(
+            f"params: must have the shape (S, {model.size}) or ({model.size},), got "
+            f"{tuple(params.shape)}; stack the states of a trajectory"
+        )
+    if not len(data):
+        raise InvalidArgumentError(
+            "data: must have at least one sample, got none; pass the training samples"
+        )
+    return _mean_objective(model, data), points, count or (lambda _: None)

@@ -1,0 +1,331 @@
+"""Dry run of a custom model on a few samples, before a long run depends on it.
+
+It exercises everything that a run needs: outputs, losses and gradients, in float32 and
+float64. How a custom loss interprets a single output, and whether samples in a batch
+interact, cannot be read from the code, so both are tested numerically.
+"""
+
+import logging
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.arrays import as_features
+from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError
+from dfl_unlearn.models.modules.dropout import dropout_enabled
+from dfl_unlearn.models.modules.embeddings import checking_tokens
+from dfl_unlearn.models.modules.single_output import Meaning, SingleOutput
+from dfl_unlearn.rng import RngTree
+
+if TYPE_CHECKING:
+    from dfl_unlearn.models.flat import FlatModel
+
+_log = logging.getLogger(__name__)
+
+_ROWS = 3
+_LARGE = 100.0  # scale that pushes the logits of any network outside [0, 1]
+_ALIKE = 1e-3  # relative tolerance: far above rounding, far below sample mixing
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class ModelDryRun:
+    """A dry run of a model on a few samples.
+
+    Attributes:
+        model: The model.
+        inputs: A few samples, shape ``(B, ...)``.
+        labels: Shape ``(B,)``; zeros where they are not known.
+        num_classes: 0 is a regression.
+    """
+
+    model: "FlatModel"
+    inputs: Tensor
+    labels: Tensor
+    num_classes: int
+
+    @classmethod
+    def of(
+        cls, model: "FlatModel", inputs: Tensor, labels: Tensor | None, num_classes: int
+    ) -> "ModelDryRun":
+        """Select a few evenly spaced samples, from two classes if possible.
+
+        ``inputs`` has shape ``(R, ...)``, and ``labels`` ``(R,)`` or is None.
+        """
+        index = torch.linspace(0, len(inputs) - 1, _ROWS).long().unique()
+        if labels is None:
+            kind = torch.int64 if num_classes else torch.float32
+            labels = torch.zeros(len(inputs), dtype=kind)
+        others = torch.nonzero(labels != labels[index[0]])[:1, 0]
+        index = torch.cat([index, others]).unique()
+        return cls(
+            model=model,
+            inputs=inputs[index],
+            labels=labels[index],
+            num_classes=num_classes,
+        )
+
+    @cached_property
+    def _params(self) -> Tensor:
+        """The parameters to test with: the initial parameters for seed 0."""
+        return self.model.init(RngTree(0)).float()
+
+    def run(self) -> None:
+        """Exercise every call that a run makes."""
+        params = self._params
+        outputs = self._outputs(params)
+        alone = torch.cat(
+            [self._outputs(params, row) for row in self._sample_slices[:2]]
+        )
+        self._check_batch_independence("module: its outputs", outputs[:2], alone)
+        losses = self._losses(params)
+        apart = [
+            self._loss_of(outputs[row], self.labels[row]) for row in self._sample_slices
+        ]
+        self._check_batch_independence("loss: its values", losses, torch.cat(apart))
+        self._losses(params.double(), self._sample_slices[0])
+        if self.model.only_float32:
+            _log.info(
+                "model: has float32 constants, so it computes in float32 where a run "
+                "needs float64"
+            )
+        self._warn_if_double_softmax(params)
+        if not self.model.random and self._is_random_in_training(params):
+            self.model.notes_dropout()
+
+    def one_output(self) -> SingleOutput | None:
+        """Infer how a custom loss reads a single output; None for several outputs."""
+        params = self._params
+        shape = tuple(self._outputs(params).shape[1:])
+        single = shape in ((), (1,))
+        if self.num_classes == 0 and single:
+            return SingleOutput(meaning="target", column=bool(shape))
+        if self.num_classes == 2 and single:
+            return SingleOutput(meaning=self.infer_output_meaning(), column=bool(shape))
+        if len(shape) != 1 or single or self.num_classes == 0:
+            needed = "one output" if self.num_classes == 0 else "one output per class"
+            kind = f"{self.num_classes} classes" if self.num_classes else "a regression"
+            remedy = (
+                "labels that are numbers to be predicted must be floats"
+                if single
+                else "change its last layer, or give classes as int64 labels"
+            )
+            raise InvalidArgumentError(
+                f"model: must give {needed} per sample for {kind}, got outputs of "
+                f"shape {shape}; {remedy}"
+            )
+        return None
+
+    def _outputs(self, params: Tensor, rows: slice = slice(None)) -> Tensor:
+        """Return the module's raw outputs, without gradients."""
+        with torch.no_grad(), _suppress_warnings():
+            return self.model.outputs(params, self.inputs[rows])
+
+    def _losses(self, params: Tensor, rows: slice = slice(None)) -> Tensor:
+        """Return the losses of some samples, and test the backward pass."""
+        leaves = {
+            name: part.detach().requires_grad_()
+            for name, part in self.model.named(params).items()
+        }
+        inputs = as_features(self.inputs[rows], params.dtype)
+        labels = self.labels[rows]
+        try:
+            with _suppress_warnings():
+                losses = self.model.named_losses(leaves, inputs, labels)
+                parts = list(leaves.values())
+                torch.autograd.grad(losses.sum(), parts, allow_unused=True)
+        except DflUnlearnError:
+            raise
+        except Exception as error:
+            found = tuple(self._outputs(params, rows).shape)
+            raise InvalidArgumentError(
+                f"loss: must take outputs of shape {found} and labels of shape "
+                f"{tuple(labels.shape)}, {labels.dtype}, got an error "
+                f"({first_error_line(error)}); {_loss_error_remedy(str(error))}"
+            ) from error
+        return losses.detach()
+
+    @property
+    def _sample_slices(self) -> list[slice]:
+        return [slice(i, i + 1) for i in range(len(self.inputs))]
+
+    @torch.no_grad()
+    def _loss_of(self, outputs: Tensor, labels: Tensor) -> Tensor:
+        return self.model.module_losses(outputs, labels)
+
+    def _check_batch_independence(
+        self, what: str, together: Tensor, apart: Tensor
+    ) -> None:
+        if together.shape == apart.shape:
+            size = float(apart.abs().max()) if apart.numel() else 0.0
+            gap = float((together - apart).abs().max()) if apart.numel() else 0.0
+            if not gap > _ALIKE * max(size, 1e-6):  # NaN is left for training to report
+                return
+        raise InvalidArgumentError(
+            f"{what} must be the same for a sample alone and in a batch, got "
+            "different ones; process every sample independently (a column (B, 1) "
+            "minus labels (B,) broadcasts to a matrix: use outputs.squeeze(-1); "
+            "layers must not average over the batch, and may be random only in "
+            "training, as in dropout(x, training=self.training))"
+        )
+
+    def _is_random_in_training(self, params: Tensor) -> bool:
+        """Return whether training mode is random, e.g. by ``functional.dropout``."""
+        generator = RngTree(0).torch("dropout")
+        before = generator.get_state()
+        self.model.random = True
+        try:
+            with dropout_enabled(generator):
+                self._outputs(params, self._sample_slices[0])
+        except (DflUnlearnError, RuntimeError, ValueError, TypeError):
+            return False  # it fails in training mode, so that mode is never used
+        finally:
+            self.model.random = False
+        return not torch.equal(before, generator.get_state())
+
+    def infer_output_meaning(self) -> Meaning:
+        """Infer what a single output means to the loss, for two classes."""
+        if self._outputs_probabilities(self._params):
+            return "probability"
+        return "logit" if self._loss_expects_logits(self._params) else "number"
+
+    def expects_signed_labels(self) -> bool:
+        """Return whether the loss depends on label times output, like the hinge."""
+        outputs = self._outputs(self._params, slice(0, 1))
+        if outputs.numel() != 1:
+            return False
+
+        def rise(label: int) -> float:
+            labels = torch.full_like(self.labels[:1], label)
+            low, high = (
+                float(self._loss_of(torch.full_like(outputs, z), labels))
+                for z in (-0.5, 0.75)
+            )
+            return high - low
+
+        try:
+            return rise(0) == 0 and rise(1) < 0 < rise(-1)
+        except (DflUnlearnError, RuntimeError, ValueError, IndexError):
+            return False
+
+    def _outputs_probabilities(self, params: Tensor) -> bool:
+        """Return whether the outputs are probabilities, even for large parameters."""
+        ends = []
+        for factor in (1.0, _LARGE, -_LARGE):
+            end = self._outputs(factor * params)
+            several = end.ndim == 2 and end.shape[1] > 1
+            inside = bool(((end >= 0) & (end <= 1)).all())
+            if not inside or (
+                several and bool(((end.sum(1) - 1).abs() > _ALIKE).any())
+            ):
+                return False
+            ends.append(end)
+        return several or not torch.equal(ends[1], ends[2])
+
+    def _loss_expects_logits(self, params: Tensor) -> bool:
+        """Return whether the loss keeps falling for outputs outside [0, 1]."""
+        outputs = self._outputs(params, slice(0, 1))
+        edge, beyond = torch.zeros_like(outputs), torch.full_like(outputs, -1.0)
+        if outputs.ndim == 2 and outputs.shape[1] > 1:
+            edge[:, 0], beyond = 1.0, beyond + 1
+            beyond[:, 0] = 2.0
+        label = torch.zeros_like(self.labels[:1])
+        try:
+            at, after = (
+                float(self.model.module_losses(z, label)[0]) for z in (edge, beyond)
+            )
+        except (DflUnlearnError, RuntimeError, ValueError, IndexError):
+            return False
+        return 0 <= after < at
+
+    def _warn_if_double_softmax(self, params: Tensor) -> None:
+        """Warn if the model outputs probabilities but the loss expects logits."""
+        if (
+            self.num_classes
+            and self._outputs_probabilities(params)
+            and self._loss_expects_logits(params)
+        ):
+            layer, instead = (
+                ("sigmoid", "one logit")
+                if self._outputs(params).numel() == len(self.inputs)
+                else ("softmax", "logits")
+            )
+            warnings.warn(
+                "model: its outputs are probabilities, but the loss "
+                f"({self.model.loss_name}) takes logits and applies a {layer} itself, "
+                "so training is slow and predictions stay unconfident; remove the "
+                f"last {layer} and return {instead}",
+                UserWarning,
+                stacklevel=2,
+            )
+
+
+def check_shapes(model: "FlatModel", inputs: Tensor, num_classes: int) -> None:
+    """Check that a model accepts the inputs and that its outputs fit the labels.
+
+    ``inputs`` has shape ``(R, ...)``; only the first sample is used.
+    """
+    try:
+        with torch.no_grad(), checking_tokens():
+            found = model.outputs(torch.zeros(model.size), inputs[:1])
+    except DflUnlearnError as error:  # about the output shape; includes a remedy
+        raise InvalidArgumentError(str(error)) from error
+    except Exception as error:
+        remedy = input_remedy(error) or "build it for the data's shape"
+        raise InvalidArgumentError(
+            f"model: must take inputs of shape {tuple(inputs.shape[1:])}, got one "
+            f"made for others ({first_error_line(error)}); {remedy}"
+        ) from error
+    if model.loss_name == "custom":
+        return
+    classes = found.shape[1] if found.dim() == 2 else 0
+    if model.loss_name == "binary-logistic":
+        classes = 2
+    if classes < num_classes or bool(classes) != bool(num_classes):
+        needed, got = (
+            f"{count} classes" if count else "a regression"
+            for count in (num_classes, classes)
+        )
+        raise InvalidArgumentError(
+            f"model: must be for {needed} like the data, got one for {got}; build it "
+            f"with num_classes={num_classes} (labels that are classes are int64, those "
+            "of a regression floats)"
+        )
+
+
+@contextmanager
+def _suppress_warnings() -> Iterator[None]:
+    """Suppress warnings from user code; training will emit them again."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        yield
+
+
+def first_error_line(error: Exception) -> str:
+    """Return the sanitized first line of an error message."""
+    lines = str(error).splitlines() or [type(error).__name__]
+    return validate.clean(lines[0])[:200]
+
+
+def input_remedy(error: Exception) -> str:
+    """Return a remedy if a module needs several inputs, else ""."""
+    if isinstance(error, TypeError) and "required positional" in str(error):
+        return (
+            "for several inputs use SeveralInputs(module, shape, shape) and the "
+            "samples joined(a, b), both from dfl_unlearn.models.multi_input"
+        )
+    return ""
+
+
+def _loss_error_remedy(text: str) -> str:
+    if "between 0 and 1" in text:
+        return "the outputs are logits: use nn.BCEWithLogitsLoss()"
+    if " size" in text or "shape" in text:
+        return "a column (B, 1) becomes (B,) by outputs.squeeze(-1)"
+    return "classes are int64, targets of a regression are floats"

@@ -1,0 +1,84 @@
+"""Initial parameters: a module's existing weights, or freshly drawn ones.
+
+Fresh parameters are drawn by the layers' initializers from a given generator.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Literal
+
+import torch
+from torch import Tensor, nn
+
+from dfl_unlearn.errors import UnsupportedModelError
+
+Start = Literal["own", "fresh"]
+
+
+def module_initial_params(module: nn.Module) -> Tensor:
+    """Return a module's parameters as one vector of initial parameters.
+
+    It is a CPU copy of shape ``(P,)``: float32, or float64 if any parameter is.
+    """
+    parts = []
+    for name, parameter in module.named_parameters():
+        if not bool(parameter.isfinite().all()):
+            raise UnsupportedModelError(
+                f"module: parameter {name!r} must be finite to start from, got NaN or "
+                "infinity; use start='fresh' to draw new ones"
+            )
+        parts.append(parameter.detach().cpu().reshape(-1))
+    kind = torch.promote_types(torch.float32, torch.cat(parts).dtype)
+    return torch.cat([part.to(kind) for part in parts])
+
+
+@contextmanager
+def as_global_generator(
+    generator: torch.Generator, device: torch.device | None = None
+) -> Iterator[None]:
+    """Make code that takes no generator argument draw from the given generator.
+
+    Layers of torch and other libraries use torch's global generator. This is the only
+    place in the package that swaps the global state, and it restores it afterwards.
+    ``generator`` is on the CPU and is not advanced. ``device`` is a GPU on which the
+    code also draws, or None.
+    """
+    elsewhere = device is not None and device.type == "cuda"
+    with torch.random.fork_rng(devices=[device] if elsewhere else []):
+        torch.set_rng_state(generator.get_state())
+        if elsewhere:
+            here = torch.default_generator
+            torch.cuda.manual_seed(int(torch.randint(2**62, (), generator=here)))
+        yield
+
+
+def unwrap_module(module: nn.Module) -> nn.Module:
+    """Unwrap a module from ``torch.compile`` or data-parallel wrappers."""
+    wraps = nn.DataParallel, nn.parallel.DistributedDataParallel
+    while True:
+        inside = module.module if isinstance(module, wraps) else None
+        inside = getattr(module, "_orig_mod", inside)
+        if not isinstance(inside, nn.Module):
+            return module
+        module = inside
+
+
+def frozen_params_to_buffers(module: nn.Module) -> nn.Module:
+    """Convert parameters with ``requires_grad=False`` to buffers, in place."""
+    for layer in module.modules():
+        for name, parameter in list(layer.named_parameters(recurse=False)):
+            if not parameter.requires_grad:
+                delattr(layer, name)
+                layer.register_buffer(name, parameter.detach())
+    return module
+
+
+def reset_parameters(module: nn.Module, generator: torch.Generator) -> None:
+    """Reinitialize every layer from a generator, children first."""
+    with as_global_generator(generator):
+        for layer in reversed(list(module.modules())):
+            reset = getattr(layer, "reset_parameters", None) or getattr(
+                layer, "_reset_parameters", None
+            )
+            if callable(reset):
+                reset()

@@ -1,1 +1,0 @@
-"""The training record, which protocols and plots read, and influence bounds on it."""

@@ -1,0 +1,289 @@
+"""Report sections on certificates and their assumptions, audits, and limitations."""
+
+from dataclasses import replace
+from textwrap import shorten
+from typing import Any
+
+from dfl_unlearn._core import html as h
+from dfl_unlearn._core.html import Html
+from dfl_unlearn._core.stats import round_up
+from dfl_unlearn.accounting.certificate import (
+    CLAIMED,
+    Assumption,
+    Certificate,
+    certificate_limitations,
+)
+from dfl_unlearn.accounting.evidence import HEADING, Evidence
+from dfl_unlearn.accounting.ledger.entries import NoiseMode
+from dfl_unlearn.engine.messages.training_exposure import (
+    Sent,
+    training_messages_by_owner,
+)
+from dfl_unlearn.evaluation.audits.storage import load_audits
+from dfl_unlearn.reporting.html import glossary, wording
+from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS, certificate_status
+from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.unlearning.certificates.shared_assumptions import training_rounds
+from dfl_unlearn.unlearning.contracts import Outcome
+
+_LINE = 90  # characters of a reason in a collapsed certificate
+_MEANING = {
+    "exact": "The result is distributed exactly as if the forget set had never been "
+    "used.",
+    "certified": "Every constant behind the guarantee is proven, enforced, or checked "
+    "against a public bound.",
+    "certified_conditional": "The guarantee holds if the assumptions marked below "
+    "hold; this program could not prove them.",
+    "heuristic": "This is not a guarantee: the numbers below are nominal and do not "
+    "hold, for the reasons stated.",
+    "pending": "Some peers have not been corrected yet, so there is no guarantee so "
+    "far.",
+    "none": "This protocol has no certificate. Its effect can only be measured.",
+}
+
+
+_VERDICTS = {
+    "consistent": "Nothing contradicts the guarantee, and deliberately broken "
+    "releases were refuted.",
+    "refuted": "The guarantee is false: the releases can be distinguished better than "
+    "it allows, or their noise or sensitivity is not as stated.",
+    "powerless": "This audit is too small to refute the guarantee, so it is "
+    "uninformative.",
+    "invalid": "This audit failed to refute deliberately broken releases, so it is "
+    "uninformative.",
+}
+
+
+# In addition to the limitations that every certificate states.
+_LIMITS = (
+    "third-party verification: models and logs alone cannot prove that unlearning "
+    "was executed; the certificate covers the algorithm as this program ran it",
+    "side channels: timing, traffic, and the fact that a request took place",
+    "membership inference scores are indicators, not proofs; they are meaningful "
+    "only in comparison with the retrained model's",
+)
+
+
+def guarantees_section(view: ResultsView) -> Html:
+    """Return every outcome's certificate, assumptions, exposure and ledger."""
+    if not view.outcomes:
+        return Html()
+    stated = any(c and (c.epsilon or c.nominal_epsilon) for c in view.certificates)
+    words = h.tag("p", glossary.PRIVACY) if stated else Html()
+    return h.section("Guarantees", words, certificate_blocks(view))
+
+
+def certificate_blocks(view: ResultsView) -> Html:
+    """Return the certificates, each collapsed to three lines."""
+    return h.join(*map(_certificate_block, view.labels, view.outcomes))
+
+
+def audit_section(view: ResultsView) -> Html:
+    """Return the section on the outcomes' audits; empty if there are none."""
+    mine = {(o.request.request_id, o.label) for o in view.outcomes}
+    blocks: list[object] = []
+    for outcome, audit in load_audits(view.run):
+        name = (outcome.request.request_id, outcome.label)
+        if name not in mine:
+            continue
+        blocks.append(h.tag("h3", f"{name[1]} on request {name[0]}: {audit.verdict}"))
+        blocks.append(h.tag("p", _VERDICTS[audit.verdict]))
+        blocks.append(
+            h.collapsible("Full audit", h.text_block(str(audit)), class_="printed")
+        )
+    if not blocks:
+        return Html()
+    lead = (
+        "An audit trains many times with and without the forget set and tries to "
+        "distinguish the results. It can refute a certificate, but cannot prove one."
+    )
+    return h.section("Audit", h.tag("p", lead), *blocks)
+
+
+def limitations_section(view: ResultsView) -> Html:
+    """Return the section on what the certificates and measurements do not prove."""
+    if not view.outcomes:
+        return Html()
+    claims = [o.certificate for o in view.outcomes if o.certificate is not None]
+    modes: set[NoiseMode] = {c.noise_mode for c in claims} or {"simulated"}
+    limits = (*certificate_limitations(*sorted(modes)), *_LIMITS)
+    return h.section(
+        "What this does not prove", h.tag("div", h.bullet_list(limits), class_="small")
+    )
+
+
+def _certificate_block(label: str, outcome: Outcome) -> Html:
+    """Return one protocol's certificate with its assumptions and ledger."""
+    certificate = outcome.certificate
+    status = certificate_status(certificate)
+    summary = h.join(
+        h.tag("h3", label, wording.badge(status)),
+        h.tag("span", _guarantee_line(certificate)),
+        h.tag("span", _assumptions_line(certificate), class_="soft"),
+    )
+    parts: list[object] = [h.tag("p", _MEANING[status])]
+    if certificate is not None:
+        parts += _certificate_details(certificate)
+    if outcome.evidence is not None:
+        parts.append(_evidence_block(outcome.evidence))
+    accounts = outcome.ledger.table(sent=_messages_before_request(outcome))
+    if accounts:
+        groups: dict[Any, list[str]] = {}
+        for row in accounts:
+            groups.setdefault(replace(row, observer=""), []).append(row.observer)
+        parts.append(
+            h.table(
+                "Ledger: total privacy loss per data owner and observer",
+                (
+                    "owner",
+                    "request",
+                    "observer",
+                    "messages before the request",
+                    "releases that still depend on the forget set",
+                    "releases",
+                    "ε",
+                    "δ",
+                    "ε remaining",
+                    "status",
+                ),
+                [
+                    (
+                        row.owner,
+                        row.request or "-",
+                        wording.abbreviate_names(names),
+                        f"{row.pre_request or 0:,}",
+                        row.exposed,
+                        row.releases,
+                        f"{round_up(row.epsilon, 4):g}",
+                        f"{row.delta:g}",
+                        "no limit"
+                        if row.remaining is None
+                        else f"{-round_up(-row.remaining, 4):g}",
+                        CLAIM_WORDS.get(row.status, row.status or "-"),
+                    )
+                    for row, names in groups.items()
+                ],
+                frozenset({3, 4, 5, 6, 7, 8}),
+            )
+        )
+    if outcome.notes:
+        parts.append(h.bullet_list(outcome.notes))
+    body = h.join(*parts)
+    return h.collapsible(
+        summary, body, glossary.glossary_for(body), class_=f"claim {status}"
+    )
+
+
+def _guarantee_line(certificate: Certificate | None) -> str:
+    """Return one line on the guarantee and the adversary it holds against."""
+    if certificate is None or certificate.status not in CLAIMED:
+        return "Nothing is guaranteed."
+    whom = wording.SCOPES.get(certificate.scope)
+    against = f", against {whom}" if whom else ""
+    if certificate.status == "exact":
+        return f"As if the forget set had never been used{against}."
+    it = "It" if certificate.status == "certified" else "Under assumptions it"
+    return f"{it} is certified at {wording.format_privacy(certificate)}{against}."
+
+
+def _assumptions_line(certificate: Certificate | None) -> str:
+    """Return one line on the assumptions, or the first reason for a weaker status."""
+    if certificate is None:
+        return "Only the measurements are available."
+    if certificate.reasons:
+        first, *others = certificate.reasons
+        more = f" (and {len(others)} more)" if others else ""
+        return (
+            f"Reason for this status: {shorten(first, _LINE, placeholder=' …')}{more}"
+        )
+    if certificate.status not in ("exact", "certified"):
+        return _MEANING[certificate.status]
+    count = len(certificate.assumptions)
+    rests = "Its assumption is" if count == 1 else f"All {count} assumptions are"
+    met = f"{rests} proven or enforced. " if count else ""
+    return f"{met}Messages sent before the request cannot be recalled."
+
+
+def _evidence_block(evidence: Evidence) -> Html:
+    """Return the measurements on the forget set, collapsed and labelled."""
+    lines = str(evidence).splitlines()[1:]
+    if not lines:
+        return Html()
+    return h.collapsible(HEADING, h.text_block("\n".join(lines)), class_="evidence")
+
+
+def _messages_before_request(outcome: Outcome) -> Sent | None:
+    """Return the messages that the ledger's owners sent before any request."""
+    run = outcome.run
+    owners = {entry.owner for entry in outcome.ledger.entries}
+    return training_messages_by_owner(
+        run.topology, run.config, owners, training_rounds(run)
+    )
+
+
+def _certificate_details(certificate: Certificate) -> list[object]:
+    facts: list[tuple[str, object]] = []
+    if certificate.scope in wording.SCOPES:
+        facts.append(
+            ("Against", f"{wording.SCOPES[certificate.scope]} ({certificate.scope})")
+        )
+    if certificate.epsilon is not None and certificate.delta is not None:
+        facts.append(("Privacy", wording.format_privacy(certificate)))
+    elif certificate.nominal_epsilon is not None:
+        facts.append(
+            (
+                "Nominal only",
+                f"ε = {round_up(certificate.nominal_epsilon):g}, "
+                f"δ = {certificate.nominal_delta:g}; not a guarantee",
+            )
+        )
+    if certificate.noise_std:
+        kind = (
+            "a sensitivity of at most"
+            if certificate.status in CLAIMED
+            else "a nominal sensitivity of"
+        )
+        law = (
+            "Gaussian" if certificate.numerics == "idealized" else "Gaussian on a grid"
+        )
+        words = (
+            f"{law}, standard deviation {certificate.noise_std:.4g}, for {kind} "
+            f"{certificate.sensitivity:.4g}"
+        )
+        facts += [
+            ("Noise", f"{words} ({certificate.noise_mode})"),
+            ("Accountant", certificate.accountant.replace("_", " ")),
+        ]
+    if certificate.observers:
+        facts.append(("Released to", wording.abbreviate_names(certificate.observers)))
+    if certificate.pending_peers:
+        facts.append(("Not corrected", ", ".join(map(str, certificate.pending_peers))))
+    parts: list[object] = [h.description_list(facts)] if facts else []
+    if certificate.reasons:
+        parts += [
+            wording.heading("Reasons for this status"),
+            h.bullet_list(certificate.reasons),
+        ]
+    if certificate.assumptions:
+        parts.append(
+            h.table(
+                "Assumptions and constants",
+                ("name", "value", "source", "state", "note"),
+                [_assumption_cells(a) for a in certificate.assumptions],
+            )
+        )
+    if certificate.exposure:
+        parts += [
+            wording.heading("Remaining exposure"),
+            h.bullet_list(certificate.exposure),
+        ]
+    if certificate.notes:
+        parts += [wording.heading("Notes"), h.bullet_list(certificate.notes)]
+    return parts
+
+
+def _assumption_cells(a: Assumption) -> tuple[object, ...]:
+    value = a.value if isinstance(a.value, str) else f"{a.value:.6g}"
+    trusted = a.state == "held" and a.source in ("assumed", "estimated")
+    state, look = ("not proven", "unknown") if trusted else (a.state, a.state)
+    return a.name, value, a.source, h.tag("span", state, class_=look), a.note

@@ -1,0 +1,93 @@
+"""Report section on the configuration, the environment and the run's digest."""
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import dfl_unlearn
+from dfl_unlearn._core import html as h
+from dfl_unlearn._core.html import Html
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.reporting.html import wording
+from dfl_unlearn.reporting.results.view import ResultsView
+
+
+def settings_section(view: ResultsView) -> Html:
+    """Return configuration, versions and digest."""
+    run = view.run
+    rows = [
+        (h.tag("code", key), h.tag("code", value))
+        for key, value in _flatten_settings(view.config)
+    ]
+    versions = run.info.get("versions", {"dfl_unlearn": dfl_unlearn.__version__})
+    facts = [
+        ("Run", wording.run_name(view)),
+        ("Digest", h.tag("code", run.digest, class_="hash")),
+        ("Versions", ", ".join(f"{k} {v}" for k, v in versions.items())),
+        *(
+            (
+                "BLAS" if key == "blas" else key.replace("_", " ").capitalize(),
+                _format_fact(value),
+            )
+            for key, value in run.info.get("arithmetic", {}).items()
+        ),
+    ]
+    faults = _fault_facts(run)
+    return h.section(
+        "Settings",
+        h.description_list(faults) if faults else Html(),
+        h.collapsible(
+            "Digest, versions and machine", h.description_list(facts), class_="printed"
+        ),
+        h.collapsible(
+            f"All {len(rows)} settings",
+            h.table("", ("setting", "value"), rows),
+            class_="printed",
+        ),
+    )
+
+
+def footer() -> Html:
+    """Return the report's footer."""
+    return h.tag(
+        "footer",
+        f"Written by dfl_unlearn {dfl_unlearn.__version__}. The same settings "
+        "reproduce the same digest.",
+    )
+
+
+def _fault_facts(run: TrainedRun) -> list[tuple[str, str]]:
+    """Return the simulated network faults of training; [] if none were configured."""
+    if not run.config.faults:
+        return []
+    seen = run.info.get("faults", {"totals": {}})["totals"]
+    counts = ", ".join(f"{name.replace('_', ' ')} {n}" for name, n in seen.items())
+    broken = run.config.faults.breaks(run.config.trainer)
+    return [
+        ("Network faults", counts or "none occurred"),
+        ("Effect", "; ".join(broken) or "none on the results"),
+    ]
+
+
+def _format_fact(value: object) -> object:
+    """Format a list of dictionaries, such as the BLAS libraries, as a string."""
+    if not isinstance(value, list):
+        return value
+    return "; ".join(
+        " ".join(str(v) for k, v in item.items() if k != "num_threads")
+        for item in value
+    )
+
+
+def _flatten_settings(
+    settings: Mapping[str, Any], path: str = ""
+) -> Iterable[tuple[str, str]]:
+    """Yield dotted keys and values of nested settings."""
+    for key, value in settings.items():
+        if isinstance(value, Mapping):
+            yield from _flatten_settings(value, f"{path}{key}.")
+        elif isinstance(value, list):
+            yield f"{path}{key}", ", ".join(map(str, value))
+        elif isinstance(value, float):
+            yield f"{path}{key}", f"{value:g}"
+        else:
+            yield f"{path}{key}", str(value)

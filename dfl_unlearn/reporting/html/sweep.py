@@ -1,0 +1,251 @@
+"""HTML report of a sweep: results, their variation, and how to reproduce them.
+
+The file is self-contained. It shows the result, figures, configuration, progress,
+tables and limitations, in this order. Every number is a summary over seeds
+(``SweepView.summary``) and is shown with its certificate's status. A result without a
+guarantee never looks like a certified one.
+"""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from importlib.resources import files
+from pathlib import Path
+from typing import Any
+
+import dfl_unlearn
+from dfl_unlearn._core import html as h
+from dfl_unlearn._core.files.config_file import to_toml, toml_value
+from dfl_unlearn._core.html import Html
+from dfl_unlearn.accounting.certificate import certificate_limitations
+from dfl_unlearn.accounting.ledger.entries import NoiseMode
+from dfl_unlearn.reporting.html.document import chart, document
+from dfl_unlearn.reporting.html.glossary import PRIVACY, describe_metric, glossary_for
+from dfl_unlearn.reporting.html.sweeps.explorer import Explorer, build_explorer
+from dfl_unlearn.reporting.html.sweeps.methods import methods_chart
+from dfl_unlearn.reporting.html.sweeps.networks import front_chart
+from dfl_unlearn.reporting.html.sweeps.privacy import privacy_chart
+from dfl_unlearn.reporting.html.sweeps.summary_text import (
+    describe_progress,
+    describe_result,
+)
+from dfl_unlearn.reporting.html.sweeps.tables import (
+    cases_table,
+    failures_table,
+    rejections_table,
+    summary_table,
+)
+from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS
+from dfl_unlearn.reporting.results.figures.sweep_lines import SweepLines, cell_text
+from dfl_unlearn.reporting.results.figures.sweep_networks import gap_panels
+from dfl_unlearn.reporting.results.figures.sweep_privacy import privacy_panels
+from dfl_unlearn.reporting.results.sweep import SweepView, shown
+from dfl_unlearn.reporting.results.sweep_join import unique_names
+
+MOST_BYTES = 3_000_000
+"""Size limit of the report without plotly (1.5 MB); the total stays below 5 MB."""
+_MOST_VALUES = 40  # listed per axis
+_LIMITS = (
+    "selection bias: choosing a setting by its test accuracy uses the test data, so "
+    "the accuracy of the chosen setting is overestimated",
+    "standard deviations are over random seeds (data partition, training, request, "
+    "noise), not over other datasets",
+    "a heuristic result is not a guarantee, however small its nominal epsilon",
+)
+
+
+def sweep_page(view: SweepView, *, folder: Path | None = None) -> str:
+    """Return the HTML report of a sweep, which may be incomplete.
+
+    ``folder`` is where the report will be stored; cases below it are linked.
+    """
+    sweep = SweepLines(view)
+    panels, networks = privacy_panels(sweep), gap_panels(sweep)
+    figures = [privacy_chart(panels), front_chart(networks), methods_chart(sweep)]
+    words = describe_result(sweep, panels, networks)
+    drawn = [chart(figure) for figure in figures if figure]
+    before = h.join(
+        _result_header(sweep, words),
+        *drawn[:1],
+        h.tag("p", PRIVACY, class_="soft small") if figures[0] else Html(),
+        glossary_for(" ".join((*words, *sweep.axis_names))),
+        *drawn[1:],
+        _explorer_section(build_explorer(sweep)),
+        _configuration_section(sweep),
+        _progress_section(sweep),
+        between="\n",
+    )
+    cases = h.section("Cases", cases_table(sweep, folder))
+    meanings = _metric_definitions(sweep)
+    room = MOST_BYTES - len(before) - len(cases) - len(meanings)
+    numbers = h.section("All results", summary_table(sweep, room=room), meanings)
+    body = h.join(before, numbers, cases, _limitations_section(sweep), between="\n")
+    script = files("dfl_unlearn.reporting.html").joinpath("sweep.js").read_text("utf-8")
+    return document(f"dfl_unlearn: sweep {view.name}", body, scripts=(script,))
+
+
+def _result_header(sweep: SweepLines, words: Sequence[str]) -> Html:
+    asked = Counter(sweep.case_places.values()).values()
+    fewest, seeds = min(asked, default=0), max(asked, default=0)
+    several = f"{seeds} seeds" if fewest == seeds else f"{fewest} to {seeds} seeds"
+    counted = "a single seed" if seeds == 1 else several
+    progress = describe_progress(sweep)
+    return h.join(
+        h.tag("h1", f"Sweep {sweep.view.name}"),
+        *(h.tag("p", text, class_="lead") for text in words[:1]),
+        h.tag("p", " ".join(words[1:]), class_="small") if words[1:] else Html(),
+        h.tag(
+            "p",
+            f"{progress} Each point was configured with {counted}"
+            + (
+                ", which says nothing about the variation of the results."
+                if seeds == 1
+                else "; every figure states how many it is based on."
+            ),
+            class_="soft small",
+        ),
+    )
+
+
+def _configuration_section(sweep: SweepLines) -> Html:
+    parts: list[Html] = []
+    plans = sweep.view.plans
+    for name, plan in zip(unique_names([p["name"] for p in plans]), plans, strict=True):
+        facts: list[tuple[str, object]] = [
+            ("Varied", _axes_list(sweep, plan["axes"])),
+            ("Seeds", ", ".join(map(str, plan["seeds"]))),
+            ("Combined", _describe_mode(plan)),
+            ("Protocols", _describe_protocols(sweep, name)),
+        ]
+        if len(plans) > 1:
+            parts.append(h.tag("h3", name))
+        parts += [h.description_list(facts), _reproduction_block(plan)]
+    return h.section("Configuration", *parts)
+
+
+def _axes_list(sweep: SweepLines, axes: Mapping[str, Any]) -> Html:
+    """List the axes with their values and their keys in the configuration file."""
+    return h.bullet_list(
+        h.join(
+            f"{sweep.axis_name(axis)}: {_format_axis_values(values)} ",
+            h.tag("code", axis.replace(",", ", "), class_="gloss"),
+        )
+        for axis, values in axes.items()
+    )
+
+
+def _format_axis_values(values: Any) -> str:
+    """Format an axis's values or range."""
+    if isinstance(values, Mapping):
+        scale = " on a logarithmic scale" if values.get("log") else ""
+        return f"from {values['low']} to {values['high']}{scale}"
+    texts = [cell_text(shown(value)) for value in values]
+    more = len(texts) - _MOST_VALUES
+    return "; ".join(texts[:_MOST_VALUES]) + (f"; and {more} more" if more > 0 else "")
+
+
+def _describe_mode(plan: Mapping[str, Any]) -> str:
+    if plan["mode"] == "random":
+        return f"{plan.get('samples')} random points, each with every seed"
+    if plan["mode"] == "zip":
+        return "the k-th values of all axes together, each with every seed"
+    return "every combination, each with every seed"
+
+
+def _describe_protocols(sweep: SweepLines, name: str) -> str:
+    """List the protocols with their certificate statuses over all points."""
+    found: dict[str, list[str]] = {}
+    for case in sweep.view.cases:
+        if case.sweep == name:
+            for attempt in sweep.view.attempts.get(case.name, ()):
+                statuses = found.setdefault(attempt.name, [])
+                if attempt.claim not in statuses:
+                    statuses.append(attempt.claim)
+    if not found:
+        return "none has a result yet"
+    return "; ".join(
+        f"{name} ({' or '.join(CLAIM_WORDS[status] for status in statuses)})"
+        for name, statuses in found.items()
+    )
+
+
+def _reproduction_block(plan: Mapping[str, Any]) -> Html:
+    """Return the configuration file and the command that reproduce the sweep."""
+    if "base" not in plan:
+        return Html()
+    asked = {
+        key: plan[key]
+        for key in ("mode", "samples", "seeds")
+        if plan.get(key) is not None
+    }
+    name = plan["name"]
+    lines = [
+        *to_toml({**plan["base"], "name": name, "sweep": asked}).splitlines(),
+        "",
+        "[sweep.axes]",  # written by hand to preserve their order
+        *(f"{toml_value(axis)} = {toml_value(v)}" for axis, v in plan["axes"].items()),
+    ]
+    command = f"dfl-unlearn sweep {name}.toml --name {name}"
+    return h.collapsible(
+        "Full configuration, and how to run it again",
+        h.tag("p", f"Save this as {name}.toml, then: ", h.tag("code", command)),
+        h.text_block("\n".join(lines)),
+    )
+
+
+def _progress_section(sweep: SweepLines) -> Html:
+    parts = [failures_table(sweep), rejections_table(sweep)]
+    unfinished = [c for c in sweep.view.cases if c.status in ("partial", "missing")]
+    if unfinished:
+        words = "Repeat the command to resume; completed cases are not run again."
+        parts.insert(0, h.tag("p", words))
+    known = [c.seconds for c in sweep.view.cases if c.status == "done" and c.seconds]
+    if known:
+        took = (
+            f"A completed case took {sum(known) / len(known):.2f} s on average and "
+            f"{max(known):.2f} s at most; the total was {sum(known):,.0f} s."
+        )
+        parts.insert(0, h.tag("p", took))
+    return h.section("Progress", h.tag("p", describe_progress(sweep)), *parts)
+
+
+def _explorer_section(explorer: Explorer | None) -> Html:
+    if explorer is None:
+        return Html()
+    left = (
+        h.tag(
+            "p",
+            f"These two figures omit {explorer.left_out} metrics to keep the report "
+            "small; see table.csv.",
+        )
+        if explorer.left_out
+        else Html()
+    )
+    return h.section("Explore", explorer.explorer, explorer.heat, left)
+
+
+def _metric_definitions(sweep: SweepLines) -> Html:
+    names = sorted({line.metric for line in sweep.lines})
+    known = [(name, meaning) for name in names if (meaning := describe_metric(name))]
+    return (
+        h.collapsible("Metric definitions", h.description_list(known))
+        if known
+        else Html()
+    )
+
+
+def _limitations_section(sweep: SweepLines) -> Html:
+    modes: set[NoiseMode] = {
+        attempt.certificate.noise_mode
+        for attempts in sweep.view.attempts.values()
+        for attempt in attempts
+        if attempt.certificate is not None
+    } or {"simulated"}
+    return h.section(
+        "What this does not prove",
+        h.bullet_list((*certificate_limitations(*sorted(modes)), *_LIMITS)),
+        h.tag(
+            "footer",
+            f"Written by dfl_unlearn {dfl_unlearn.__version__}. Equal sweep folders "
+            "give equal reports.",
+        ),
+    )

@@ -1,0 +1,266 @@
+"""Interactive explorer that plots any metric of a sweep against any axis.
+
+The summary is embedded once as JSON; ``sweep.js`` draws the reader's selection.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from dfl_unlearn._core import html as h
+from dfl_unlearn._core.html import Html
+from dfl_unlearn.evaluation.tables.metric_table import WORLDS
+from dfl_unlearn.reporting.html.document import Chart, chart, data_script
+from dfl_unlearn.reporting.html.glossary import describe_metric
+from dfl_unlearn.reporting.html.sweeps.markers import (
+    COLOURS,
+    GREY,
+    INK,
+    SYMBOLS,
+    format_guarantee,
+    number_text,
+    round_for_chart,
+    select_menu,
+)
+from dfl_unlearn.reporting.results.figures.sweep_lines import (
+    Group,
+    Place,
+    SummaryLine,
+    SweepLines,
+    cell_text,
+)
+
+MOST_VALUES = 30_000
+"""Maximum number of values in the explorer, about 1 MB of the report."""
+_WORLD_WORDS = ("before", "after", "retrained")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Explorer:
+    """The explorer's two figures with their controls and data.
+
+    Attributes:
+        explorer: The scatter plot.
+        heat: The heat map over two axes; may be empty.
+        left_out: Number of metrics omitted for size.
+    """
+
+    explorer: Html
+    heat: Html
+    left_out: int
+
+
+def build_explorer(sweep: SweepLines) -> Explorer | None:
+    """Return the explorer's figures, or None if the sweep has no values."""
+    kinds = _group_by_metric(sweep.lines)
+    if not kinds:
+        return None
+    kept: list[tuple[str, str, str]] = []
+    used = 0
+    for kind, lines in kinds.items():
+        used += sum(len(line.worlds) for line in lines)
+        if kept and used > MOST_VALUES:
+            break
+        kept.append(kind)
+    names = _metric_names(kept)
+    data = _explorer_data(sweep, {kind: kinds[kind] for kind in kept}, names)
+    start = _default_metric_index(kept)
+    figure = Chart(
+        name="explorer",
+        title="Any metric against any axis",
+        alt=_alt_text(kinds[kept[start]], names[start]),
+        data=[],
+        layout={},
+        height=460,
+        hook="sweepExplorer",
+        caption="One marker per point, protocol and request shows the mean over seeds; "
+        "error bars are standard deviations. The shape shows the certificate's "
+        "status, and grey means no guarantee.",
+        controls=_controls(sweep, names, start),
+        below=h.tag("figcaption", "", id="explorer-words", aria_live="polite"),
+    )
+    heat = _heat_map(sweep, names, start, kinds[kept[start]])
+    return Explorer(
+        explorer=h.join(data_script("sweep-data", data), chart(figure)),
+        heat=heat,
+        left_out=len(kinds) - len(kept),
+    )
+
+
+def metric_sort_key(metric: str) -> tuple[int, str]:
+    """Return a sort key that puts the most commonly read metrics first."""
+    for rank, start in enumerate(_FIRST):
+        if metric.startswith(start):
+            return rank, metric
+    return len(_FIRST) - 1, metric
+
+
+_FIRST = (
+    "test-accuracy",
+    "retain-accuracy",
+    "forget-accuracy",
+    "spectral-gap",
+    "front-time",
+    "effective-spread",
+    "epsilon-spent",
+    "consensus-distance",
+    "mia-",
+    "cost-",
+    "",
+)
+
+
+def _group_by_metric(
+    lines: Sequence[SummaryLine],
+) -> dict[tuple[str, str, str], list[SummaryLine]]:
+    """Group the lines by metric, set and unit, in display order."""
+    found: dict[tuple[str, str, str], list[SummaryLine]] = {}
+    for line in lines:
+        if line.worlds:
+            found.setdefault((line.metric, line.set, line.unit), []).append(line)
+    return {
+        kind: found[kind] for kind in sorted(found, key=lambda k: metric_sort_key(k[0]))
+    }
+
+
+def _metric_names(kinds: Sequence[tuple[str, str, str]]) -> list[str]:
+    """Return the metrics' display names, with their set where it is ambiguous."""
+    counts = Counter(metric for metric, _, _ in kinds)
+    return [
+        metric.replace("cost-", "cost in ").replace("-", " ")
+        + (f" on the {over} set" if over and counts[metric] > 1 else "")
+        for metric, over, _ in kinds
+    ]
+
+
+def _default_metric_index(kinds: Sequence[tuple[str, str, str]]) -> int:
+    return next((k for k, kind in enumerate(kinds) if kind[0] == "test-accuracy"), 0)
+
+
+def _explorer_data(
+    sweep: SweepLines,
+    kinds: dict[tuple[str, str, str], list[SummaryLine]],
+    names: Sequence[str],
+) -> dict[str, Any]:
+    groups: dict[Group, int] = {}
+    places: dict[Place, int] = {}
+    values = []
+    for number, lines in enumerate(kinds.values()):
+        for line in lines:
+            places.setdefault(line.group[0], len(places))
+            group = groups.setdefault(line.group, len(groups))
+            values += [
+                [
+                    number,
+                    WORLDS.index(world),
+                    group,
+                    round_for_chart(value.mean),
+                    round_for_chart(value.spread),
+                    value.count,
+                ]
+                for world, value in line.worlds.items()
+            ]
+    protocols = list(dict.fromkeys(group[1] for group in groups))
+    claims = [sweep.claim(group) for group in groups]
+    return {
+        "axes": list(sweep.axis_names),
+        "metrics": [
+            [name, kind[2], describe_metric(kind[0])]
+            for name, kind in zip(names, kinds, strict=True)
+        ],
+        "worlds": list(_WORLD_WORDS),
+        "places": [[_json_axis_value(value) for value in place] for place in places],
+        "groups": [
+            [
+                places[place],
+                protocol,
+                request,
+                claim.status,
+                format_guarantee(claim),
+                round_for_chart(claim.position),
+                int(claim.holds),
+            ]
+            for (place, protocol, request), claim in zip(groups, claims, strict=True)
+        ],
+        "protocols": protocols,
+        "values": values,
+        "symbols": dict(SYMBOLS),
+        "colours": list(COLOURS),
+        "grey": GREY,
+        "ink": INK,
+    }
+
+
+def _json_axis_value(value: Any) -> Any:
+    """Return an axis value as a number or a string."""
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        return cell_text(value)
+    return value
+
+
+def _controls(sweep: SweepLines, names: Sequence[str], start: int) -> Html:
+    across = ["protocol", "epsilon of the certificate", *sweep.axis_names, *names]
+    colours = ["protocol", "guarantee", *sweep.axis_names]
+    return h.tag(
+        "div",
+        h.tag("span", select_menu("explorer-metric", "Metric", names, start)),
+        h.tag("span", select_menu("explorer-world", "when", _WORLD_WORDS, 1)),
+        h.tag(
+            "span",
+            select_menu("explorer-x", "against", across, 2 if sweep.axes else 0),
+        ),
+        h.tag("span", select_menu("explorer-colour", "coloured by", colours)),
+        class_="controls",
+    )
+
+
+def _heat_map(
+    sweep: SweepLines, names: Sequence[str], start: int, lines: Sequence[SummaryLine]
+) -> Html:
+    """Return the heat map; empty unless two axes have several values."""
+    varied = [
+        k
+        for k in range(len(sweep.axes))
+        if len({place[k] for place in sweep.places}) > 1
+    ]
+    if len(varied) < 2:
+        return Html()
+    protocols = list(dict.fromkeys(line.group[1] for line in lines))
+    figure = Chart(
+        name="heat",
+        title="Heat map over two axes",
+        alt=_alt_text(lines, names[start]),
+        data=[],
+        layout={},
+        height=420,
+        hook="sweepHeat",
+        caption="Means over seeds. If other axes also vary or a protocol has several "
+        "requests, a cell is the mean of its points and shows their number.",
+        controls=h.tag(
+            "div",
+            h.tag("span", select_menu("heat-metric", "Metric", names, start)),
+            h.tag("span", select_menu("heat-world", "when", _WORLD_WORDS, 1)),
+            h.tag("span", select_menu("heat-protocol", "of", protocols)),
+            h.tag("span", select_menu("heat-x", "across", sweep.axis_names, varied[0])),
+            h.tag("span", select_menu("heat-y", "down", sweep.axis_names, varied[1])),
+            class_="controls",
+        ),
+        below=h.tag("figcaption", "", id="heat-words", aria_live="polite"),
+    )
+    return chart(figure)
+
+
+def _alt_text(lines: Sequence[SummaryLine], name: str) -> str:
+    """Describe the range of a metric for each protocol."""
+    ranges: dict[str, list[float]] = {}
+    for line in lines:
+        value = line.after or next(iter(line.worlds.values()))
+        ranges.setdefault(line.group[1], []).append(value.mean)
+    unit = lines[0].unit
+    said = [
+        f"{protocol} {number_text(min(values), unit)} to "
+        f"{number_text(max(values), unit)} over {len(values)} points"
+        for protocol, values in ranges.items()
+    ]
+    return f"{name} after the request: {'; '.join(said)}."

@@ -1,0 +1,210 @@
+"""Short verbal summary of a sweep, limited to what its seeds support."""
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+
+from dfl_unlearn._core.stats import round_up
+from dfl_unlearn.reporting.html.sweeps.markers import format_over_seeds, percent
+from dfl_unlearn.reporting.html.sweeps.networks import describe_correlations
+from dfl_unlearn.reporting.html.wording import SCOPES
+from dfl_unlearn.reporting.results.figures.sweep_lines import (
+    CombinedGuarantee,
+    SeedStatistics,
+    SweepLines,
+)
+from dfl_unlearn.reporting.results.figures.sweep_networks import GapPanel
+from dfl_unlearn.reporting.results.figures.sweep_privacy import PrivacyPanel
+
+# A setting, and the protocols that guarantee the same epsilon there.
+_Rivals = tuple[PrivacyPanel, dict[str, tuple[CombinedGuarantee, SeedStatistics]]]
+
+
+def describe_progress(sweep: SweepLines) -> str:
+    """Describe how many cases are complete, failed, started and not started."""
+    cases = sweep.view.cases
+    counts: Counter[str] = Counter(case.status for case in cases)
+    if counts["done"] == len(cases):
+        return f"All {len(cases)} cases are complete."
+    others = [
+        f"{counts[status]} {words}"
+        for status, words in (
+            ("failed", "failed"),
+            ("partial", "started"),
+            ("missing", "not started"),
+        )
+        if counts[status]
+    ]
+    return f"{counts['done']} of {len(cases)} cases are complete, {', '.join(others)}."
+
+
+def describe_result(
+    sweep: SweepLines, panels: Sequence[PrivacyPanel], networks: Sequence[GapPanel]
+) -> tuple[str, ...]:
+    """Summarize the sweep's result in a few sentences.
+
+    A protocol is called better only if it leads in every setting by more than the sum
+    of both standard deviations over seeds.
+    """
+    accuracies = [panel for panel in panels if panel.metric == "test-accuracy"]
+    said = (*_describe_privacy(accuracies), describe_correlations(networks))
+    if not any(said):
+        said = (_describe_without_guarantees(sweep),)
+    return tuple(text for text in said if text)
+
+
+def _describe_privacy(panels: Sequence[PrivacyPanel]) -> tuple[str, ...]:
+    shared = _most_shared_epsilon(panels)
+    if shared:
+        return _describe_ranking(*shared)
+    claimed = [
+        (panel, *point) for panel in panels for point in _guaranteed_points(panel)
+    ]
+    if not claimed:
+        return ()
+    panel, protocol, epsilon, claim, value = min(claimed, key=lambda c: c[2])
+    setting = f"with {panel.name}, " if panel.name else ""
+    return (
+        f"At the smallest guaranteed epsilon, ε = {round_up(epsilon):g}, "
+        f"{setting}{protocol} {_verb_with_caveat(claim)} {format_over_seeds(value)} "
+        f"test accuracy{_retrained_suffix(panel, protocol)}.",
+    )
+
+
+def _guaranteed_points(
+    panel: PrivacyPanel,
+) -> list[tuple[str, float, CombinedGuarantee, SeedStatistics]]:
+    """Return (protocol, epsilon, guarantee, accuracy) for guarantees with ε > 0."""
+    return [
+        (name, line.claim.epsilon, line.claim, line.worlds["after"])
+        for name, lines in panel.protocols.items()
+        for line in lines
+        if line.claim.holds and line.claim.epsilon
+    ]
+
+
+def _most_shared_epsilon(
+    panels: Sequence[PrivacyPanel],
+) -> tuple[float, list[_Rivals]] | None:
+    """Find the smallest epsilon that most protocols share, with their results."""
+    found: dict[float, list[_Rivals]] = {}
+    for panel in panels:
+        at: dict[float, dict[str, tuple[CombinedGuarantee, SeedStatistics]]] = {}
+        for name, epsilon, claim, value in _guaranteed_points(panel):
+            if claim.status != "exact":
+                at.setdefault(_round_epsilon(epsilon), {})[name] = (claim, value)
+        for epsilon, protocols in at.items():
+            if len(protocols) > 1:
+                found.setdefault(epsilon, []).append((panel, protocols))
+    if not found:
+        return None
+    most = max(sum(len(p) for _, p in compared) for compared in found.values())
+    epsilon = min(
+        e for e, compared in found.items() if sum(len(p) for _, p in compared) == most
+    )
+    return epsilon, found[epsilon]
+
+
+def _round_epsilon(epsilon: float) -> float:
+    """Round an epsilon so that values that print alike compare equal."""
+    return round_up(epsilon, 3)
+
+
+def _describe_ranking(epsilon: float, compared: Sequence[_Rivals]) -> tuple[str, ...]:
+    best = [
+        max(protocols, key=lambda p, of=protocols: of[p][1].mean)  # type: ignore[misc]
+        for _, protocols in compared
+    ]
+    clear = [
+        all(
+            _clearly_differ(protocols[name][1], value)
+            for other, (_, value) in protocols.items()
+            if other != name
+        )
+        for name, (_, protocols) in zip(best, compared, strict=True)
+    ]
+    panel, protocols = compared[0]
+    winner = best[0]
+    claim, value = protocols[winner]
+    everywhere = len(set(best)) == 1
+    others = ", ".join(
+        f"{name} {percent(v.mean)}"
+        for name, (_, v) in protocols.items()
+        if name != winner
+    )
+    where = f" with {panel.name}" if panel.name else ""
+    text = (
+        f"At ε = {epsilon:g}{where}, {winner} {_verb_with_caveat(claim)} "
+        f"{format_over_seeds(value)} test accuracy; "
+        f"{others}{_retrained_suffix(panel, winner)}."
+    )
+    settings = len(compared)
+    if any(v.spread is None for _, of in compared for _, v in of.values()):
+        verdict = (
+            "Some values come from a single seed, so their variation is unknown and "
+            "no protocol is called better."
+        )
+    elif everywhere and all(clear):
+        among = "" if settings == 1 else f" in each of {settings} settings"
+        verdict = (
+            f"{winner} is the most accurate protocol with a guarantee{among}, by more "
+            "than the sum of the standard deviations over seeds."
+        )
+    elif everywhere:
+        here = "" if settings == 1 else f" in each of {settings} settings"
+        close = "" if settings == 1 else f" in {clear.count(False)} of them"
+        verdict = (
+            f"{winner} is ahead{here}, but{close} not by more than the standard "
+            "deviations over seeds, so no protocol is called better."
+        )
+    else:
+        counts = ", ".join(
+            f"{name} in {count}" for name, count in Counter(best).items()
+        )
+        verdict = f"The best protocol depends on the setting: {counts} of {settings}."
+    return text, verdict, _observer_warning(compared)
+
+
+def _observer_warning(compared: Sequence[_Rivals]) -> str:
+    """Return a warning if the guarantees hold against different observers."""
+    names: dict[str, dict[str, None]] = {}
+    for _, protocols in compared:
+        for name, (claim, _) in protocols.items():
+            for scope in claim.scopes:
+                names.setdefault(scope, {})[name] = None
+    if len(names) < 2:
+        return ""
+    words = "; ".join(f"{SCOPES[s]} ({', '.join(of)})" for s, of in names.items())
+    return f"Their guarantees hold against different observers: {words}."
+
+
+def _clearly_differ(one: SeedStatistics, other: SeedStatistics) -> bool:
+    if one.spread is None or other.spread is None:
+        return False
+    return abs(one.mean - other.mean) > one.spread + other.spread
+
+
+def _verb_with_caveat(claim: CombinedGuarantee) -> str:
+    words = {"certified_conditional": " (certified under assumptions)"}
+    return f"reaches{words.get(claim.status, '')}"
+
+
+def _retrained_suffix(panel: PrivacyPanel, protocol: str) -> str:
+    for line in panel.protocols[protocol]:
+        if "reference" in line.worlds:
+            return f" (retrained: {percent(line.worlds['reference'].mean)})"
+    return ""
+
+
+def _describe_without_guarantees(sweep: SweepLines) -> str:
+    """Summarize a sweep in which no protocol gives a guarantee."""
+    lines = [line for line in sweep.accuracy if line.after is not None]
+    if not lines:
+        return "There is no result to report yet." if not sweep.lines else ""
+    values = [line.after.mean for line in lines if line.after is not None]
+    low, high = min(values), max(values)
+    if math.isclose(low, high):
+        span = percent(low)
+    else:
+        span = f"between {percent(low)} and {percent(high)}"
+    return f"No protocol gives a guarantee; test accuracy after unlearning is {span}."

@@ -1,0 +1,255 @@
+"""Tables of a sweep's report: summary, cases, failures and rejected requests."""
+
+import os
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from urllib.parse import quote
+
+from dfl_unlearn._core import html as h
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.html import Html
+from dfl_unlearn.evaluation.tables.metric_table import WORLDS
+from dfl_unlearn.reporting.html.sweeps.explorer import metric_sort_key
+from dfl_unlearn.reporting.html.sweeps.markers import number_text
+from dfl_unlearn.reporting.results.figures.series import CLAIM_WORDS
+from dfl_unlearn.reporting.results.figures.sweep_lines import (
+    SeedStatistics,
+    SummaryLine,
+    SweepLines,
+    cell_text,
+)
+from dfl_unlearn.reporting.results.sweep import Case
+
+MOST_LINES = 5000
+MOST_CASES = 1000
+OPEN = 20
+"""Tables with more rows than this start collapsed."""
+_MESSAGE = 600  # maximum characters of an error message
+
+
+def summary_table(sweep: SweepLines, *, room: int) -> Html:
+    """Return the summary table: a row per point, protocol, request, metric and set.
+
+    Whole metrics are omitted to keep it within ``room`` bytes.
+    """
+    lines, left_out = _limit_lines(sweep.lines, MOST_LINES)
+    table = _render_summary(sweep, lines, left_out)
+    if len(table) > room:
+        most = max(1, int(len(lines) * room / len(table)))
+        table = _render_summary(sweep, *_limit_lines(sweep.lines, most))
+    return table
+
+
+def _render_summary(
+    sweep: SweepLines, lines: Sequence[SummaryLine], left_out: str
+) -> Html:
+    if not lines:
+        return h.tag("p", "No case has results yet.")
+    requests = len({line.group[2] for line in lines}) > 1
+    head = [
+        *sweep.axis_names,
+        "protocol",
+        "guarantee",
+        *(["request"] if requests else []),
+        "metric",
+        "set",
+        "before",
+        "after",
+        "retrained",
+        "± over seeds",
+        "worst seed",
+        "worst peer",
+        "unit",
+        "seeds",
+    ]
+    first = len(head) - 8
+    rows = [_summary_row(sweep, line, requests) for line in lines]
+    where = ", ".join(f"{folder.name}/table.csv" for folder in sweep.view.folders)
+    more = (
+        f" Omitted from this table: {left_out}. The full data are in {where}."
+        if left_out
+        else f" Also in {where}."
+    )
+    words = h.tag(
+        "p",
+        "Means over seeds before the request, after it, and for the retrained model. "
+        "For epsilon, which is a bound, the maximum is shown. ± is the sample "
+        "standard deviation over seeds of the value after the request." + more,
+    )
+    numbers = [*range(first, first + 6), len(head) - 1]
+    table = _filterable("summary-table", h.table("", head, rows, numbers))
+    return h.join(words, _collapse_if_long(f"{len(rows):,} rows", table, len(rows)))
+
+
+def cases_table(sweep: SweepLines, page_folder: Path | None) -> Html:
+    """Return the table of cases, linking those stored below ``page_folder``."""
+    cases = sweep.view.cases[:MOST_CASES]
+    head = [*sweep.axis_names, "seed", "case", "status", "seconds", "digest"]
+    rows = [
+        [
+            *sweep.case_texts(case),
+            case.seed,
+            _case_link(case, page_folder),
+            case.status,
+            "-" if case.seconds is None else f"{case.seconds:.2f}",
+            h.tag("code", case.digest[:16] or "-", class_="whole"),
+        ]
+        for case in cases
+    ]
+    left = len(sweep.view.cases) - len(cases)
+    words = (
+        h.tag("p", f"Omitted from this table: {left:,} cases. All are in cases.csv.")
+        if left
+        else Html()
+    )
+    at = len(sweep.axes)
+    table = _filterable("cases-table", h.table("", head, rows, [at, at + 3]))
+    return h.join(words, _collapse_if_long(f"{len(rows):,} cases", table, len(rows)))
+
+
+def failures_table(sweep: SweepLines) -> Html:
+    """Return the failed cases and how to retry them; empty if none failed."""
+    failed = [case for case in sweep.view.cases if case.status == "failed"]
+    if not failed:
+        return Html()
+    rows = [
+        [
+            *sweep.case_texts(case),
+            case.seed,
+            h.tag("code", case.name, class_="whole"),
+            _truncate_message(case.error),
+            "-" if case.seconds is None else f"{case.seconds:.2f}",
+        ]
+        for case in failed[:MOST_CASES]
+    ]
+    head = [*sweep.axis_names, "seed", "case", "error", "seconds until failure"]
+    again = [
+        h.tag(
+            "p",
+            "Try them again with ",
+            h.tag("code", f"dfl-unlearn sweep FILE.toml --name {name} --retry-failed"),
+            ", or ",
+            h.tag("code", "run_sweep(sweep, folder, retry_failed=True)"),
+            ".",
+        )
+        for name in dict.fromkeys(case.sweep for case in failed)
+    ]
+    numbers = [len(sweep.axes), len(head) - 1]
+    table = _filterable("failures-table", h.table("", head, rows, numbers))
+    return h.join(h.tag("h3", "Failed cases"), *again, table)
+
+
+def rejections_table(sweep: SweepLines) -> Html:
+    """Return the rejected requests with their reasons; empty if there are none."""
+    counts: Counter[tuple[str, str, str]] = Counter()
+    for case in sweep.view.cases:
+        for refused in case.refused:
+            counts[
+                refused.protocol, refused.error, _truncate_message(refused.message)
+            ] += 1
+    if not counts:
+        return Html()
+    grouped: dict[tuple[str, str], list[tuple[str, int]]] = {}
+    for (protocol, error, message), count in counts.items():
+        grouped.setdefault((protocol, error), []).append((message, count))
+    rows = []
+    for (protocol, error), messages in grouped.items():
+        total = sum(count for _, count in messages)
+        messages.sort(key=lambda entry: -entry[1])
+        shown = [f"{message} ({count})" for message, count in messages[:_REASONS]]
+        more = len(messages) - len(shown)
+        if more:
+            shown.append(f"and {more} similar reasons")
+        rows.append([protocol, error, total, h.bullet_list(shown)])
+    words = (
+        "A protocol rejects a request when its assumptions do not hold. The case "
+        "does not count as failed; the protocol just has no row at that point."
+    )
+    return h.join(
+        h.tag("h3", "Rejected by protocols"),
+        h.tag("p", words),
+        h.table("", ("protocol", "error", "count", "reasons"), rows, [2]),
+    )
+
+
+_REASONS = 3
+
+
+def _summary_row(sweep: SweepLines, line: SummaryLine, requests: bool) -> list[object]:
+    place, protocol, request = line.group
+    after = line.after
+    shown = after or next(iter(line.worlds.values()), None)
+    return [
+        *map(cell_text, place),
+        protocol,
+        CLAIM_WORDS[line.claim.status],
+        *([request] if requests else []),
+        line.metric,
+        line.set,
+        *(_format_mean(line, line.worlds.get(world)) for world in WORLDS),
+        "-" if after is None else number_text(after.spread, line.unit),
+        "-" if after is None else number_text(after.worst, line.unit),
+        "-" if after is None else number_text(after.peer_worst, line.unit),
+        line.unit,
+        "0" if shown is None else _format_seed_count(shown),
+    ]
+
+
+def _format_mean(line: SummaryLine, value: SeedStatistics | None) -> str:
+    if value is None:
+        return line.note or "-"
+    return number_text(value.mean, line.unit)
+
+
+def _format_seed_count(value: SeedStatistics) -> str:
+    if value.count >= value.asked:
+        return str(value.count)
+    return f"{value.count} of {value.asked}"
+
+
+def _limit_lines(
+    lines: Sequence[SummaryLine], most: int
+) -> tuple[list[SummaryLine], str]:
+    """Select whole metrics up to ``most`` lines, and describe those omitted."""
+    counts = Counter(line.metric for line in lines)
+    kept: set[str] = set()
+    used = 0
+    for metric in sorted(counts, key=metric_sort_key):
+        if used + counts[metric] <= most:
+            used += counts[metric]
+            kept.add(metric)
+    if kept:
+        found = [line for line in lines if line.metric in kept]
+    else:
+        found = list(lines[:most])
+    dropped = sorted(counts.keys() - kept)
+    if len(found) == len(lines):
+        return found, ""
+    return found, f"{len(lines) - len(found):,} rows ({', '.join(dropped)})"
+
+
+def _case_link(case: Case, page_folder: Path | None) -> Html:
+    name = h.tag("code", case.name, class_="whole")
+    if page_folder is None or not case.folder.is_dir():
+        return name
+    at = os.path.relpath(case.folder, page_folder).replace(os.sep, "/")
+    if at.startswith(".."):
+        return name
+    page = "report.html" if (case.folder / "report.html").is_file() else ""
+    return h.tag("a", name, href=quote(f"{at}/{page}"))
+
+
+def _filterable(name: str, table: Html) -> Html:
+    return h.tag("div", table, class_="filtered", id=name)
+
+
+def _collapse_if_long(words: str, table: Html, rows: int) -> Html:
+    if rows <= OPEN:
+        return table
+    return h.tag("details", h.tag("summary", f"Show {words}"), table)
+
+
+def _truncate_message(text: str) -> str:
+    text = validate.clean(text.replace("\n", " "))
+    return text if len(text) <= _MESSAGE else f"{text[: _MESSAGE - 1]}…"

@@ -1,0 +1,156 @@
+"""Matplotlib figures of runs, outcomes and sweeps.
+
+A registered plot is a function ``(view, figure) -> None`` that fills an empty figure
+and may set its size. It raises ``MissingInputError`` if the view lacks its data.
+"""
+
+import logging
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.atomic import write_file, writing
+from dfl_unlearn._moved import forward_moved_names
+from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
+from dfl_unlearn.reporting.plots.formats import FORMATS, Format, Size
+from dfl_unlearn.reporting.plots.registry import plots
+
+if TYPE_CHECKING:
+    from dfl_unlearn.reporting.plots.paper.figure import PaperFigure
+    from dfl_unlearn.reporting.results.view import ResultsView
+    from dfl_unlearn.topology.positions import Positions
+
+
+_LOG = logging.getLogger(__name__)
+
+
+def plot(
+    source: Any,
+    name: str | None = None,
+    *,
+    size: Size | None = None,
+    font: str | Path | None = None,
+    font_size: float | None = None,
+    title: str | None = None,
+    peer: int | str | None = None,
+    positions: "Positions | None" = None,
+    **options: Any,
+) -> "PaperFigure":
+    """Draw a figure of a run or a sweep at its final print size.
+
+    Args:
+        source: A run, one or more outcomes, a comparison, a view, a sweep, or the
+            folder of a run or sweep. ``accuracy-bytes`` also accepts several runs or
+            run folders, as a list or a dictionary keyed by label.
+        name: For a run: ``comparison``, ``topology``, ``influence-hops``,
+            ``influence-heatmap``, ``influence-front``, ``accuracy``, ``consensus``,
+            ``accuracy-bytes``, ``methods``, ``dilution``, or a custom registered plot.
+            For a sweep: ``lines``, ``heat``, ``privacy-utility`` or
+            ``front-against-gap``. None selects the first that the source supports.
+        size: ``"column"`` (3.3 inches wide), ``"page"`` (6.9), a width in inches, or
+            (width, height). Without a height, it is fitted to the content. None uses
+            the plot's default size for screens.
+        font: The name of an installed font, ``"serif"``, or the path of a font file.
+        font_size: Size of the axis labels in points; other text scales with it. None is
+            9, or 8 for widths below 5 inches.
+        title: Replaces the figure's title; ``""`` omits it.
+        peer: Number or name of the peer whose influence is shown; None is the
+            requester, or peer 0 for a run without outcomes.
+        positions: Mapping from node to (x, y), as returned by NetworkX layouts, or an
+            ``(N, 2)`` array; None uses the graph's own positions, if any.
+        **options: Plot-specific options: ``rounds`` for ``topology``; ``metric``,
+            ``where`` and ``axis`` for ``lines``, or ``axes`` for ``heat``.
+
+    Returns:
+        A Matplotlib figure with the additional methods ``save(path)`` and ``frame()``.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, plot, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> plot(run, "accuracy", size="column").save("accuracy.pdf").name
+        'accuracy.pdf'
+    """
+    from dfl_unlearn.reporting.plots.dispatch import resolve_plot
+    from dfl_unlearn.reporting.plots.paper.figure import filled
+    from dfl_unlearn.reporting.plots.paper.page_style import FigureSpec
+
+    sheet = FigureSpec.of(size, font=font, font_size=font_size, title=title)
+    fill = resolve_plot(source, name, peer=peer, positions=positions, options=options)
+    return filled(fill, sheet)
+
+
+def draw(name: str, view: "ResultsView") -> "PaperFigure":
+    """Draw one registered plot.
+
+    Args:
+        name: A registered name, e.g. ``"topology"``.
+        view: The results to draw.
+
+    Returns:
+        The figure, not attached to any window.
+    """
+    from dfl_unlearn.reporting.plots.paper.figure import filled
+
+    entry = plots.get(name)
+    return filled(lambda figure: entry(view, figure))
+
+
+def save_figures(
+    view: "ResultsView",
+    folder: str | Path,
+    names: Sequence[str] | Literal["all"] = "all",
+    formats: Sequence[Format] = ("png",),
+) -> tuple[Path, ...]:
+    """Draw figures and save them in a folder as ``<name>.<format>``.
+
+    Args:
+        view: The results to draw.
+        folder: Output folder; created if missing.
+        names: Registered names; ``"all"`` skips plots whose input is missing.
+        formats: Any of ``png`` (150 dpi), ``svg`` and ``pdf``.
+
+    Returns:
+        The files, in the order of ``names``.
+
+    Raises:
+        InvalidArgumentError: If ``names`` is a string other than ``"all"``.
+        MissingInputError: If the view lacks the data for a named plot.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, ResultsView, save_figures, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> view = ResultsView.of(simulate("ring", data, "logistic", rounds=2))
+        >>> [path.name for path in save_figures(view, "figures", ["accuracy"])]
+        ['accuracy.png']
+    """
+    from dfl_unlearn.reporting.plots.paper.figure import render
+
+    if isinstance(names, str) and names != "all":
+        raise InvalidArgumentError(
+            f"names: must be a list of plots or 'all', got {validate.show(names)}; "
+            f"give [{names!r}]"
+        )
+    for format in formats:
+        validate.one_of(FORMATS, format=format)
+    folder = Path(folder)
+    with writing(folder):
+        folder.mkdir(parents=True, exist_ok=True)
+    written = []
+    for name in plots.names() if names == "all" else names:
+        try:
+            figure = draw(name, view)
+        except MissingInputError as error:
+            if names != "all":
+                raise
+            _LOG.info("%s: skipped, %s", name, error)
+            continue
+        for format in formats:
+            path = folder / f"{name}.{format}"
+            write_file(path, render(figure, format))
+            written.append(path)
+    return tuple(written)
+
+
+forward_moved_names(__name__)

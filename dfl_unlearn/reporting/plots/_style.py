@@ -1,0 +1,182 @@
+"""Shared figure style, with a colour-blind-safe palette.
+
+Categorical colours are from Okabe and Ito (2008, Color universal design). The influence
+colour map darkens monotonically, so it also works in greyscale.
+"""
+
+from collections.abc import Mapping, Sequence
+from functools import cache
+from typing import Any
+
+import numpy as np
+from matplotlib import rcParams
+from matplotlib.axes import Axes
+from matplotlib.colors import LinearSegmentedColormap
+from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
+from numpy.typing import NDArray
+from scipy.optimize import isotonic_regression
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.peer_names import format_peer_id
+from dfl_unlearn._core.stats import format_count
+
+WIDTH = 7.6  # inches: 1140 pixels, the width of the HTML report
+COLUMN, TWO_COLUMNS = 3.3, 6.9  # inches: typical figure widths in journals
+SMALLEST = 8  # points; the smallest size readable in print
+
+BLUE, ORANGE, GREEN, RED, SKY, PINK = (
+    "#0072B2",
+    "#E69F00",
+    "#009E73",
+    "#D55E00",
+    "#56B4E9",
+    "#CC79A7",
+)
+INK, GREY, PALE = "#22272e", "#6b7280", "#e4e7ec"
+
+# Distinct in hue and lightness, for adjacent curves.
+CURVES = (BLUE, ORANGE, GREEN, RED, PINK, SKY)
+SHAPES = ("o", "s", "^", "D", "v", "<", ">", "p", "h")  # all have a visible hollow form
+
+INFLUENCE = LinearSegmentedColormap.from_list(
+    "influence", ["#fbf3df", "#fbd691", "#f4a259", "#d8594b", "#8f2d56", "#3a1742"]
+).with_extremes(bad="white", under="white")
+
+# Style per certificate status; heuristic is grey and hatched, never like certified.
+STATUS: Mapping[str, Mapping[str, Any]] = {
+    "exact": {"facecolor": INK, "edgecolor": INK},
+    "certified": {"facecolor": BLUE, "edgecolor": BLUE},
+    "certified_conditional": {"facecolor": SKY, "edgecolor": BLUE},
+    "heuristic": {"facecolor": "#e5e7eb", "edgecolor": GREY, "hatch": "////"},
+    "pending": {"facecolor": "#f3f4f6", "edgecolor": GREY, "hatch": "...."},
+    "none": {"facecolor": "white", "edgecolor": GREY},
+}
+
+# Any: matplotlib types the keys as one long literal.
+STYLE: Any = {
+    "text.usetex": False,  # TeX would execute user-supplied names
+    "font.family": "DejaVu Sans",
+    "font.size": 9,
+    "axes.titlesize": 9.5,
+    "axes.titleweight": "bold",
+    "axes.titlelocation": "left",
+    "axes.titlepad": 8,
+    "axes.labelsize": 9,
+    "axes.labelcolor": INK,
+    "axes.edgecolor": "#9aa1ab",
+    "axes.linewidth": 0.8,
+    "axes.spines.top": False,
+    "axes.spines.right": False,
+    "axes.grid": False,
+    "grid.color": PALE,
+    "grid.linewidth": 0.8,
+    "axes.axisbelow": True,
+    "text.color": INK,
+    "xtick.color": GREY,
+    "ytick.color": GREY,
+    "xtick.labelcolor": INK,
+    "ytick.labelcolor": INK,
+    "xtick.labelsize": 8.5,
+    "ytick.labelsize": 8.5,
+    "legend.frameon": False,
+    "legend.fontsize": 8.5,
+    "lines.linewidth": 1.8,
+    "lines.solid_capstyle": "round",
+    "hatch.linewidth": 0.7,
+    "figure.facecolor": "white",
+    "savefig.facecolor": "white",
+    "svg.hashsalt": "dfl-unlearn",
+    "pdf.fonttype": 42,  # TrueType; publishers reject the default, Type 3
+    "figure.constrained_layout.h_pad": 0.06,
+    "figure.constrained_layout.w_pad": 0.06,
+}
+
+
+def escape_label(text: str, limit: int = 40) -> str:
+    """Sanitize, truncate and escape user-supplied text for Matplotlib.
+
+    Math text needs an unescaped dollar sign, so ``_`` and ``^`` are left as they are; a
+    backslash before them would be drawn.
+
+    Args:
+        text: User-supplied text.
+        limit: Maximum length; longer text ends in an ellipsis.
+
+    Returns:
+        The text for matplotlib.
+    """
+    text = validate.clean(text)
+    if len(text) > limit:
+        text = text[: limit - 1] + "…"
+    return text.replace("$", r"\$")
+
+
+def peer_label(labels: Sequence[str], peer: int) -> str:
+    """Return e.g. ``3 (bob)``, unescaped; only ``3`` if the font lacks a glyph."""
+    return format_peer_id(labels, peer) if has_glyphs(labels[peer]) else str(peer)
+
+
+def has_glyphs(text: str) -> bool:
+    """Return whether the figure's font has a glyph for every character."""
+    fonts = (*rcParams["font.family"], STYLE["font.family"])
+    return {ord(letter) for letter in validate.clean(text)} <= _supported_codepoints(
+        fonts
+    )
+
+
+@cache
+def _supported_codepoints(fonts: tuple[str, ...]) -> frozenset[int]:
+    from matplotlib.font_manager import FontProperties, findfont, get_font
+
+    files = (findfont(FontProperties(family=[font])) for font in fonts)
+    return frozenset().union(*(get_font(file).get_charmap() for file in files))
+
+
+def percent(fraction: float) -> str:
+    """Format a fraction as a percentage with about three significant digits."""
+    value = 100 * fraction
+    return f"{value:,.0f} %" if abs(value) >= 999.5 else f"{value:.3g} %"
+
+
+def percent_axis(axes: Axes, which: str = "y") -> None:
+    """Show fractions on an axis as percentages."""
+    axis = axes.yaxis if which == "y" else axes.xaxis
+    axis.set_major_formatter(FuncFormatter(lambda value, _: percent(value)))
+
+
+def log_axis(axes: Axes, which: str = "x", unit: Any = format_count) -> None:
+    """Make an axis logarithmic, with plain numbers instead of powers."""
+    axis = axes.yaxis if which == "y" else axes.xaxis
+    (axes.set_yscale if which == "y" else axes.set_xscale)("log")
+    low, high = sorted(axis.get_view_interval())
+    few = np.log10(max(high, 1e-300) / max(low, 1e-300)) < 1.5
+    axis.set_major_locator(LogLocator(subs=(1.0, 2.0, 5.0) if few else (1.0,)))
+    axis.set_major_formatter(FuncFormatter(lambda value, _: unit(value)))
+    axis.set_minor_formatter(NullFormatter())
+
+
+def separate_labels(
+    values: NDArray[np.float64], gap: float, low: float, high: float
+) -> NDArray[np.float64]:
+    """Move label positions as little as possible so that the labels do not overlap.
+
+    If they do not fit between the limits, they extend beyond the upper one.
+
+    Args:
+        values: Desired positions, shape ``(K,)``.
+        gap: Minimum distance between two positions.
+        low: Lowest position.
+        high: Highest position.
+
+    Returns:
+        Positions in the same order, shape ``(K,)``.
+    """
+    order = np.argsort(values, kind="stable")
+    steps = gap * np.arange(len(values))
+    # Least squares with a minimum gap is isotonic regression on values minus steps.
+    moved = isotonic_regression(values[order] - steps).x
+    room = high - (steps[-1] if len(steps) else 0.0)
+    placed: NDArray[np.float64] = np.clip(moved, low, max(low, room)) + steps
+    result = np.empty_like(placed)
+    result[order] = placed
+    return result

@@ -1,0 +1,251 @@
+"""Figures of the requester's influence: by hop, by peer, and by arrival round."""
+
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from numpy.typing import NDArray
+
+from dfl_unlearn.reporting.plots._style import (
+    BLUE,
+    GREY,
+    INFLUENCE,
+    INK,
+    ORANGE,
+    log_axis,
+    peer_label,
+    percent,
+    separate_labels,
+)
+from dfl_unlearn.reporting.plots.paper.figure import (
+    add_title,
+    available_width,
+    keep_rows,
+    legend_below,
+    resize,
+)
+from dfl_unlearn.reporting.plots.paper.layout import LINE_NAME
+from dfl_unlearn.reporting.plots.paper.text import (
+    escape_long_label,
+    font_scaled,
+    small_font_size,
+    text_width,
+)
+from dfl_unlearn.reporting.plots.registry import plots
+from dfl_unlearn.reporting.plots.topology import influence_scale, share_ticks
+from dfl_unlearn.reporting.results.figures.influence import (
+    InfluenceView,
+    arrival_rounds,
+    hop_shares,
+    lowest_share,
+    share_map,
+    share_rows,
+    spaced_rows,
+)
+from dfl_unlearn.reporting.results.figures.series import Series, series_rows
+from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.tracing.influence_trace import InfluenceTrace
+from dfl_unlearn.tracing.reach import MEASURED
+
+EVEN: Any = {"color": GREY, "linewidth": 1, "linestyle": (0, (4, 3)), "zorder": 1}
+"""Style of the reference line at the uniform share 1/N."""
+_MOST_COLUMNS = 600
+_ROW_LABELS = 40
+_FRONTS = ((ORANGE, "o"), (BLUE, "s"))
+
+
+@plots.register("influence-hops")
+def influence_hops(view: InfluenceView, figure: Figure) -> None:
+    """Mean fraction of the influence at each hop distance, by round.
+
+    A curve starts in the first round in which a message can have travelled that far.
+    All curves converge to 1/N as gossip mixes.
+    """
+    trace, labels = view.influence(), view.topology.labels
+    n = len(view.topology.members)
+    width, narrow = available_width(figure)
+    curves = hop_shares(trace)
+    resize(
+        figure,
+        width,
+        font_scaled(max(2.3 if narrow else 3.1, 0.8 + 0.15 * len(curves))),
+    )
+    axes = figure.subplots()
+    draw_hops(axes, curves)
+    axes.axhline(1 / n, label=f"uniform {percent(1 / n)}", **EVEN)
+    axes.set_ylim(lowest_share(n), 1.3)
+    axes.set_xlim(trace.rounds[0], max(trace.rounds[-1], trace.rounds[0] + 1))
+    log_axis(axes, "x")
+    log_axis(axes, "y", percent)
+    axes.grid(axis="y")
+    axes.set_xlabel("round")
+    axes.set_ylabel("mean fraction per peer")
+    title = trace_title(trace, "influence of peer {} by hop distance", labels)
+    add_title(figure, title)
+    label_line_ends(axes)
+    keep_rows(figure, lambda: series_rows(curves, "round", "share"))
+
+
+@plots.register("influence-heatmap")
+def influence_heatmap(view: InfluenceView, figure: Figure) -> None:
+    """Fraction of the influence at every peer by round, sorted by hop distance.
+
+    White is exactly 0, e.g. where no message can have carried the data yet.
+    """
+    trace, labels = view.influence(), view.topology.labels
+    n = len(view.topology.members)
+    shown = share_map(trace, _MOST_COLUMNS)
+    order, shares = shown.peers, shown.shares
+    # Clip to the palest colour; white is reserved for exactly 0.
+    shares = np.where(shares > 0, np.maximum(shares, lowest_share(n)), np.nan)
+    width, narrow = available_width(figure)
+    names = _peer_names(labels, order, 0.36 * width)
+    height = 0.9 + 0.135 * len(names) if names else 2.8 if narrow else 4.3
+    resize(figure, width, font_scaled(max(height, 2.3)))
+    axes = figure.subplots()
+    image = axes.pcolormesh(
+        shown.edges,
+        np.arange(len(order) + 1),
+        np.ma.masked_invalid(shares),
+        cmap=INFLUENCE,
+        norm=influence_scale(n),
+        rasterized=True,
+    )
+    axes.invert_yaxis()
+    log_axis(axes, "x")
+    axes.set_xlabel("round")
+    borders = np.flatnonzero(np.diff(trace.hops[order])) + 1
+    for border in borders if len(borders) <= _ROW_LABELS else ():
+        axes.axhline(float(border), color="white", linewidth=1.2)
+    _label_rows(axes, names, trace, order)
+    title = trace_title(trace, "influence of peer {} on every peer", labels)
+    add_title(figure, title)
+    bar = figure.colorbar(image, ax=axes, aspect=28, pad=0.02, fraction=0.05)
+    bar.set_label(
+        "fraction of the influence\nwhite: not reached", size=small_font_size()
+    )
+    bar.outline.set_visible(False)
+    share_ticks(bar.ax, n, which="y")
+    keep_rows(figure, lambda: share_rows(view, spaced_rows(trace, _MOST_COLUMNS)))
+
+
+@plots.register("influence-front")
+def influence_front(view: ResultsView, figure: Figure) -> None:
+    """Round in which a peer reaches 10 % and 50 % of the uniform influence, by hop.
+
+    The dashed line is the lower bound of one round per hop. It is omitted for
+    time-varying topologies, where hops refer to the run's nominal topology.
+    """
+    trace, labels = view.influence(), view.topology.labels
+    width, narrow = available_width(figure, 5.5)
+    resize(figure, width, font_scaled(2.1 if narrow else 2.8))
+    axes = figure.subplots()
+    shown, far = arrival_rounds(view), int(trace.hops.max())
+    for (_, front), (colour, marker) in zip(shown.fronts, _FRONTS, strict=True):
+        dots = axes.scatter(front.x, front.y, 26, colour, marker=marker, zorder=3)
+        dots.set(edgecolor="white", linewidth=0.5, alpha=0.9, label=front.name)
+    if cone := shown.cone:
+        axes.plot(cone.x, cone.y, color=INK, lw=1.2, ls=(0, (4, 3)), label=cone.name)
+    axes.set_ylim(shown.log_range)
+    log_axis(axes, "y")
+    axes.set_xticks(range(0, far + 1, far // 11 + 1))
+    axes.set_xlim(-0.4, far + 0.4)
+    axes.grid(axis="y")
+    axes.set_xlabel(f"hops from peer {trace.source}")
+    axes.set_ylabel("arrival round")
+    title = trace_title(trace, "arrival of the influence of peer {}", labels)
+    add_title(figure, title)
+    legend_below(figure, axes.get_legend_handles_labels()[0])
+    keep_rows(
+        figure,
+        lambda: (
+            {
+                "series": front.name,
+                "peer": peer,
+                "name": labels[peer],
+                "hops": trace.hops[peer],
+                "round": int(t),
+            }
+            for peers, front in shown.fronts
+            for peer, t in zip(peers, front.y, strict=True)
+        ),
+    )
+
+
+def trace_title(
+    trace: InfluenceTrace, words: str, labels: Sequence[str] | None = None
+) -> str:
+    """Return a title that names the source and flags an estimated influence.
+
+    Args:
+        trace: The influence.
+        words: Template with ``{}`` for the source.
+        labels: Peer names; None shows only the source's number.
+    """
+    source = trace.source
+    text = words.format(peer_label(labels, source) if labels else source)
+    none = "" if trace.norms.any() else ": there is none"
+    return f"{text[0].upper()}{text[1:]}{none}{MEASURED[trace.mode]}"
+
+
+def draw_hops(axes: Axes, curves: Sequence[Series], **look: Any) -> None:
+    """Draw a curve per hop distance, the nearest one darkest."""
+    colours = INFLUENCE(np.linspace(0.98, 0.38, len(curves)))
+    for curve, colour in zip(curves, colours, strict=True):
+        axes.plot(curve.x, curve.y, color=colour, label=curve.name, **look)
+
+
+def label_line_ends(axes: Axes) -> None:
+    """Label every visible line at its right end, without overlaps."""
+    bottom, scale = axes.get_ylim()[0], axes.yaxis.get_transform()
+    lines = [one for one in axes.lines if (np.ravel(one.get_ydata()) >= bottom).any()]
+    low, high = scale.transform(np.array(axes.get_ylim()))
+    ends = scale.transform(np.array([np.ravel(line.get_ydata())[-1] for line in lines]))
+    wanted = np.nan_to_num((ends - low) / (high - low)).clip(0, 1)
+    for line, y in zip(lines, separate_labels(wanted, 0.05, 0, 1), strict=True):
+        axes.annotate(
+            str(line.get_label()),
+            (1.0, y),
+            xycoords="axes fraction",
+            xytext=(5, 0),
+            textcoords="offset points",
+            va="center",
+            fontsize=small_font_size(),
+            label=LINE_NAME,
+            color=line.get_color(),
+        )
+
+
+def _peer_names(
+    labels: Sequence[str], order: NDArray[np.int64], width: float
+) -> list[str]:
+    """Return peer labels: names if all fit, else numbers; [] for many peers."""
+    if len(order) > _ROW_LABELS:
+        return []
+    names = [escape_long_label(peer_label(labels, i)) for i in order]
+    fit = max(text_width(name, small_font_size()) for name in names) <= width
+    return names if fit else list(map(str, order))
+
+
+def _label_rows(
+    axes: Axes,
+    names: Sequence[str],
+    trace: InfluenceTrace,
+    order: NDArray[np.int64],
+) -> None:
+    """Label the rows with peers if they fit, else with hop distances."""
+    if names:
+        axes.set_yticks(np.arange(len(order)) + 0.5, names)
+        axes.tick_params(axis="y", length=0, labelsize=small_font_size())
+        axes.set_ylabel("peer, nearest first")
+        return
+    hops = trace.hops[order]
+    middles = {int(h): float(np.flatnonzero(hops == h).mean()) for h in np.unique(hops)}
+    shown: list[int] = []
+    for hop, middle in middles.items():
+        if not shown or middle - middles[shown[-1]] > 0.04 * len(order):
+            shown.append(hop)
+    axes.set_yticks([middles[h] + 0.5 for h in shown], [str(h) for h in shown])
+    axes.set_ylabel(f"hops from peer {trace.source}")

@@ -1,0 +1,286 @@
+"""A Matplotlib figure that retains its size, its font and its underlying data.
+
+Plot functions may receive any figure, so they use the functions below for access.
+"""
+
+import io
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
+
+import numpy as np
+from matplotlib import rc_context, rcParams
+from matplotlib.artist import Artist
+from matplotlib.backend_bases import RendererBase
+from matplotlib.backends.backend_agg import FigureCanvasAgg
+from matplotlib.figure import Figure
+from matplotlib.font_manager import FontProperties
+from matplotlib.lines import Line2D
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.atomic import make_folder, write_file
+from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
+from dfl_unlearn.reporting.plots._style import WIDTH
+from dfl_unlearn.reporting.plots.formats import DPI, FORMATS, Format
+from dfl_unlearn.reporting.plots.paper.layout import (
+    FittingLayout,
+    clipped_or_overlapping_labels,
+)
+from dfl_unlearn.reporting.plots.paper.page_style import NARROW, FigureSpec
+from dfl_unlearn.reporting.plots.paper.text import (
+    escape_long_label,
+    font_scaled,
+    small_font_size,
+    text_height,
+    text_width,
+    wrap_to_width,
+)
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+
+_LOG = logging.getLogger(__name__)
+MARGIN = 0.06
+"""Margin between a figure's edge and its content, in inches."""
+
+Rows = Iterable[Mapping[str, Any]]
+# Omit dates and program names so that equal figures give identical files.
+_STAMPS: dict[Format, dict[str, None]] = {
+    "png": {"Software": None},
+    "svg": {"Date": None},
+    "pdf": {"CreationDate": None, "Creator": None, "Producer": None},
+}
+
+
+class PaperFigure(Figure):
+    """The Matplotlib figure that ``plot`` returns, with ``save`` and ``frame``.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, plot, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> figure = plot(simulate("ring", data, "logistic", rounds=2), "consensus")
+        >>> list(figure.frame().columns)
+        ['claim', 'series', 'round', 'distance']
+    """
+
+    def __init__(self, sheet: FigureSpec) -> None:
+        """Create an empty figure that is not attached to any window."""
+        super().__init__(layout=FittingLayout(), dpi=DPI)
+        FigureCanvasAgg(self)
+        self.sheet = sheet
+        self.rows: Callable[[], Rows] | None = None
+        if sheet.width:
+            resize(self, sheet.width, 0.75 * min(sheet.width, NARROW))
+
+    def frame(self) -> "pd.DataFrame":
+        """Return the plotted data, unrounded, with one row per point.
+
+        Raises:
+            MissingInputError: If the plot function did not call ``keep_rows``.
+        """
+        import pandas as pd
+
+        if self.rows is None:
+            raise MissingInputError(
+                "frame: needs the data of the plot, got none; in the function that "
+                "draws it, call keep_rows(figure, lambda: [{'x': ..., 'y': ...}, ...])"
+            )
+        return pd.DataFrame(list(self.rows()))
+
+    def save(self, path: str | Path, *, dpi: int = 300) -> Path:
+        """Save the figure atomically, at exactly its size.
+
+        Logs a warning if labels are clipped or overlap at that size.
+
+        Args:
+            path: A ``.pdf``, ``.svg`` or ``.png`` file; its folder is created.
+            dpi: Resolution of a PNG, and of rasterized heat maps in the other formats.
+
+        Returns:
+            The path.
+
+        Raises:
+            InvalidArgumentError: If the path has another suffix.
+        """
+        validate.of_type((str, Path), path=path)
+        validate.integer(dpi=dpi, at_least=30, at_most=1200)
+        path = Path(path)
+        format = cast(Format, path.suffix.lower()[1:])
+        if format not in FORMATS:
+            raise InvalidArgumentError(
+                f"path: must end in .pdf, .svg or .png, got {validate.show(path.name)}"
+                "; animate() writes .gif and .mp4, frame().to_csv() the data"
+            )
+        data = render(self, format, dpi)
+        make_folder(path.parent)
+        write_file(path, data)
+        self.draw_without_rendering()  # text is measured where it was last drawn
+        if crowded := clipped_or_overlapping_labels(self):
+            _LOG.warning(
+                "%s: %d labels are clipped or overlap, e.g. %s; give a larger size "
+                "or a smaller font_size, or only a width so that the height is fitted",
+                validate.clean(path.name),
+                len(crowded),
+                validate.show(crowded[0]),
+            )
+        return path
+
+    def draw(self, renderer: RendererBase) -> None:
+        """Draw in the figure's style, since ticks are created while drawing."""
+        with rc_context(self.sheet.style):
+            super().draw(renderer)
+
+    def savefig(self, fname: Any, **options: Any) -> None:
+        """Save as Matplotlib does, in the figure's own style."""
+        with rc_context(self.sheet.style):
+            super().savefig(fname, **options)
+
+    def _repr_png_(self) -> bytes:
+        """Return a PNG for notebooks."""
+        return render(self)
+
+
+def keep_rows(figure: Figure, rows: Callable[[], Rows]) -> None:
+    """Attach the plotted data to a figure, for its ``frame()`` method.
+
+    Args:
+        figure: The figure passed to a plot function.
+        rows: Returns one dictionary per row of the frame; called lazily.
+
+    Example:
+        >>> from dfl_unlearn import keep_rows
+        >>> def peer_sizes(view, figure):
+        ...     sizes = view.run.data.sizes.tolist()
+        ...     figure.subplots().plot(sizes)
+        ...     keep_rows(figure, lambda: [{"samples": size} for size in sizes])
+    """
+    if isinstance(figure, PaperFigure):
+        figure.rows = rows
+
+
+def figure_spec(figure: Figure) -> FigureSpec:
+    """Return the size and font settings requested for a figure."""
+    return figure.sheet if isinstance(figure, PaperFigure) else FigureSpec()
+
+
+def available_width(figure: Figure, usual: float = WIDTH) -> tuple[float, bool]:
+    """Return the figure's width, and whether panels must be stacked vertically."""
+    width = figure_spec(figure).width or font_scaled(usual)
+    return width, width < font_scaled(NARROW)
+
+
+def resize(figure: Figure, width: float, height: float) -> None:
+    """Set the dimensions of a figure that the user has not fixed."""
+    sheet = figure_spec(figure)
+    figure.set_size_inches(sheet.width or width, sheet.height or round(height, 2))
+
+
+def add_height(figure: Figure, height: float) -> None:
+    """Increase a figure's height unless the user has fixed it."""
+    resize(figure, figure.get_figwidth(), figure.get_figheight() + height)
+
+
+def add_title(figure: Figure, text: str) -> float:
+    """Add a title (the user's takes precedence) and return the height it adds."""
+    asked, width = figure_spec(figure).title, figure.get_figwidth()
+    if not (text := text if asked is None else asked):
+        return 0.0
+    font = FontProperties(size=font_scaled(9.5), weight=rcParams["axes.titleweight"])
+    text = wrap_to_width(escape_long_label(text), width - 2 * MARGIN, font)
+    height = text_height([text], font.get_size()) + 2 * MARGIN
+    add_height(figure, height)
+    title = figure.suptitle(text, x=MARGIN / width, ha="left", fontproperties=font)
+    title.set_y(1 - MARGIN / figure.get_figheight())
+    return height
+
+
+def legend_below(figure: Figure, keys: Sequence[Artist]) -> None:
+    """Add a legend below the figure, in as many columns as fit, and grow it."""
+    if not keys:
+        return
+    dashed = sum(isinstance(key, Line2D) and key.is_dashed() for key in keys)
+    em, sample = (
+        small_font_size() / 72,
+        3.2 if dashed > 2 else 1.8,
+    )  # to distinguish dashes
+    width, mark = figure.get_figwidth() - 1.5 * em, (1.5 + sample) * em
+    names = [
+        wrap_to_width(str(key.get_label()), width - mark, small_font_size())
+        for key in keys
+    ]
+    widths = np.array([text_width(name, small_font_size()) + mark for name in names])
+    heights = np.array(
+        [text_height([name], small_font_size()) + 0.2 * em for name in names]
+    )
+    for lines in range(1, len(keys) + 1):
+        count = -(-len(keys) // lines)
+        if sum(part.max() for part in np.array_split(widths, count)) <= width:
+            break
+    figure.legend(
+        keys,
+        names,
+        loc="outside lower left",
+        ncols=count,
+        fontsize=small_font_size(),
+        handlelength=sample,
+        handletextpad=0.5,
+        columnspacing=1,
+        labelspacing=0.35,
+        borderpad=0.1,
+    )
+    add_height(
+        figure, max(p.sum() for p in np.array_split(heights, count)) + 2 * MARGIN
+    )
+
+
+def filled(
+    fill: Callable[["Figure"], None], sheet: "FigureSpec | None" = None
+) -> PaperFigure:
+    """Create a figure in the package's style and fill it.
+
+    Args:
+        fill: Draws into the empty figure.
+        sheet: Size and font; None lets ``fill`` set the size.
+
+    Returns:
+        The figure, not attached to any window.
+    """
+    from matplotlib import rc_context
+
+    from dfl_unlearn.reporting.plots.paper.figure import PaperFigure, add_title
+    from dfl_unlearn.reporting.plots.paper.page_style import FigureSpec
+
+    sheet = sheet or FigureSpec()
+    with rc_context(sheet.style):
+        figure = PaperFigure(sheet)
+        fill(figure)
+        width, height = figure.get_size_inches()  # a plot may have set its own
+        figure.set_size_inches(sheet.width or width, sheet.height or height)
+        if not figure.get_suptitle():
+            add_title(figure, "")
+    return figure
+
+
+def render(figure: "Figure", format: Format = "png", dpi: int = DPI) -> bytes:
+    """Render a figure to bytes; equal figures give identical bytes.
+
+    Args:
+        figure: The figure.
+        format: ``png``, ``svg`` or ``pdf``. The last two are vector formats; a PDF
+            embeds its fonts as TrueType, as publishers require.
+        dpi: Dots per inch of a PNG.
+
+    Returns:
+        The file's content.
+    """
+    from matplotlib import rc_context
+
+    from dfl_unlearn.reporting.plots.paper.figure import figure_spec
+    from dfl_unlearn.reporting.plots.paper.layout import frozen_layout
+
+    buffer = io.BytesIO()
+    with rc_context(figure_spec(figure).style), frozen_layout(figure):
+        figure.savefig(buffer, format=format, dpi=dpi, metadata=_STAMPS[format])
+    return buffer.getvalue()

@@ -1,0 +1,347 @@
+"""The comparison of protocols as a table of bars, sized for one column of a paper.
+
+All text is measured first and then placed in inches from the upper left corner.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from matplotlib import rcParams
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.font_manager import FontProperties
+from matplotlib.lines import Line2D
+from matplotlib.patches import Rectangle
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.stats import format_bytes, format_count
+from dfl_unlearn.errors import InvalidArgumentError, MissingInputError
+from dfl_unlearn.reporting.plots._style import GREY, INK, STATUS, TWO_COLUMNS
+from dfl_unlearn.reporting.plots.paper.figure import (
+    MARGIN,
+    add_title,
+    available_width,
+    keep_rows,
+    resize,
+)
+from dfl_unlearn.reporting.plots.paper.text import (
+    escape_long_label,
+    font_scaled,
+    small_font_size,
+    text_height,
+    text_width,
+    wrap_to_width,
+)
+from dfl_unlearn.reporting.plots.registry import plots
+from dfl_unlearn.reporting.results.protocol_comparison import (
+    PREPARATION,
+    UNCONVERGED,
+    Column,
+    ComparisonTable,
+    Row,
+    comparison_tables,
+)
+from dfl_unlearn.reporting.results.view import ResultsView
+
+_YARDSTICK = {"facecolor": "#a3aab4", "edgecolor": "#a3aab4"}
+# A white bar on the pale track would look empty.
+_FILLS = {**STATUS, "none": _YARDSTICK}
+_TRACK = {"facecolor": "#eef0f3", "edgecolor": "none"}
+_COSTS: dict[str, tuple[str, str, Callable[[float], str]]] = {
+    "gradients": ("gradient evaluations", "gradient_evaluations", format_count),
+    "bytes": ("bytes sent", "payload_bytes", format_bytes),
+    "messages": ("messages sent", "messages", format_count),
+    "peers": ("computing peers", "computing_peers", format_count),
+    "time": ("simulated time", "simulated_seconds", "{:,.1f} s".format),
+}
+
+
+@dataclass(frozen=True)
+class _BarColumn:
+    """A column of bars: one value per row (NaN for none) and an optional maximum."""
+
+    title: str
+    values: Sequence[float]
+    text: Callable[[float], str]
+    full: float | None = None
+    reference: float = math.nan
+
+    def place(self, value: float) -> float:
+        """Return the relative position of a finite value in the column, from 0 to 1."""
+        ends = [0.0, self.full or 0.0, *filter(math.isfinite, self.values)]
+        return (value - min(ends)) / (max(ends) - min(ends) or 1.0)
+
+
+@plots.register("comparison")
+def comparison(
+    view: ResultsView,
+    figure: Figure,
+    *,
+    metrics: Sequence[str] | None = None,
+    costs: Sequence[str] | None = None,
+    notes: bool = True,
+) -> None:
+    """Metrics, cost and guarantee of each protocol, with the reference models.
+
+    All bars are linear and start at 0; a vertical tick marks the retrained model's
+    value. Only certified results are blue, and exact ones black.
+
+    Args:
+        view: The outcomes and their metrics; each request gets its own table.
+        figure: The figure to fill.
+        metrics: Metrics to show. None shows the best indicator of forgetting, the test
+            metric, and any passed to ``compare``.
+        costs: Any of ``gradients``, ``bytes``, ``messages``, ``peers`` and ``time``
+            (simulated). None is the first, or the first two on a wide figure.
+        notes: Whether to add notes on the ticks, protocols slower than retraining,
+            precomputation costs, and unconverged training.
+
+    Raises:
+        MissingInputError: If there is no outcome to compare.
+        InvalidArgumentError: If no column is selected.
+    """
+    validate.of_type(bool, notes=notes)
+    if not (tables := comparison_tables(view)):
+        raise MissingInputError(
+            "comparison: needs at least one outcome, got none; plot what compare or "
+            "unlearn returns"
+        )
+    width, narrow = available_width(figure, TWO_COLUMNS)
+    if costs is None:
+        costs = ["gradients"] if narrow else ["gradients", "bytes"]
+    validate.of_type((list, tuple), why="e.g. ['time']", costs=costs)
+    for name in costs:
+        validate.one_of(tuple(_COSTS), costs=name)
+    pen = _TablePainter(figure.subplots(), width - 2 * MARGIN, narrow)
+    for table in tables:
+        if len(tables) > 1:
+            pen.caption(f"Forgetting {table.what}")
+        scores = _select_metrics(
+            table, metrics, (f"test-{view.run.score}", *view.shown_metrics)
+        )
+        columns = list(_bar_columns(table, scores, costs))
+        if not columns:
+            raise InvalidArgumentError(
+                "metrics, costs: must name a column, got none; omit one of the two"
+            )
+        parts = math.ceil(len(columns) / max(2, int(width / font_scaled(0.98))))
+        each = math.ceil(len(columns) / parts)
+        for first in range(0, len(columns), each):  # continue in a table below
+            pen.table(table.displayed_rows, columns[first : first + each])
+        if notes and table.reference:
+            pen.note("Vertical ticks mark the retrained model.")
+        if (
+            notes
+            and "time" not in costs
+            and (slower := _slower_than_retraining(table.rows))
+        ):
+            pen.note(f"Slower than retraining in simulated time: {', '.join(slower)}.")
+        for note in table.notes if notes else ():
+            if note in view.remarks or PREPARATION in note:
+                pen.note(note)
+            elif note.startswith(UNCONVERGED):
+                pen.note(note.partition(". ")[0] + ".")
+    pen.axes.set(xlim=(0, pen.width), ylim=(pen.y, 0))
+    pen.axes.set_axis_off()
+    resize(figure, width, pen.y + 2 * MARGIN)
+    add_title(figure, f"Forgetting {tables[0].what}" if len(tables) == 1 else "")
+    keep_rows(figure, lambda: (_frame_row(t, row) for t in tables for row in t.rows))
+
+
+def _select_metrics(
+    table: ComparisonTable, names: Sequence[str] | None, usual: Sequence[str]
+) -> list[Column]:
+    known = {column.metric: column for column in table.columns}
+    if names is None:
+        return [c for k, c in enumerate(table.columns) if k == 0 or c.metric in usual]
+    validate.of_type((list, tuple), why=f"e.g. [{usual[0]!r}]", metrics=names)
+    for name in names:
+        validate.one_of(tuple(known), metrics=name)
+    return [known[name] for name in names]
+
+
+def _bar_columns(
+    table: ComparisonTable, scores: Sequence[Column], costs: Sequence[str]
+) -> Iterator[_BarColumn]:
+    rows, reference = table.displayed_rows, table.reference
+    for column in scores:
+        values = [row.scores.get(column.metric, math.nan) for row in rows]
+        aim = reference.scores.get(column.metric, math.nan) if reference else math.nan
+        full = 1.0 if column.unit == "fraction" else None
+        yield _BarColumn(
+            escape_long_label(column.title), values, column.format_value, full, aim
+        )
+    for title, field, text in map(_COSTS.__getitem__, costs):
+        costs_of = (getattr(row.cost, field, None) for row in rows)
+        yield _BarColumn(title, [math.nan if c is None else c for c in costs_of], text)
+
+
+def _slower_than_retraining(rows: Sequence[Row]) -> list[str]:
+    """Return the protocols whose simulated time exceeds that of retraining."""
+    times = {row.name: row.cost.simulated_seconds for row in rows if row.cost}
+    return [name for name in times if times[name] > times.get("retrain", math.inf)]
+
+
+def _frame_row(table: ComparisonTable, row: Row) -> dict[str, Any]:
+    certificate = row.outcome.certificate if row.outcome else None
+    return {
+        "forgotten": table.what,
+        "name": row.name,
+        **{column.metric: row.scores.get(column.metric) for column in table.columns},
+        "gradients": row.cost.gradient_evaluations if row.cost else None,
+        "bytes": row.cost.payload_bytes if row.cost else None,
+        "messages": row.cost.messages if row.cost else None,
+        "peers": row.cost.computing_peers if row.cost else None,
+        "time": row.cost.simulated_seconds if row.cost else None,
+        "claim": row.status,
+        "epsilon": certificate.epsilon if certificate else None,
+        "delta": certificate.delta if certificate else None,
+        "scope": certificate.scope if certificate else None,
+    }
+
+
+def _text_block_height(texts: Sequence[str], size: float) -> float:
+    """Return the height of the tallest text when each line is drawn separately."""
+    return max(text.count("\n") + 1 for text in texts) * text_height([""], size)
+
+
+class _TablePainter:
+    """Draws tables top down; in a narrow figure, guarantees go below the names."""
+
+    def __init__(self, axes: Axes, width: float, narrow: bool) -> None:
+        self.axes, self.width, self.narrow = axes, width, narrow
+        self.y = 0.0
+        self._size = font_scaled(9)
+        self._line = _text_block_height([""], self._size)
+        self._gap = (0.65 if narrow else 1.1) * self._line  # between columns
+        self._air = 0.3 * self._line  # between rows
+
+    def caption(self, text: str) -> None:
+        """Write a table's title."""
+        font = FontProperties(size=self._size, weight=rcParams["axes.titleweight"])
+        self.y += self._line if self.y else 0
+        text = wrap_to_width(escape_long_label(text), self.width, font)
+        self.y += self._write(0, self.y, text, self._size, font=font) + self._air
+
+    def note(self, text: str) -> None:
+        """Write a sentence under a table."""
+        self.y += self._air
+        text = wrap_to_width(escape_long_label(text), self.width, small_font_size())
+        self.y += self._write(0, self.y, text, small_font_size(), color=GREY)
+
+    def table(self, rows: Sequence[Row], columns: Sequence[_BarColumn]) -> None:
+        """Draw the header, the reference rows and the protocol rows, with rules."""
+        words = (w for c in columns for w in c.title.replace("-", "- ").split())
+        least = max(
+            text_width(word, small_font_size()) for word in (*words, "-0.00000")
+        )
+        free = self.width - len(columns) * (least + self._gap) - 0.01
+        most = max(free, 0.2 * self.width) if self.narrow else 0.24 * self.width
+        names = [
+            wrap_to_width(escape_long_label(row.name), most, self._size) for row in rows
+        ]
+        claims = [
+            wrap_to_width(escape_long_label(row.claim), most, small_font_size())
+            for row in rows
+        ]
+        left = max(text_width(name, self._size) for name in names)
+        right = max(
+            text_width(claim, small_font_size()) for claim in (*claims, "guarantee")
+        )
+        left, end = (
+            (max(left, right), self.width)
+            if self.narrow
+            else (left, self.width - right - self._gap)
+        )
+        step = (end - left) / len(columns)
+        starts = [left + self._gap + k * step for k in range(len(columns) + 1)]
+        titles = [
+            wrap_to_width(c.title, step - 0.4 * self._gap, small_font_size())
+            for c in columns
+        ]
+        titles[-1] = wrap_to_width(
+            columns[-1].title, step - self._gap, small_font_size()
+        )
+        self._draw_header(starts, [*titles, "" if self.narrow else "guarantee"])
+        scored = any(not math.isnan(column.values[0]) for column in columns)
+        for k, row in enumerate(rows):
+            if not scored and not row.outcome:
+                continue
+            if scored and row.outcome and not rows[k - 1].outcome:
+                self._rule(0.3)
+            self.y += self._air
+            for x, column in zip(starts, columns, strict=False):
+                self._draw_cell(x, step - self._gap, column, rows, k)
+            self.y += self._draw_name(names[k], claims[k], starts[-1])
+        self._rule(0.8)
+
+    def _draw_header(self, starts: Sequence[float], titles: Sequence[str]) -> None:
+        self._rule(0.8, after=0)
+        self.y += self._air + _text_block_height(titles, small_font_size())
+        for x, title in zip(starts, titles, strict=True):
+            self._write(
+                x,
+                self.y - _text_block_height([title], small_font_size()),
+                title,
+                small_font_size(),
+            )
+        self._rule(0.5)
+
+    def _draw_name(self, name: str, claim: str, x: float) -> float:
+        """Write a row's name and guarantee, and return the row's height."""
+        named, claimed = (
+            _text_block_height([name], self._size),
+            _text_block_height([claim], small_font_size()),
+        )
+        if self.narrow and claim:
+            self._write(0, self.y, name, self._size)
+            self._write(0, self.y + named, claim, small_font_size(), color=GREY)
+            return named + claimed
+        height = max(named, claimed, 1.65 * self._line)
+        self._write(0, self.y + (height - named) / 2, name, self._size)
+        self._write(x, self.y + (height - claimed) / 2, claim, small_font_size())
+        return height
+
+    def _draw_cell(
+        self, x: float, width: float, column: _BarColumn, rows: Sequence[Row], k: int
+    ) -> None:
+        """Write a value, with its bar below."""
+        value, row = column.values[k], rows[k]
+        if math.isnan(value):
+            self._write(
+                x, self.y, "no value" if row.outcome else "", small_font_size(), c=GREY
+            )
+            return
+        self._write(x, self.y, column.text(value), self._size)
+        if math.isinf(value):
+            return
+        top, thick = self.y + 1.1 * self._line, 0.46 * self._line
+        bars = [(column.full, _TRACK)] if column.full else []
+        bars.append((value, dict(_FILLS.get(row.status, _YARDSTICK))))
+        for end, look in bars:
+            start, stop = (x + column.place(at) * width for at in (0, end))
+            bar = Rectangle((start, top), stop - start, thick, linewidth=0.6)
+            bar.update(look | {"hatch": 2 * look.get("hatch", "") or None})
+            bar.set_hatch_linewidth(0.4)
+            self.axes.add_artist(bar).set(clip_on=False, in_layout=False)
+        if math.isfinite(column.reference):
+            at = x + column.place(column.reference) * width
+            self._stroke([at, at], [top - 0.25 * thick, top + 1.25 * thick], 0.8)
+
+    def _rule(self, points: float, after: float = 1) -> None:
+        self.y += after * self._air
+        self._stroke([0, self.width], [self.y, self.y], points)
+
+    def _stroke(self, x: list[float], y: list[float], points: float) -> None:
+        line = Line2D(x, y, color=INK, linewidth=points, solid_capstyle="butt")
+        self.axes.add_artist(line).set(clip_on=False, in_layout=False)
+
+    def _write(self, x: float, y: float, text: str, size: float, **look: Any) -> float:
+        """Write a text downwards from ``y``, and return its height."""
+        step = _text_block_height([""], size)
+        for k, line in enumerate(text.splitlines()):
+            baseline = y + (k + 0.76) * step
+            self.axes.text(x, baseline, line, **look).set(size=size, in_layout=False)
+        return _text_block_height([text], size)

@@ -1,0 +1,185 @@
+"""Figures of a sweep: metrics along its axes, summarized over seeds.
+
+These are not registered plots: they draw a ``SweepView``, not a run. Each fills an
+empty figure one or two journal columns wide. Points are means over seeds, bands are one
+sample standard deviation, and the figure states the number of seeds. Filled markers
+have an unconditional guarantee and hollow coloured ones a conditional guarantee; grey
+crosses (heuristic) and hollow grey markers (no certificate) have none.
+"""
+
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from itertools import combinations
+from pathlib import Path
+from typing import Any
+
+from matplotlib.figure import Figure
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.atomic import make_folder, write_file
+from dfl_unlearn.errors import InvalidArgumentError, MissingInputError, UnknownNameError
+from dfl_unlearn.reporting.plots.formats import FORMATS, Format
+from dfl_unlearn.reporting.plots.paper.figure import filled, render
+from dfl_unlearn.reporting.plots.sweeps.metric_curves import axis_lines, heat
+from dfl_unlearn.reporting.plots.sweeps.networks import front_against_gap
+from dfl_unlearn.reporting.plots.sweeps.privacy import privacy_utility
+from dfl_unlearn.reporting.results.figures.sweep_lines import UTILITY
+from dfl_unlearn.reporting.results.sweep import SweepView
+
+__all__ = [
+    "axis_lines",
+    "draw_sweep",
+    "front_against_gap",
+    "heat",
+    "privacy_utility",
+    "save_sweep_figures",
+]
+
+_LOG = logging.getLogger(__name__)
+
+
+def save_sweep_figures(
+    view: SweepView, folder: str | Path, formats: Sequence[Format] = ("png",)
+) -> tuple[Path, ...]:
+    """Save every figure that the sweep's data support as ``<name>.<format>``.
+
+    These are ``privacy-utility``, ``front-against-gap``, and for test accuracy (or
+    error) ``<metric>-by-<axis>`` for each axis and ``<metric>-heat-<axis>-<axis>`` for
+    each pair of axes with one value per cell.
+
+    Args:
+        view: The sweep.
+        folder: Output folder; created if missing.
+        formats: Any of ``png`` (150 dpi), ``svg`` and ``pdf``.
+
+    Returns:
+        The files written; empty if no case is complete.
+    """
+    for format in formats:
+        validate.one_of(FORMATS, format=format)
+    folder = Path(folder)
+    make_folder(folder)
+    written = []
+    for name, entry in _candidate_plots(view):
+        try:
+            figure = draw_sweep(partial(entry, view))
+        except (MissingInputError, InvalidArgumentError) as error:
+            _LOG.info("%s: skipped, %s", name, error)
+            continue
+        for format in formats:
+            path = folder / f"{name}.{format}"
+            write_file(path, render(figure, format))
+            written.append(path)
+    return tuple(written)
+
+
+def draw_sweep(entry: Callable[[Figure], None]) -> Figure:
+    """Fill a new figure in the package's style.
+
+    Args:
+        entry: E.g. ``partial(privacy_utility, view)``.
+
+    Returns:
+        The figure, not attached to any window; ``reporting.plots.paper.figure.render``
+        converts it to bytes.
+    """
+    return filled(entry)
+
+
+def sweep_plot(view: SweepView, name: str) -> Callable[..., None]:
+    """Look up a sweep's plot function ``(view, figure, **options)`` by name."""
+    known: dict[str, Callable[..., None]] = {"lines": _plot_lines, "heat": _plot_heat}
+    known.update(_candidate_plots(view))
+    if name not in known:
+        raise UnknownNameError(
+            f"name: must be a figure of this sweep, got {validate.show(name)}; there "
+            f"are {', '.join(known)}"
+        )
+    return known[name]
+
+
+def _plot_lines(
+    view: SweepView,
+    figure: Figure,
+    *,
+    metric: str | None = None,
+    axis: str | None = None,
+    where: Mapping[str, Any] | None = None,
+) -> None:
+    (along,), fixed = _chosen_axes(view, None if axis is None else [axis], where, 1)
+    axis_lines(
+        view, figure, metric or (_utility_metrics(view) or UTILITY)[0], along, fixed
+    )
+
+
+def _plot_heat(
+    view: SweepView,
+    figure: Figure,
+    *,
+    metric: str | None = None,
+    axes: Sequence[str] | None = None,
+    where: Mapping[str, Any] | None = None,
+) -> None:
+    (across, up), fixed = _chosen_axes(view, axes, where, 2)
+    heat(
+        view,
+        figure,
+        metric or (_utility_metrics(view) or UTILITY)[0],
+        (across, up),
+        fixed,
+    )
+
+
+def _chosen_axes(
+    view: SweepView,
+    axes: Sequence[str] | None,
+    where: Mapping[str, Any] | None,
+    count: int,
+) -> tuple[list[str], dict[str, Any]]:
+    """Return the full names of the axes to draw (default: the first) and to fix."""
+    validate.of_type(Mapping, why="e.g. {'n': 8}", where=where or {})
+    fixed = {_full_name(view, axis): value for axis, value in (where or {}).items()}
+    if axes is None:
+        axes = [axis for axis in _varying_axes(view) if axis not in fixed][:count]
+    if not isinstance(axes, list | tuple) or len(axes) != count:
+        raise InvalidArgumentError(
+            f"axes: must be {count} of the sweep's axes, got {validate.show(axes)}; "
+            f"it varies {', '.join(_varying_axes(view)) or 'nothing'}"
+        )
+    return [_full_name(view, axis) for axis in axes], fixed
+
+
+def _full_name(view: SweepView, name: str) -> str:
+    """Expand a suffix such as ``epsilon`` to its axis if unique, else return it."""
+    meant = [axis for axis in view.axes if axis.endswith(f".{name}")]
+    return meant[0] if len(meant) == 1 and name not in view.axes else name
+
+
+def _varying_axes(view: SweepView) -> list[str]:
+    summary = view.summary()
+    return [axis for axis in view.axes if summary[axis].nunique(dropna=False) > 1]
+
+
+def _utility_metrics(view: SweepView) -> list[str]:
+    measured = set(view.summary().dropna(subset="mean")["metric"])
+    return [metric for metric in UTILITY if metric in measured]
+
+
+def _candidate_plots(view: SweepView) -> Iterator[tuple[str, Callable[..., None]]]:
+    """Yield the name and function of every candidate figure for a sweep."""
+    yield "privacy-utility", privacy_utility
+    yield "front-against-gap", front_against_gap
+    varied = _varying_axes(view)
+    for metric in _utility_metrics(view):
+        for axis in varied:
+            name = f"{metric}-by-{_axis_slug(axis)}"
+            yield name, partial(axis_lines, metric=metric, axis=axis)
+        for one, two in combinations(varied, 2):
+            name = f"{metric}-heat-{_axis_slug(one)}-{_axis_slug(two)}"
+            yield name, partial(heat, metric=metric, axes=(one, two))
+
+
+def _axis_slug(axis: str) -> str:
+    """Sanitize an axis name for use in a file name."""
+    return "".join(c if c.isalnum() or c in "_-" else "-" for c in axis)[:60]

@@ -1,0 +1,254 @@
+"""Line plots and heat maps of a sweep's metrics along one or two axes."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
+from matplotlib.ticker import NullLocator
+
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.reporting.plots._style import COLUMN, INFLUENCE, INK, TWO_COLUMNS
+from dfl_unlearn.reporting.plots.paper.figure import (
+    MARGIN,
+    Rows,
+    add_height,
+    available_width,
+    keep_rows,
+    legend_below,
+    resize,
+)
+from dfl_unlearn.reporting.plots.paper.text import (
+    escape_long_label,
+    font_scaled,
+    row_names,
+    small_font_size,
+    text_height,
+    text_width,
+    wrap_to_width,
+)
+from dfl_unlearn.reporting.plots.sweeps.shared import (
+    curve_rows,
+    draw_curve,
+    format_seed_count,
+    value_axis,
+)
+from dfl_unlearn.reporting.results.figures.sweep_axes import (
+    AxisCurves,
+    AxisScale,
+    axis_curves,
+    heat_grids,
+)
+from dfl_unlearn.reporting.results.figures.sweep_lines import SweepLines, cell_text
+from dfl_unlearn.reporting.results.sweep import SweepView
+
+MOST_LINES = 12
+_MOST_TICKS = 8
+
+
+def axis_lines(
+    view: SweepView,
+    figure: Figure,
+    metric: str,
+    axis: str,
+    where: Mapping[str, Any] | None = None,
+) -> None:
+    """Draw a metric along an axis, with one line per protocol.
+
+    A line is split by any other axes that distinguish its points. Geometrically spaced
+    values get a logarithmic scale; names get a categorical one.
+
+    Args:
+        view: The sweep.
+        figure: The figure to fill.
+        metric: The metric.
+        axis: The axis.
+        where: Fixes other axes: maps an axis to one value, as shown in tables.
+
+    Raises:
+        InvalidArgumentError: If the sweep has no such axis.
+        MissingInputError: If it has no value of the metric.
+    """
+    shown = axis_curves(SweepLines(view), metric, axis, where)
+    lines, scale, world = shown.curves, shown.scale, shown.curves[0].world
+    if len(lines) > MOST_LINES:
+        raise InvalidArgumentError(
+            f"axis: must give at most {MOST_LINES} lines, got {len(lines)}, because "
+            "other axes vary too; fix one with where={axis: value}, or draw a heat map"
+        )
+    width, narrow = available_width(figure, COLUMN)
+    resize(figure, width, font_scaled(2.4 if narrow else 2.9))
+    axes = figure.subplots()
+    names, handles = scale.kind == "names", []
+    for k, line in enumerate(lines):
+        # Categories are not joined by lines, so their markers are offset.
+        shift = 0.7 * ((k + 0.5) / len(lines) - 0.5) if names else None
+        handles.append(draw_curve(axes, line, k, shift))
+    if again := shown.retrained:
+        look: Any = {"color": INK, "linewidth": 1, "linestyle": (0, (5, 2))}
+        if names:
+            axes.hlines(again.y, again.x - 0.4, again.x + 0.4, zorder=1, **look)
+        else:
+            axes.plot(again.x, again.y, zorder=1, **look)
+        handles.append(Line2D([], [], label=again.name, **look))
+    add_height(figure, _scale_axis(axes, scale, width - font_scaled(1.0)))
+    value_axis(axes, metric, lines[0].lines[0].unit)
+    words = "" if world == "after" else f", {world}"
+    axes.set_title(
+        f"{format_seed_count(lines)}{words}",
+        fontsize=small_font_size(),
+        fontweight="normal",
+    )
+    if len(handles) > 1:
+        legend_below(figure, handles)
+    keep_rows(figure, lambda: _line_rows(shown, metric, axis))
+
+
+def _line_rows(shown: AxisCurves, metric: str, axis: str) -> Rows:
+    yield from curve_rows(shown.curves)
+    if again := shown.retrained:
+        values = {shown.scale.place(value): value for value in shown.scale.values}
+        same = {"series": again.name, "metric": metric, "claim": ""}
+        for x, mean in zip(again.x.tolist(), again.y, strict=True):
+            yield {**same, axis: values[x], "mean": mean}
+
+
+def heat(
+    view: SweepView,
+    figure: Figure,
+    metric: str,
+    axes: tuple[str, str],
+    where: Mapping[str, Any] | None = None,
+) -> None:
+    """Draw a heat map of a metric over two axes, with one panel per protocol.
+
+    Args:
+        view: The sweep.
+        figure: The figure to fill.
+        metric: The metric.
+        axes: The horizontal and the vertical axis.
+        where: Fixes other axes: maps an axis to one value, as shown in tables.
+
+    Raises:
+        InvalidArgumentError: If an axis is unknown, or a cell has several values.
+        MissingInputError: If the sweep has no value of the metric.
+    """
+    across, up = axes
+    shown = heat_grids(SweepLines(view), metric, axes, where)
+    cells = list(shown.grids.values())
+    width, narrow = available_width(figure, COLUMN if len(cells) == 1 else TWO_COLUMNS)
+    columns = 1 if narrow else min(3, len(cells))
+    down = -(-len(cells) // columns)
+    names, row = row_names(_tick_labels(shown.up), 0.22 * width)
+    beside = font_scaled(1.3) + max(
+        text_width(name, font_scaled(8.5)) for name in names
+    )
+    wide = (width - beside) / columns - 2 * MARGIN
+    titles = [
+        wrap_to_width(escape_long_label(name or "network"), wide, small_font_size())
+        for name in shown.grids
+    ]
+    high = (
+        max(font_scaled(1.5), row * len(names))
+        + text_height(titles, small_font_size())
+        + font_scaled(0.3)
+    )
+    panels = figure.subplots(down, columns, squeeze=False, sharex=True, sharey=True)
+    low, high = float(np.nanmin(cells)), float(np.nanmax(cells))
+    for panel, title, grid in zip(panels.flat, titles, cells, strict=False):
+        image = panel.imshow(grid, origin="lower", aspect="auto", cmap=INFLUENCE)
+        image.set_clim(low, high if high > low else low + 1)
+        _annotate_cells(panel, grid, low, high, shown.unit == "fraction", wide)
+        panel.set_title(title, fontsize=small_font_size(), fontweight="normal")
+        panel.set_yticks(range(len(names)), names)
+        below = _label_categories(panel, shown.across, wide)
+        panel.tick_params(length=0)
+        panel.spines[:].set_visible(False)
+    for panel in list(panels.flat)[len(cells) :]:
+        panel.set_axis_off()
+    for panel in list(panels.flat)[len(cells) - columns : len(cells)]:
+        panel.tick_params(labelbottom=True)
+        panel.set_xlabel(escape_long_label(shown.across.name))
+    for panel in panels[:, 0]:
+        panel.set_ylabel(escape_long_label(shown.up.name))
+    bar = figure.colorbar(image, ax=panels, shrink=0.9, aspect=20 * down)
+    value_axis(bar.ax, metric, shown.unit)
+    bar.outline.set_visible(False)
+    resize(figure, width, down * high + below + font_scaled(0.5))
+    keep_rows(
+        figure,
+        lambda: (
+            {
+                "series": name,
+                across: shown.across.values[i],
+                up: shown.up.values[j],
+                "metric": metric,
+                "mean": mean,
+            }
+            for name, grid in shown.grids.items()
+            for (j, i), mean in np.ndenumerate(grid)
+        ),
+    )
+
+
+def _annotate_cells(
+    panel: Axes, grid: Any, low: float, high: float, fraction: bool, width: float
+) -> None:
+    """Write each value into its cell if the panel is wide enough."""
+    texts = np.char.mod("%.1f", 100 * grid) if fraction else np.char.mod("%.3g", grid)
+    cell = width / grid.shape[1] - 0.03
+    if grid.size > 36 or any(
+        text_width(text, small_font_size()) > cell for text in texts.flat
+    ):
+        return
+    for (j, i), value in np.ndenumerate(grid):
+        if np.isfinite(value):
+            dark = high > low and (value - low) / (high - low) > 0.55
+            panel.text(
+                i,
+                j,
+                str(texts[j, i]),
+                ha="center",
+                va="center",
+                fontsize=small_font_size(),
+                color="white" if dark else INK,
+            )
+
+
+def _tick_labels(scale: AxisScale) -> list[str]:
+    return [cell_text(value) or "-" for value in scale.values]
+
+
+def _scale_axis(axes: Axes, scale: AxisScale, width: float) -> float:
+    """Set up the horizontal axis and return the height of its category labels."""
+    places = [scale.place(value) for value in scale.values]
+    axes.set_xlabel(escape_long_label(scale.name))
+    if scale.kind == "names":
+        axes.set_xlim(-0.5, len(places) - 0.5)
+        return _label_categories(axes, scale, width)
+    if scale.kind == "log":
+        axes.set_xscale("log")
+    step = -(-len(places) // _MOST_TICKS)
+    axes.xaxis.set_minor_locator(NullLocator())
+    axes.set_xticks(places[::step], _tick_labels(scale)[::step])
+    return 0.0
+
+
+def _label_categories(axes: Axes, scale: AxisScale, width: float) -> float:
+    """Label the categories, rotated if necessary, and return the labels' height."""
+    size, texts = font_scaled(8.5), list(map(escape_long_label, _tick_labels(scale)))
+    slot = width / len(texts) - 0.03
+    words = (word for text in texts for word in text.replace("-", "- ").split())
+    if all(text_width(word, size) <= slot for word in words):
+        texts = [wrap_to_width(text, slot, size) for text in texts]
+        axes.set_xticks(range(len(texts)), texts)
+        return text_height(texts, size)
+    broken = (
+        [wrap_to_width(t, font_scaled(most), size) for t in texts]
+        for most in (1, 1.6, 2.2)
+    )
+    texts = next((some for some in broken if text_height(some, size) <= slot), texts)
+    axes.set_xticks(range(len(texts)), texts, rotation=90, multialignment="right")
+    return max(text_width(text, size) for text in texts)

@@ -1,0 +1,207 @@
+"""Figure of the topology in selected rounds, with peers coloured by influence."""
+
+from collections.abc import Sequence
+from itertools import pairwise
+from typing import Any
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.cm import ScalarMappable
+from matplotlib.colors import LogNorm
+from matplotlib.figure import Figure
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.reporting.plots._style import GREY, INFLUENCE, peer_label, percent
+from dfl_unlearn.reporting.plots.paper.figure import (
+    MARGIN,
+    add_title,
+    available_width,
+    keep_rows,
+    resize,
+)
+from dfl_unlearn.reporting.plots.paper.network import draw_network, node_positions
+from dfl_unlearn.reporting.plots.paper.text import (
+    escape_long_label,
+    font_scaled,
+    small_font_size,
+    text_height,
+    wrap_to_width,
+)
+from dfl_unlearn.reporting.plots.registry import plots
+from dfl_unlearn.reporting.results.figures.influence import (
+    InfluenceView,
+    lowest_share,
+    share_rows,
+)
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.tracing.influence_trace import InfluenceTrace
+from dfl_unlearn.tracing.reach import MEASURED
+
+__all__ = [
+    "influence_colorbar",
+    "influence_scale",
+    "node_positions",
+    "rows_for_rounds",
+    "select_rows",
+    "share_ticks",
+    "topology",
+]
+
+_SMALL = 24  # larger networks get two rows of panels
+_MOST_PANELS = 24
+
+
+@plots.register("topology")
+def topology(
+    view: InfluenceView, figure: Figure, *, rounds: Sequence[int] | None = None
+) -> None:
+    """The topology in selected rounds, with peers coloured by influence.
+
+    The source peer is circled. White peers have not received any message that could
+    carry its data. The colour scale is logarithmic and ends at the source's initial
+    fraction of the influence.
+
+    Args:
+        view: The topology and the influence.
+        figure: The figure to fill.
+        rounds: Rounds to show, ascending; None selects four to six. A single round also
+            shows the peers' names.
+    """
+    network, trace = view.topology, view.influence()
+    width, narrow = available_width(figure)
+    few = network.n <= _SMALL and network.positions is None
+    columns, count = (2, 4) if narrow else (5, 5) if few else (3, 6)
+    if rounds is None:
+        shown = select_rows(trace, count)
+    else:
+        shown = rows_for_rounds(trace, rounds, 1, _MOST_PANELS)
+    rows = -(-len(shown) // columns)
+    columns = -(-len(shown) // rows)
+    places, norm = node_positions(network, trace.source), influence_scale(network.n)
+    shares, spread = trace.shares(), trace.effective_spread()
+    wide = width / columns - 2 * MARGIN
+    notes = [
+        wrap_to_width(f"spread over {spread[k]:.1f} peers", wide, small_font_size())
+        for k in shown
+    ]
+    who = escape_long_label(f"peer {peer_label(network.labels, trace.source)}")
+    key = f"fraction of the influence of {who}{MEASURED[trace.mode]}"
+    key += "\nwhite: not reached" if (shares[shown] == 0).any() else ""
+    key = wrap_to_width(key, 0.85 * width, small_font_size())
+    # Manual layout: which labels fit depends on the panel size.
+    above = font_scaled(0.2) + text_height(notes, small_font_size())
+    below = font_scaled(0.42) + text_height([key], small_font_size()) + 2 * MARGIN
+    across, up = np.ptp(places, axis=0) + 0.25
+    tall = min(wide * float(np.clip(up / across, 0.3, 1.3)), font_scaled(4.5))
+    resize(figure, width, rows * (tall + above + MARGIN) + below)
+    top = add_title(figure, "")
+    height = figure.get_figheight()
+    tall = max((height - top - below) / rows - above - MARGIN, 0.1)
+    figure.set_layout_engine("none")
+
+    def panel(x: float, y: float, dx: float, dy: float) -> Axes:
+        return figure.add_axes((x / width, y / height, dx / width, dy / height))
+
+    for place, (k, note) in enumerate(zip(shown, notes, strict=True)):
+        row, column = divmod(place, columns)
+        y = below + (rows - 1 - row) * (tall + above + MARGIN)
+        axes = panel(MARGIN + column * width / columns, y, wide, tall)
+        look: Any = {"inches": (wide, tall), "named": len(shown) == 1}
+        draw_network(axes, network, places, shares[k], norm, trace.source, **look)
+        lift = 72 * (above - font_scaled(0.13))
+        axes.set_title(f"round {trace.rounds[k]}", loc="center", y=1, pad=lift)
+        text = axes.text(0.5, 1, note, transform=axes.transAxes, size=small_font_size())
+        text.set(ha="center", va="bottom", color=GREY)
+    long = (0.8 if narrow else 0.6) * width
+    bar = panel((width - long) / 2, below - font_scaled(0.16), long, font_scaled(0.09))
+    influence_colorbar(figure, bar, network, key)
+    own = places if network.positions is None else network.positions
+    keep_rows(
+        figure,
+        lambda: (
+            one | dict(zip("xy", own[one["peer"]], strict=True))
+            for one in share_rows(view, shown)
+        ),
+    )
+
+
+def influence_colorbar(figure: Figure, axes: Axes, network: Topology, key: str) -> None:
+    """Draw the horizontal influence colour bar with a caption below."""
+    scale = ScalarMappable(norm=influence_scale(network.n), cmap=INFLUENCE)
+    figure.colorbar(scale, axes, orientation="horizontal").outline.set_visible(False)
+    share_ticks(axes, len(network.members), which="x")
+    axes.set_xlabel(key, fontsize=small_font_size())
+
+
+def influence_scale(n: int) -> LogNorm:
+    """Return the logarithmic colour scale for fractions among ``n`` peers."""
+    return LogNorm(vmin=lowest_share(n), vmax=1.0)
+
+
+def share_ticks(axes: Axes, n: int, which: str) -> None:
+    """Tick powers of ten and 1/N on a colour bar along ``which`` (x or y) axis."""
+    low = lowest_share(n)
+    ticks = [t for t in (1.0, 0.1, 0.01, 1e-3, 1e-4, 1e-5) if t >= low]
+    # 1/N is labelled, so drop ticks close enough to overlap it.
+    near = 0.45
+    if which == "x":
+        inches = axes.bbox.width / axes.figure.dpi
+        near = -np.log10(low) * font_scaled(0.72) / inches
+    ticks = [t for t in ticks if abs(np.log10(t * n)) > near]
+    even = "uniform: " if which == "x" else "uniform:\n"
+    texts = [percent(t) for t in ticks] + [even + percent(1 / n)]
+    axis = axes.xaxis if which == "x" else axes.yaxis
+    axis.set_ticks([*ticks, 1 / n], texts)
+    axis.set_ticks([], minor=True)
+    axis.set_tick_params(labelsize=small_font_size())
+
+
+def select_rows(trace: InfluenceTrace, count: int) -> list[int]:
+    """Select rows of a trace that illustrate how the influence spreads.
+
+    Args:
+        trace: The influence per round.
+        count: Maximum number of rows.
+
+    Returns:
+        Ascending row indices: the first round with any influence, logarithmically
+        spaced rounds while it spreads, and the last round.
+    """
+    spread = trace.effective_spread()
+    last = len(spread) - 1
+    begin = int((spread > 0).argmax()) if (spread > 0).any() else 0
+    wide = int((spread >= 0.9 * spread.max()).argmax())
+    steps = np.geomspace(1, wide - begin + 1, count)[:-1]
+    rows = {last, *(begin + round(step) - 1 for step in steps)}
+    for step in np.geomspace(1, max(last - begin, 1) + 1, 4 * count):
+        if len(rows) >= min(count, last - begin + 1):
+            break
+        rows.add(begin + min(round(step), last - begin))
+    return sorted(rows)
+
+
+def rows_for_rounds(
+    trace: InfluenceTrace, rounds: Sequence[int], least: int, most: int
+) -> list[int]:
+    """Return the rows of the trace that hold the given rounds."""
+    place = {int(t): row for row, t in enumerate(trace.rounds)}
+    if not isinstance(rounds, (list, tuple, range, np.ndarray)):
+        validate.of_type((list, tuple), rounds=rounds)
+    if not least <= len(rounds) <= most:
+        raise InvalidArgumentError(
+            f"rounds: must be {least}..{most} rounds, got {len(rounds)}; omit the "
+            "argument to select them automatically"
+        )
+    for t in rounds:
+        validate.integer(rounds=t)
+        if int(t) not in place:
+            raise InvalidArgumentError(
+                f"rounds: must be among the trace's {len(place)} rounds from "
+                f"{trace.rounds[0]} to {trace.rounds[-1]}, got {t}; leave it out"
+            )
+    if any(b <= a for a, b in pairwise(rounds)):
+        raise InvalidArgumentError(
+            f"rounds: must be ascending, got {validate.show(list(rounds))}; sort them"
+        )
+    return [place[int(t)] for t in rounds]

@@ -1,0 +1,210 @@
+"""Figures of training: accuracy, communication cost and consensus distance."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
+from typing import Any
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
+
+from dfl_unlearn._core.stats import format_bytes
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.reporting.plots._style import (
+    BLUE,
+    CURVES,
+    INK,
+    SHAPES,
+    STATUS,
+    log_axis,
+    percent_axis,
+)
+from dfl_unlearn.reporting.plots.paper.figure import (
+    Rows,
+    add_title,
+    available_width,
+    keep_rows,
+    legend_below,
+    resize,
+)
+from dfl_unlearn.reporting.plots.paper.text import (
+    escape_long_label,
+    font_scaled,
+    row_names,
+)
+from dfl_unlearn.reporting.plots.registry import plots
+from dfl_unlearn.reporting.results.figures.series import (
+    CLAIM_WORDS,
+    PeerRange,
+    Series,
+    series_rows,
+    spans_magnitudes,
+)
+from dfl_unlearn.reporting.results.figures.training import (
+    ConsensusCurve,
+    ScoreCurves,
+    consensus_curve,
+    label_by_trainer,
+    score_curves,
+    traffic_curves,
+)
+from dfl_unlearn.reporting.results.view import ResultsView
+
+
+@plots.register("accuracy")
+def accuracy(view: ResultsView, figure: Figure) -> None:
+    """Test accuracy by round, and after each protocol compared with retraining.
+
+    The line is the mean over peers; the band spans the worst to the best peer.
+    """
+    scores = score_curves(view)
+    width, narrow = available_width(figure)
+    high = font_scaled(2.3 if narrow else 2.9)
+    resize(figure, width, high)
+    if scores.final:
+        part = 0.36 if narrow else 0.24
+        names, row = row_names((one.name for one in scores.final), part * width)
+        rows, frame = row * len(names), font_scaled(0.75)  # title, ticks and label
+        if narrow:
+            left, right = figure.subplots(2, 1, height_ratios=[high - frame, rows])
+        else:
+            left, right = figure.subplots(1, 2, width_ratios=[1.5, 1])
+        resize(
+            figure, width, high + rows + frame if narrow else max(high, rows + frame)
+        )
+        _draw_final_scores(right, scores.final, names)
+        if scores.fraction:
+            percent_axis(right, "x")
+    else:
+        left = figure.subplots()
+    band = left.fill_between(scores.mean.x, scores.worst.y, scores.best.y)
+    band.set(color=BLUE, alpha=0.18, linewidth=0, label="worst to best peer")
+    _draw_over_rounds(left, scores.mean)
+    left.set_ylabel(scores.name)
+    if scores.fraction:
+        percent_axis(left)
+    left.set_title(f"Training\n{scores.sampled}".rstrip())
+    claims = [c for c in CLAIM_WORDS if c in {one.claim for one in scores.final}]
+    keys = [Line2D([], [], label=CLAIM_WORDS[c], **_marker_style(c, 0)) for c in claims]
+    legend_below(figure, [left.lines[0], band, *keys])
+    keep_rows(figure, lambda: _score_rows(scores))
+
+
+def _score_rows(scores: ScoreCurves) -> Rows:
+    for t, *values in zip(
+        scores.mean.x, scores.mean.y, scores.worst.y, scores.best.y, strict=True
+    ):
+        yield {"round": t, **asdict(PeerRange("training", "", *values))}
+    yield from map(asdict, scores.final)
+
+
+@plots.register("accuracy-bytes")
+def accuracy_bytes(view: ResultsView, figure: Figure) -> None:
+    """Test accuracy against the bytes sent in training, headers included.
+
+    ``plot`` also accepts a list or a dictionary of runs for this figure.
+    """
+    runs_by_bytes(label_by_trainer([view.run]), figure)
+
+
+def runs_by_bytes(runs: Mapping[str, TrainedRun], figure: Figure) -> None:
+    """Draw ``accuracy-bytes`` with one line per run and a marker at its end."""
+    curves, first = traffic_curves(runs), next(iter(runs.values()))
+    width, narrow = available_width(figure)
+    resize(figure, width, font_scaled(2.3 if narrow else 2.9))
+    axes = figure.subplots()
+    for k, curve in enumerate(curves):
+        look = {"color": CURVES[k % len(CURVES)], "marker": SHAPES[k % len(SHAPES)]}
+        last = slice(-1, None)
+        axes.plot(
+            curve.x, curve.y, label=escape_long_label(curve.name), markevery=last
+        )[0].set(**look)
+    if spans_magnitudes(np.concatenate([curve.x for curve in curves])):
+        log_axis(axes, "x", format_bytes)
+    else:
+        axes.set_xlim(0, max(1.05 * axes.dataLim.x1, 4))
+        axes.locator_params(axis="x", nbins=4)
+        axes.xaxis.set_major_formatter(lambda value, _: format_bytes(value))
+    axes.set(xlabel="bytes sent by all peers", ylabel=first.rising_score)
+    if first.data.num_classes:
+        percent_axis(axes)
+    axes.grid(axis="y")
+    add_title(figure, "Mean over peers against communication cost")
+    legend_below(figure, list(axes.lines))
+    keep_rows(figure, lambda: series_rows(curves, "bytes", "mean"))
+
+
+@plots.register("consensus")
+def consensus(view: ResultsView, figure: Figure) -> None:
+    """Mean squared distance of the peers' models from their average, by round."""
+    shown = consensus_curve(view)
+    width, narrow = available_width(figure)
+    resize(figure, width, font_scaled(2.1 if narrow else 2.5))
+    axes = figure.subplots()
+    _draw_over_rounds(axes, shown.training)
+    keys = [axes.lines[0]]
+    for k, (claim, point) in enumerate(shown.after):
+        name = escape_long_label(point.name)
+        axes.plot(
+            point.x, point.y, label=name, clip_on=False, **_marker_style(claim, k)
+        )
+        name = f"{name} ({CLAIM_WORDS[claim]})"
+        keys.append(Line2D([], [], label=name, **_marker_style(claim, k)))
+    if shown.log_range:
+        axes.set_ylim(shown.log_range)
+        log_axis(axes, "y", lambda value: f"{value:.3g}")
+    else:
+        highest = axes.dataLim.y1
+        axes.set_ylim(0, 1.08 * highest if highest > 0 else 1.0)
+    axes.set_ylabel("mean squared distance")
+    add_title(figure, "Consensus distance")
+    legend_below(figure, keys)
+    keep_rows(figure, lambda: _distance_rows(shown, view.labels))
+
+
+def _distance_rows(shown: ConsensusCurve, names: Sequence[str]) -> Rows:
+    yield from series_rows([shown.training], "round", "distance", claim="")
+    for (claim, _), name, value in zip(
+        shown.after, names, shown.distances, strict=True
+    ):
+        yield {"claim": claim, "series": name, "distance": value}
+
+
+def _draw_over_rounds(axes: Axes, series: Series) -> None:
+    dot = "o" if len(series.x) < 3 else ""  # single points need a marker
+    axes.plot(series.x, series.y, color=BLUE, marker=dot, label=series.name)
+    axes.set_xlabel("round")
+    axes.locator_params(axis="x", integer=True, steps=[1, 2, 5, 10])
+    axes.grid(axis="y")
+
+
+def _draw_final_scores(
+    axes: Axes, shown: Sequence[PeerRange], names: list[str]
+) -> None:
+    """Draw each model's mean and range over peers."""
+    for k, one in enumerate(shown):
+        mark = _marker_style(one.claim, k - 1)
+        axes.hlines(k, one.low, one.high, color=mark["color"], linewidth=6, alpha=0.28)
+        axes.plot(one.mean, k, **mark)
+    axes.set_yticks(range(len(shown)), names)
+    axes.tick_params(axis="y", length=0)
+    axes.set_ylim(len(shown) - 0.4, -0.6)
+    axes.margins(x=0.12)
+    axes.locator_params(axis="x", nbins=4)
+    axes.grid(axis="x")
+    axes.spines["left"].set_visible(False)
+    axes.set_title("Final (separate scale)")
+
+
+def _marker_style(claim: str, place: int) -> dict[str, Any]:
+    """Return an outcome's marker; its fill shows the certificate's status."""
+    if not claim:
+        return {"marker": "|", "color": INK, "markersize": 11, "markeredgewidth": 1.6}
+    return {
+        "linestyle": "",
+        "marker": SHAPES[place % len(SHAPES)],
+        "color": STATUS[claim]["edgecolor"],
+        "markerfacecolor": STATUS[claim]["facecolor"],
+        "zorder": 4,
+    }

@@ -1,0 +1,90 @@
+"""Self-contained HTML reports of a run and its outcomes, or of a sweep.
+
+``reporting.html.run`` and ``reporting.html.sweep`` assemble the content, from one
+module per section.
+"""
+
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from dfl_unlearn._core.files.atomic import write_file, writing
+from dfl_unlearn._moved import forward_moved_names
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.reporting.html.flower_app import app_page
+from dfl_unlearn.reporting.html.run import run_page
+from dfl_unlearn.reporting.html.runs.comparison import Example
+from dfl_unlearn.reporting.html.sweep import sweep_page
+from dfl_unlearn.reporting.plots.dispatch import as_view
+from dfl_unlearn.reporting.results.flower_app import AppView
+from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.unlearning.contracts import Outcome
+
+Source = (
+    Outcome
+    | Sequence[Outcome]
+    | TrainedRun
+    | ResultsView
+    | SweepView
+    | AppView
+    | str
+    | Path
+)
+
+
+def write_report(
+    source: Source, path: str | Path, *, also: Iterable[Example] = ()
+) -> Path:
+    """Write a self-contained HTML report with interactive figures.
+
+    The file is written atomically and needs no internet access. Equal results give
+    byte-identical reports.
+
+    Args:
+        source: An outcome, several outcomes of one run, a run, a view, or a run folder
+            with all its outcomes; a sweep, complete or not, as a view or a folder; or
+            the view or folder of a Flower app's run.
+        path: The file, e.g. ``"report.html"``; its folder is created. A sweep's report
+            links to the cases stored below that folder.
+        also: Additional runs for a run's report, each as (title, text, code, view).
+
+    Returns:
+        The path.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, simulate, write_report
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> write_report(run, "report.html").name
+        'report.html'
+    """
+    path = Path(path)
+    page = report_page(source, folder=path.parent, also=also)
+    with writing(path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+    write_file(path, page.encode())
+    return path
+
+
+def report_page(
+    source: Source, *, folder: Path | None = None, also: Iterable[Example] = ()
+) -> str:
+    """Return the HTML report as a string.
+
+    Args:
+        source: As for ``write_report``.
+        folder: Where the report will be stored, for relative links; None omits links.
+        also: As for ``write_report``.
+
+    Returns:
+        A complete HTML document.
+    """
+    view = as_view(source)
+    if isinstance(view, SweepView):
+        return sweep_page(view, folder=folder)
+    if isinstance(view, AppView):
+        return app_page(view)
+    return run_page(view, also)
+
+
+forward_moved_names(__name__)

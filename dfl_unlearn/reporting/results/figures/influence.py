@@ -1,0 +1,127 @@
+"""Figure data on the requester's influence: by hop, by peer, and by arrival round."""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import numpy as np
+
+from dfl_unlearn.reporting.results.figures.series import (
+    Floats,
+    Integers,
+    Series,
+    hop_means,
+)
+from dfl_unlearn.reporting.results.view import ResultsView
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.tracing.influence_trace import InfluenceTrace
+from dfl_unlearn.tracing.light_cone import one_hop_a_round
+
+_MOST_CURVES = 12
+_FRONTS = {0.1: -0.08, 0.5: 0.08}  # threshold relative to 1/N -> x offset
+
+
+class InfluenceView(Protocol):
+    """Interface that influence figures need, for simulator and Flower runs alike."""
+
+    @property
+    def topology(self) -> Topology:
+        """The communication graph."""
+
+    @property
+    def source_peer(self) -> int:
+        """The peer whose influence is shown."""
+
+    def called(self, peer: int) -> str:
+        """Return a peer's display name."""
+
+    def influence(self) -> InfluenceTrace:
+        """Return the influence of the source peer's data in each round."""
+
+
+@dataclass(frozen=True, eq=False)
+class ShareMap:
+    """Fractions ``(N, K)`` of ``peers``, nearest first; K + 1 round ``edges``."""
+
+    edges: Integers
+    peers: Integers
+    shares: Floats
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class ArrivalRounds:
+    """First rounds in which peers reach a threshold of influence, by hop distance.
+
+    Attributes:
+        fronts: For 10 % and 50 % of 1/N: the peers that reached it, and their points.
+        cone: The earliest possible rounds; None if a hop need not take a round.
+        log_range: Limits of the round axis.
+    """
+
+    fronts: tuple[tuple[Integers, Series], ...]
+    cone: Series | None
+    log_range: tuple[float, float]
+
+
+def lowest_share(n: int) -> float:
+    """Return the lower end of the influence scale, 2 % of the uniform share."""
+    return 0.02 / n
+
+
+def spaced_rows(trace: InfluenceTrace, most: int) -> Integers:
+    """Return geometrically spaced rows of a trace, including the first and last."""
+    count = len(trace.rounds)
+    if count <= most:
+        return np.arange(count)
+    return np.unique(np.geomspace(1, count, most).round().astype(np.int64)) - 1
+
+
+def share_rows(view: InfluenceView, rows: Iterable[int]) -> Iterator[dict[str, Any]]:
+    """Yield every peer's fraction of the influence in the given trace rows."""
+    trace = view.influence()
+    shares = trace.shares()
+    for row in rows:
+        for peer, name in enumerate(view.topology.labels):
+            yield {
+                "round": trace.rounds[row],
+                "peer": peer,
+                "name": name,
+                "hops": trace.hops[peer],
+                "share": shares[row, peer],
+            }
+
+
+def hop_shares(trace: InfluenceTrace) -> tuple[Series, ...]:
+    """Return the mean fraction per peer by round, one curve per hop distance."""
+    lowest = lowest_share(len(trace.hops)) / 10
+    return hop_means(trace.rounds, trace.shares(), trace.hops, _MOST_CURVES, lowest)
+
+
+def share_map(trace: InfluenceTrace, most_rounds: int) -> ShareMap:
+    """Return every peer's fraction by round; it is 0 outside the light cone."""
+    rows, peers = spaced_rows(trace, most_rounds), np.argsort(trace.hops, kind="stable")
+    peers = peers[trace.hops[peers] >= 0]  # without those that have left
+    edges = np.append(trace.rounds[rows], trace.rounds[-1] + 1)
+    return ShareMap(edges, peers, trace.shares()[rows][:, peers].T)
+
+
+def arrival_rounds(
+    view: ResultsView, trace: InfluenceTrace | None = None
+) -> ArrivalRounds:
+    """Return each peer's arrival rounds; the default trace is the view's."""
+    trace = trace or view.influence()
+    fronts = []
+    for part, shift in _FRONTS.items():
+        rounds = trace.front(part)
+        peers = np.flatnonzero(np.isfinite(rounds))
+        name = f"{100 * part:g} % of the uniform share"
+        places = trace.hops[peers].astype(np.float64) + shift
+        fronts.append((peers, Series(name, places, rounds[peers])))
+    hops = np.arange(trace.hops.max() + 1)
+    cone = Series("earliest possible", hops, np.maximum(hops, 1.0))
+    latest = max(front.y.max(initial=cone.y[-1]) for _, front in fronts)
+    return ArrivalRounds(
+        fronts=tuple(fronts),
+        cone=cone if one_hop_a_round(view.run.config) else None,
+        log_range=(0.8, 1.6 * latest),
+    )

@@ -1,0 +1,62 @@
+"""Figure data on each protocol's gap to the retrained model."""
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from dfl_unlearn.reporting.results.figures.series import (
+    PeerRange,
+    certificate_status,
+    peer_range,
+    peer_values,
+)
+from dfl_unlearn.reporting.results.view import ResultsView
+
+
+@dataclass(frozen=True, kw_only=True)
+class RetrainingGaps:
+    """Per-peer difference between each outcome's metric and the retrained model's.
+
+    Attributes:
+        metric: The metric's name.
+        percent: Whether values are in percent.
+        compared: False without a retrained model; gaps are then the metric itself.
+        gaps: One per outcome; NaN where it was not measured.
+        scores: The metric itself, mean over the peers, one per outcome.
+    """
+
+    metric: str
+    percent: bool
+    compared: bool
+    gaps: tuple[PeerRange, ...]
+    scores: tuple[float, ...]
+
+    @property
+    def unit(self) -> str:
+        """The unit of the gaps, or ""."""
+        if self.compared:
+            return f"{'points' if self.percent else 'error'} above retrained"
+        return "percent" if self.percent else ""
+
+
+def retraining_gaps(view: ResultsView, rows: str) -> RetrainingGaps:
+    """Return the gaps in the run's metric on the ``test`` or the ``forget`` set."""
+    metric, percent = f"{rows}-{view.run.score}", view.run.score == "accuracy"
+    scale = 100.0 if percent else 1.0
+    references = [scale * peer_values(t, metric, "reference") for t in view.tables]
+    compared = any(reference.size for reference in references)
+    gaps, scores = [], []
+    for k, reference in enumerate(references):
+        values = scale * peer_values(view.tables[k], metric, "after")
+        scores.append(float(values.mean()) if values.size else np.nan)
+        if compared:
+            values = values - reference if values.size == reference.size else values[:0]
+        claim = certificate_status(view.certificates[k])
+        gaps.append(peer_range(view.labels[k], claim, values))
+    return RetrainingGaps(
+        metric=metric,
+        percent=percent,
+        compared=compared,
+        gaps=tuple(gaps),
+        scores=tuple(scores),
+    )

@@ -1,0 +1,103 @@
+"""Building blocks of figure data: curves, ranges over peers, and status labels."""
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+from dfl_unlearn.accounting.certificate import Certificate
+from dfl_unlearn.evaluation.tables.metric_table import ResultsTable
+
+Floats = NDArray[np.float64]
+Integers = NDArray[np.int64]
+
+CLAIM_WORDS: Mapping[str, str] = {
+    "exact": "exact",
+    "certified": "certified",
+    "certified_conditional": "certified, conditional",
+    "heuristic": "heuristic",
+    "pending": "pending",
+    "none": "no certificate",
+}
+
+
+@dataclass(frozen=True, eq=False)
+class Series:
+    """A named curve; ``x`` and ``y`` have shape ``(K,)``, and NaN is not drawn."""
+
+    name: str
+    x: Floats | Integers
+    y: Floats
+
+
+@dataclass(frozen=True)
+class PeerRange:
+    """Mean, minimum and maximum over peers; ``claim`` is "" for a reference model."""
+
+    name: str
+    claim: str
+    mean: float
+    low: float
+    high: float
+
+
+def series_rows(
+    curves: Iterable[Series], x: str, y: str, **same: object
+) -> Iterator[dict[str, object]]:
+    """Yield one row per point, with ``same``, ``series`` and the columns x and y."""
+    for curve in curves:
+        for at, value in zip(curve.x.tolist(), curve.y.tolist(), strict=True):
+            yield {**same, "series": curve.name, x: at, y: value}
+
+
+def peer_range(name: str, claim: str, values: Floats) -> PeerRange:
+    """Return the range of values of shape ``(N,)``; NaN if there are none."""
+    if not values.size:
+        return PeerRange(name, claim, np.nan, np.nan, np.nan)
+    return PeerRange(name, claim, float(values.mean()), values.min(), values.max())
+
+
+def peer_values(table: ResultsTable, metric: str, world: str) -> Floats:
+    """Return a metric at the peers, shape ``(N,)``; empty if one is not finite."""
+    rows = table.filter(metric=metric, world=world).rows
+    values = np.array([r["value"] for r in rows if r["peer"] >= 0], dtype=np.float64)
+    return values if np.isfinite(values).all() else values[:0]
+
+
+def certificate_status(certificate: Certificate | None) -> str:
+    """Return a certificate's status, or ``none`` without a certificate."""
+    return "none" if certificate is None else certificate.status
+
+
+def format_hops(hops: int) -> str:
+    """Format a hop count, e.g. ``2 hops``."""
+    return f"{hops} hop{'' if hops == 1 else 's'}"
+
+
+def evenly_spaced(count: int, most: int) -> Integers:
+    """Return up to ``most`` even-spaced indices below ``count``, with both ends."""
+    return np.unique(np.linspace(0, count - 1, min(count, most)).astype(np.int64))
+
+
+def hop_means(
+    rounds: Integers, values: Floats, hops: Integers, most: int, above: float = -np.inf
+) -> tuple[Series, ...]:
+    """Average ``(T', N)`` values by hop distance; means up to ``above`` become NaN."""
+    curves = []
+    for hop in evenly_spaced(int(hops.max()) + 1, most):
+        mean = values[:, hops == hop].mean(axis=1)
+        shown = np.where(mean > above, mean, np.nan)
+        curves.append(Series(format_hops(hop), rounds, shown))
+    return tuple(curves)
+
+
+def spans_magnitudes(values: ArrayLike) -> bool:
+    """Return whether values are positive and spread enough for a logarithmic axis."""
+    array = np.asarray(values)
+    return bool(array.size and 0 < 20 * array.min() <= array.max())
+
+
+def horizontal_line(name: str, value: float, ends: ArrayLike) -> Series:
+    """Return a horizontal line between two ends."""
+    return Series(name, np.asarray(ends), np.full(2, value))

@@ -1,0 +1,70 @@
+"""Display names of a sweep's axes, e.g. ``epsilon`` for ``unlearning.0.epsilon``."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+_WORDS = {
+    "topology": "topology",
+    "topology.use": "topology",
+    "topology.n": "peers",
+    "data.dataset": "dataset",
+    "data.alpha": "alpha of the partition",
+    "model.l2": "l2 penalty",
+    "training.local.steps": "local steps",
+    "training.local.epochs": "local epochs",
+    "training.local.lr_schedule": "learning rate schedule",
+    "unlearning": "protocols",
+}
+
+
+def axis_display_names(
+    axes: Sequence[str], plans: Sequence[Mapping[str, Any]]
+) -> tuple[str, ...]:
+    """Return the shortest unambiguous display name of each axis.
+
+    This is the setting alone (``epsilon``), else the setting with its owner (``epsilon
+    of rr-du``), else the axis as written in the sweep file.
+    """
+    short = [_axis_display_name(axis, plans, whose=False) for axis in axes]
+    longer = [
+        _axis_display_name(axis, plans, whose=short.count(name) > 1)
+        for axis, name in zip(axes, short, strict=True)
+    ]
+    return tuple(
+        axis if longer.count(name) > 1 else name
+        for axis, name in zip(axes, longer, strict=True)
+    )
+
+
+def protocols_at(place: int, plans: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the protocols at an index of ``unlearning`` in any of the plans."""
+    lists = (plan.get("base", {}).get("unlearning", ()) for plan in plans)
+    return sorted({str(each[place].get("use")) for each in lists if place < len(each)})
+
+
+def _axis_display_name(
+    axis: str, plans: Sequence[Mapping[str, Any]], *, whose: bool
+) -> str:
+    owners: dict[str, dict[str, None]] = {}
+    for field in axis.split(","):
+        setting, owner = _setting_and_owner(field.strip(), plans)
+        # A single letter, such as the p of a random graph, needs its owner.
+        needed = owner and (whose or len(setting) == 1)
+        owners.setdefault(setting, {}).update({owner: None} if needed else {})
+    return " and ".join(
+        f"{setting} of {' and '.join(of)}" if of else setting
+        for setting, of in owners.items()
+    )
+
+
+def _setting_and_owner(
+    field: str, plans: Sequence[Mapping[str, Any]]
+) -> tuple[str, str]:
+    keys = field.removesuffix(".use").split(".")
+    named = [key.replace("_", " ") for key in keys if not key.isdecimal()] or keys
+    if keys[0] == "unlearning" and keys[1:] and keys[1].isdecimal():
+        place = f"protocol {int(keys[1]) + 1}"
+        owner = " or ".join(protocols_at(int(keys[1]), plans)) or place
+        return (named[-1], owner) if named[1:] else (place, "")
+    owner = f"the {_WORDS.get(named[0], named[0])}" if named[1:] else ""
+    return _WORDS.get(field, named[-1]), owner

@@ -1,0 +1,144 @@
+"""Privacy ledgers of a run folder: the committed one, and one per trial outcome."""
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn.accounting.ledger.entries import Observer
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.accounting.ledger.totals import LedgerRow
+from dfl_unlearn.engine.messages.training_exposure import training_messages_by_owner
+from dfl_unlearn.errors import CorruptStateError, DflUnlearnError
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.run_io import (
+    LEDGER,
+    read_network,
+    read_state,
+    stored_ledger_head,
+)
+from dfl_unlearn.unlearning.contracts import label_of
+from dfl_unlearn.unlearning.protocol_json import protocol_of
+
+COMMITTED = "run"
+"""Title of the run's own ledger; a trial's title is its folder name."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunLedgers:
+    """All ledgers of a run folder, by title.
+
+    Attributes:
+        folder: The run folder.
+        places: Path of each ledger inside the folder by title, the run's own first.
+    """
+
+    folder: RunFolder
+    places: dict[str, str]
+
+    @classmethod
+    def of(cls, path: str | Path) -> "RunLedgers":
+        """Locate a run folder's ledgers, trials sorted by name; none is read yet."""
+        folder = RunFolder(path)
+        places = {COMMITTED: LEDGER}
+        for place in sorted(folder.path("outcomes").glob(f"*/{LEDGER}")):
+            name = place.parent.name
+            places[name] = f"outcomes/{name}/{LEDGER}"
+        return cls(folder=folder, places=places)
+
+    def describe(self, title: str) -> str:
+        """Return a description of a ledger for display."""
+        if title == COMMITTED:
+            return "committed in this run"
+        shown = title + self._protocol_suffix(title)
+        return (
+            f"outcome {shown}, committed"
+            if self._is_committed(title)
+            else f"trial {shown}"
+        )
+
+    def _protocol_suffix(self, title: str) -> str:
+        """Return the protocol's label in parentheses unless the title contains it."""
+        place = f"outcomes/{title}/outcome.json"
+        if not self.folder.path(place).is_file():
+            return ""
+        try:
+            with detect_corruption(self.folder.path(place)):
+                label = label_of(protocol_of(self.folder.read_json(place)["protocol"]))
+        except DflUnlearnError:  # a protocol from a package that is not installed
+            return ""
+        return "" if f".{label}" in title else f" ({label})"
+
+    def _is_committed(self, title: str) -> bool:
+        """Return whether an outcome and its ledger entries were committed."""
+        place = f"outcomes/{title}/request.json"
+        if not self.folder.path(place).is_file():
+            return False
+        past = read_state(self.folder)[0].get("carried_out", ())
+        with detect_corruption(self.folder.path(place)):
+            name = self.folder.read_json(place)["request_id"]
+            if name not in [one["request"] for one in past]:
+                return False
+        own = self.folder.path(self.places[title]).read_bytes()
+        return self.folder.path(LEDGER).read_bytes().startswith(own)
+
+    def verify(self) -> dict[str, dict[str, Any]]:
+        """Verify every ledger's hash chain and that no entries are missing.
+
+        Returns:
+            The number of entries and the head hash of each ledger, by title.
+        """
+        heads = {}
+        for title in self.places:
+            seq, head = self._load(title).verify()
+            heads[title] = {"entries": seq + 1, "head": head}
+        return heads
+
+    def rows(
+        self,
+        *,
+        owner: str | None = None,
+        observer: Observer | None = None,
+        delta: float | None = None,
+    ) -> dict[str, tuple[LedgerRow, ...]]:
+        """Return the rows of every ledger under the run's privacy budget.
+
+        Args:
+            owner: Only this data owner.
+            observer: Only this observer, which may be a colluding set.
+            delta: Total delta at which to report epsilon; None uses the budget's.
+
+        Returns:
+            Rows by title, including the messages sent before any request.
+        """
+        topology, config, round = read_network(self.folder.root)
+        rounds = min(round, config.rounds)
+        found = {}
+        for title in self.places:
+            book = self._load(title)
+            book.budget = config.privacy_budget
+            owners = {entry.owner for entry in book.entries}
+            with detect_corruption(f"{self.folder.root}/{self.places[title]}"):
+                sent = training_messages_by_owner(topology, config, owners, rounds)
+            found[title] = book.table(
+                owner=owner, observer=observer, delta=delta, sent=sent
+            )
+        return found
+
+    def _load(self, title: str) -> PrivacyLedger:
+        """Load a ledger; errors for a damaged one name its file in the run folder."""
+        place = self.places[title]
+        noted = None
+        with detect_corruption(
+            f"{self.folder.root}: the recorded head of the ledger of {title}"
+        ):
+            if title == COMMITTED:
+                noted = stored_ledger_head(read_state(self.folder)[0])
+            elif self.folder.path(f"outcomes/{title}/outcome.json").is_file():
+                outcome = self.folder.read_json(f"outcomes/{title}/outcome.json")
+                noted = stored_ledger_head(outcome)
+        try:
+            return PrivacyLedger.load(self.folder.path(place), expected_head=noted)
+        except CorruptStateError as error:
+            within = place.removesuffix(LEDGER)
+            raise type(error)(f"{self.folder.root}/{within}{error}") from error

@@ -1,0 +1,283 @@
+"""Reading the plan of a sweep folder and the status of its cases.
+
+``sweep.json`` lists the cases. Each has a run folder under ``cases`` and is complete
+once ``case.json``, which is written last, exists. Each failure is a line of
+``failures.jsonl``.
+"""
+
+import re
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.atomic import cause, from_json, to_json
+from dfl_unlearn._core.files.checksummed_lines import ChecksummedLog
+from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn.errors import (
+    InputFileError,
+    RunLockedError,
+    UnsupportedFormatError,
+)
+
+FORMAT = 1
+PLAN = "sweep.json"
+PLAN_FORMAT = 2
+"""Format 2 adds ``earlier_defaults``; a plan of format 1 is read with it set."""
+CASES = "cases"
+CASE = "case.json"
+FAILURES = "failures.jsonl"
+UNREADABLE = "delete it, and the failed cases will be retried"
+"""Remedy for a damaged ``failures.jsonl``."""
+
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+
+Status = Literal["done", "partial", "failed", "missing"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Refused:
+    """A request that a protocol rejected in a case; it has no metric rows.
+
+    Attributes:
+        request: Id of the request.
+        protocol: The protocol's label.
+        error: Name of the exception class.
+        message: The error message.
+    """
+
+    request: str
+    protocol: str
+    error: str
+    message: str
+
+    def __str__(self) -> str:
+        """Return request, protocol and reason in one line."""
+        text = f"{self.request} by {self.protocol}: {self.error}: {self.message}"
+        return validate.clean(text)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Case:
+    """One case of a sweep.
+
+    Attributes:
+        name: First 12 hex digits of its configuration's hash, and its folder's name.
+        sweep: The sweep that it belongs to.
+        setting: Key shared by cases whose sweeps share their points: those of one
+            folder, or joined ones with the same base configuration.
+        point: This case's value on each axis, in axis order.
+        seed: Its seed.
+        folder: Its run folder; need not exist.
+        status: ``done``: complete. ``failed``: ended with an error and not completed
+            since. ``partial``: started. ``missing``: not started.
+        digest: Digest of the finished run, or "".
+        seconds: Time until completion or failure; None if unknown.
+        refused: The requests that protocols rejected.
+        error: Why it failed, or "".
+    """
+
+    name: str
+    point: Mapping[str, Any]
+    seed: int
+    folder: Path
+    status: Status
+    sweep: str = ""
+    setting: str = ""
+    digest: str = ""
+    seconds: float | None = None
+    refused: tuple[Refused, ...] = ()
+    error: str = ""
+
+
+def point_key(case: Case) -> str:
+    """Return a key that is equal for all replicates of one point."""
+    values = [_int_as_float(value) for value in case.point.values()]
+    return to_json("point", [case.setting, values])
+
+
+def network_family(case: Case) -> str:
+    """Return a case's ``topology.use``; for a file, only its stem."""
+    place = case.folder / "config.json"
+    with detect_corruption(place):
+        use = from_json(place.read_text("utf-8"))["topology"]["use"]
+        _check_type(str, use=use)
+    return Path(use).stem
+
+
+def shown(value: Any) -> Any:
+    """Format an axis value as a cell: a mapping as ``use key=value``, lists joined."""
+    if isinstance(value, Mapping):
+        name = [str(value["use"])] if "use" in value else []
+        rest = [f"{k}={shown(v)}" for k, v in value.items() if k != "use"]
+        return " ".join(name + rest)
+    if isinstance(value, list | tuple):
+        return ", ".join(str(shown(item)) for item in value)
+    return value
+
+
+def _int_as_float(value: Any) -> Any:
+    """Convert an integer to a float so that 1 and 1.0 compare equal as JSON."""
+    return float(value) if type(value) is int else value
+
+
+def read_plan(root: Path) -> Mapping[str, Any]:
+    """Read ``sweep.json``.
+
+    Args:
+        root: The sweep folder.
+
+    Returns:
+        The validated plan: ``format``, ``name``, ``mode``, ``axes``, ``seeds`` and
+        ``cases``, and if known ``base``, the configuration that the axes vary.
+
+    Raises:
+        InputFileError: If the folder has none.
+        UnsupportedFormatError: If another version wrote it.
+        StoreCorruptError: If a value is missing or has the wrong type.
+    """
+    place = root / PLAN
+    try:
+        text = place.read_bytes()
+    except OSError as error:
+        raise InputFileError(
+            f"{root}: must be a sweep folder, got no readable {PLAN} there "
+            f"({cause(error)}); create one with 'dfl-unlearn sweep'"
+        ) from error
+    with detect_corruption(place):
+        plan = from_json(text.decode())
+        _check_type(dict, plan=plan)
+        if plan["format"] not in (1, PLAN_FORMAT):
+            raise UnsupportedFormatError(
+                f"{place}: must have the format 1 or {PLAN_FORMAT}, got "
+                f"{validate.show(plan['format'])}; read it with the version that "
+                "wrote it"
+            )
+        _check_plan(plan)
+    found: Mapping[str, Any] = plan
+    return found
+
+
+def _check_plan(plan: Mapping[str, Any]) -> None:
+    """Validate the types of a plan's values."""
+    _check_type(str, name=plan["name"], mode=plan["mode"])
+    _check_type(dict, axes=plan["axes"], base=plan.get("base", {}))
+    _check_type(list, seeds=plan["seeds"], cases=plan["cases"])
+    _check_counts(**{f"seeds[{k}]": seed for k, seed in enumerate(plan["seeds"])})
+    names = set()
+    for entry in plan["cases"]:
+        _check_type(str, case=entry["case"])
+        if not _NAME.fullmatch(entry["case"]):
+            raise ValueError(f"the case name {validate.show(entry['case'])}")
+        _check_counts(seed=entry["seed"])
+        _check_type(dict, point=entry["point"])
+        if set(entry["point"]) != set(plan["axes"]):
+            raise ValueError(f"a point of {entry['case']} that is not on the axes")
+        if entry["case"] in names:
+            raise ValueError(f"the case {entry['case']} twice")
+        names.add(entry["case"])
+
+
+def read_cases(root: Path, plan: Mapping[str, Any], sweep: str) -> tuple[Case, ...]:
+    """Return the plan's cases with their status, in order, for the sweep's name."""
+    failures = _read_failures(root)
+    return tuple(
+        _load_case(root, plan, entry, sweep, failures.get(entry["case"]))
+        for entry in plan["cases"]
+    )
+
+
+def _load_case(
+    root: Path,
+    plan: Mapping[str, Any],
+    entry: Mapping[str, Any],
+    sweep: str,
+    failure: Mapping[str, Any] | None,
+) -> Case:
+    folder = root / CASES / entry["case"]
+    known: dict[str, Any] = {"status": "partial" if folder.is_dir() else "missing"}
+    place = folder / CASE
+    if place.is_file():
+        with detect_corruption(place):
+            known = {"status": "done", **_read_case(place)}
+    elif failure is not None:
+        known = {
+            "status": "failed",
+            "seconds": failure["seconds"],
+            "error": validate.clean(f"{failure['error']}: {failure['message']}"),
+        }
+    return Case(
+        name=entry["case"],
+        sweep=sweep,
+        point={axis: entry["point"][axis] for axis in plan["axes"]},
+        seed=entry["seed"],
+        folder=folder,
+        **known,
+    )
+
+
+def _read_case(place: Path) -> dict[str, Any]:
+    """Read the ``case.json`` of a complete case."""
+    told = from_json(place.read_text("utf-8"))
+    if told["format"] != FORMAT:
+        raise UnsupportedFormatError(
+            f"{place}: must have the format {FORMAT}, got "
+            f"{validate.show(told['format'])}; read it with the version that wrote it"
+        )
+    _check_type(str, digest=told["digest"])
+    seconds = _check_seconds(told["seconds"])
+    refused = []
+    for entry in told["refused"]:
+        fields = {k: entry[k] for k in ("request", "protocol", "error", "message")}
+        _check_type(str, **fields)
+        refused.append(Refused(**fields))
+    return {
+        "digest": told["digest"],
+        "seconds": seconds,
+        "refused": tuple(refused),
+    }
+
+
+def _read_failures(root: Path) -> dict[str, Mapping[str, Any]]:
+    """Return each case's last failure, even if it was completed later."""
+    place = root / FAILURES
+    found: dict[str, Mapping[str, Any]] = {}
+    with detect_corruption(place):
+        for line in ChecksummedLog(place, _deny_lock, remedy=UNREADABLE).records():
+            _check_type(str, **{k: line[k] for k in ("case", "error", "message")})
+            _check_seconds(line["seconds"])
+            found[line["case"]] = line
+    return found
+
+
+def _deny_lock() -> AbstractContextManager[None]:
+    """Deny the lock: a reader leaves a truncated line for the writer to repair."""
+    raise RunLockedError("a sweep that is read only")
+
+
+def _check_type(kind: type, **named: object) -> None:
+    """Check that values read from a file have exactly this type."""
+    for name, value in named.items():
+        if type(value) is not kind:
+            raise TypeError(f"{name} is {validate.show(value)}, not a {kind.__name__}")
+
+
+def _check_counts(**named: object) -> None:
+    """Check that values are non-negative integers."""
+    _check_type(int, **named)
+    for name, value in named.items():
+        if isinstance(value, int) and value < 0:
+            raise ValueError(f"{name} is {value}")
+
+
+def _check_seconds(value: object) -> float | None:
+    """Validate a duration read from a file."""
+    if value is None:
+        return None
+    if isinstance(value, bool) or not isinstance(value, int | float):
+        raise TypeError(f"seconds is {validate.show(value)}, not a number")
+    if value < 0:
+        raise ValueError(f"seconds is {value}")
+    return float(value)

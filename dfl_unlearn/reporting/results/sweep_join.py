@@ -1,0 +1,141 @@
+"""Joining of sweeps: fill in missing axes and merge duplicate cases."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from dfl_unlearn._core.files.atomic import from_json, to_json
+from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.reporting.results.sweep_cases import Case, point_key
+
+_NO_RESULT = ("name", "execution", "report")
+"""Configuration tables that do not affect results."""
+_COME = ("done", "failed", "partial", "missing")
+
+
+def joined_cases(
+    sweeps: Sequence[tuple[Mapping[str, Any], tuple[Case, ...]]], axes: tuple[str, ...]
+) -> tuple[Case, ...]:
+    """Return the cases of several sweeps, each with a value on every axis.
+
+    Args:
+        sweeps: Plan and cases of each sweep; their names must differ.
+        axes: The union of their axes.
+
+    Returns:
+        The cases in order. ``setting`` is equal for cases whose base configurations
+        differ only in the axes.
+
+    Raises:
+        InvalidArgumentError: If a case has different results in two folders, or two
+            different cases have the same point and seed.
+    """
+    found: dict[str, Case] = {}
+    for number, (plan, cases) in enumerate(sweeps):
+        setting = _base_config_key(plan, axes, number)
+        for case in cases:
+            values = {axis: _axis_value(case, plan, axis) for axis in axes}
+            new = replace(case, point=values, setting=setting)
+            old = found.setdefault(case.name, new)
+            if old is not new:
+                found[case.name] = _more_complete(old, new)
+    _check_unique_seeds(found.values())
+    return tuple(found.values())
+
+
+def unique_names(names: Sequence[str]) -> list[str]:
+    """Append a number to repeated sweep names."""
+    return [
+        name if names[:k].count(name) == 0 else f"{name} ({names[: k + 1].count(name)})"
+        for k, name in enumerate(names)
+    ]
+
+
+def _base_config_key(
+    plan: Mapping[str, Any], axes: tuple[str, ...], number: int
+) -> str:
+    """Return the base without axes and seeds as a key; ``number`` if it is unknown."""
+    if "base" not in plan:
+        return str(number)
+    base = from_json(to_json("base", plan["base"]))
+    for section in _NO_RESULT:
+        base.pop(section, None)
+    for axis in axes:
+        for field in axis.split(","):
+            _remove_entry(base, field.strip().split("."))
+    return to_json("base", _without_seed(base, base.get("seed", 0)))
+
+
+def _remove_entry(table: Any, keys: Sequence[str]) -> None:
+    """Remove an entry from nested dictionaries and lists if it exists."""
+    *way, last = keys
+    for key in way:
+        table = _get_entry(table, key)
+    if isinstance(table, dict):
+        table.pop(last, None)
+    elif isinstance(table, list) and _get_entry(table, last) is not None:
+        table[int(last)] = None
+
+
+def _without_seed(value: Any, seed: object) -> Any:
+    """Return the configuration without the seeds that a replicate overrides."""
+    if isinstance(value, dict):
+        return {
+            k: _without_seed(v, seed)
+            for k, v in value.items()
+            if k != "seed" or v != seed
+        }
+    if isinstance(value, list):
+        return [_without_seed(v, seed) for v in value]
+    return value
+
+
+def _axis_value(case: Case, plan: Mapping[str, Any], axis: str) -> Any:
+    """Return a case's value on an axis, from its configuration if not varied."""
+    if axis in case.point:
+        return case.point[axis]
+    config: Any = plan.get("base", {})
+    place = case.folder / "config.json"
+    if place.is_file():
+        with detect_corruption(place):
+            config = from_json(place.read_text("utf-8"))
+    for key in axis.split(",")[0].strip().split("."):
+        config = _get_entry(config, key)
+    return config
+
+
+def _get_entry(value: Any, key: str) -> Any:
+    """Return an entry of a dictionary or list, or None if it is missing."""
+    if isinstance(value, dict):
+        return value.get(key)
+    if isinstance(value, list) and key.isdecimal() and int(key) < len(value):
+        return value[int(key)]
+    return None
+
+
+def _more_complete(one: Case, other: Case) -> Case:
+    """Return the more complete of two copies of a case."""
+    if one.status == other.status == "done" and one.digest != other.digest:
+        raise InvalidArgumentError(
+            f"folders: a case must have one result, got {one.name} with the digest "
+            f"{one.digest[:12]} in {one.folder} and {other.digest[:12]} in "
+            f"{other.folder}; they were run by different versions or machines: omit "
+            "one of the folders"
+        )
+    return min(one, other, key=lambda case: _COME.index(case.status))
+
+
+def _check_unique_seeds(cases: Any) -> None:
+    """Reject two different cases with the same point and seed."""
+    known: dict[tuple[str, int], Case] = {}
+    for case in cases:
+        other = known.setdefault((point_key(case), case.seed), case)
+        if other is not case:
+            raise InvalidArgumentError(
+                "folders: cases of one point must have different seeds, got "
+                f"{other.name} in {other.folder} and {case.name} in {case.folder} "
+                f"with seed {case.seed} on the same values of all axes; their "
+                "configurations differ in a setting that is not an axis: omit one "
+                "folder, or join only sweeps with the same base configuration"
+            )

@@ -1,0 +1,1 @@
+"""``simulate``, ``resume``, checkpoints and the run folder."""

@@ -1,0 +1,193 @@
+"""The data entry of a manifest: how to rebuild a run's data and verify them.
+
+The data themselves are not stored. A recipe names the dataset, partition and files;
+absolute file paths are stored too, so that a run can be opened from any working
+directory. A fingerprint verifies that the rebuilt data are those the run was trained
+on.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.dataclass_parsing import declared_settings, read_strict
+from dfl_unlearn._core.stored_fields import MEANT
+from dfl_unlearn.data.datasets import datasets
+from dfl_unlearn.data.extractors.cache import features_folder
+from dfl_unlearn.data.extractors.interface import FeatureOptions
+from dfl_unlearn.data.extractors.with_features import replace_with_features
+from dfl_unlearn.data.float_labels import integer_targets, to_classification
+from dfl_unlearn.data.peers import PeerData, count_shared_names
+from dfl_unlearn.data.poisoning import BackdoorSettings
+from dfl_unlearn.errors import DflUnlearnError, MissingInputError
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+
+
+def data_entry(data: PeerData) -> dict[str, Any]:
+    """Return the manifest's data entry; samples are indexed as in ``data.store``."""
+    recipe = None if data.recipe is None else dict(data.recipe)
+    return {
+        "recipe": recipe,
+        "places": {} if recipe is None else _absolute_paths(recipe),
+        "about": {
+            "name": data.name,
+            "peers": data.n,
+            "rows": len(data.store),
+            "shape": list(data.store.inputs.shape[1:]),
+            "classes": data.num_classes,
+            **({} if data.classes is None else {"labels": list(data.classes)}),
+        },
+        **forgotten_samples_entry(data),
+    }
+
+
+def forgotten_samples_entry(data: PeerData) -> dict[str, Any]:
+    """Return the part of ``data_entry`` that a committed request changes."""
+    vacated = [] if data.vacated is None else np.flatnonzero(data.vacated).tolist()
+    return {
+        "dropped": np.flatnonzero(~data.keep).tolist(),
+        "vacated": vacated,
+        "fingerprint": data.fingerprint(),
+    }
+
+
+def mark_forgotten(data: PeerData, known: Mapping[str, Any]) -> PeerData:
+    """Return the data with exactly the manifest's samples marked as forgotten."""
+
+    def mask(name: str) -> NDArray[np.bool_] | None:
+        rows = np.array(known[name], dtype=np.int64)
+        marks = np.zeros(len(data.store), dtype=np.bool_)
+        marks[rows[rows < len(marks)]] = True  # wrong data fail the fingerprint check
+        return marks if len(rows) else None
+
+    return replace(data, dropped=mask("dropped"), vacated=mask("vacated"))
+
+
+def arrange_as_trained(data: PeerData, manifest: Mapping[str, Any]) -> PeerData:
+    """Return the data with the peer order and class labels that the run used."""
+    labels = manifest["topology"]["labels"]
+    if count_shared_names(data, labels) == data.n == len(labels):
+        data = data.arranged(labels)
+    if manifest["data"].get("about", {}).get("classes") and integer_targets(data):
+        data = to_classification(data)
+    return data
+
+
+def rebuild_data(folder: RunFolder, manifest: Mapping[str, Any]) -> PeerData:
+    """Rebuild a run's data from the recipe, unverified and with no sample marked."""
+    known = manifest["data"]
+    recipe = known["recipe"]
+    if recipe is None:
+        raise MissingInputError(
+            "data: must be given for this run, got none; it was trained on "
+            f"{_describe_data(known)}, which are not stored: load_run(path, "
+            "data=PeerData.from_tensors(...))"
+        )
+    recipe = dict(recipe)
+    planted, features = recipe.pop("backdoor", None), recipe.pop("features", None)
+    options = dict(recipe["dataset_options"])
+    if not manifest.get("keyed", False):  # version 0.1.0 had other defaults
+        options = {**MEANT.get(f"datasets {recipe['dataset']}", {}), **options}
+    options |= _locate_files(folder, known)
+    takes = declared_settings(datasets.get(recipe["dataset"]))
+    if "about" in known or "num_classes" not in takes or options.get("num_classes"):
+        data = PeerData.load(**{**recipe, "dataset_options": options})
+        if planted is not None:
+            data = read_strict(BackdoorSettings, planted, "manifest.json").into(data)
+        if features is not None:
+            asked = read_strict(FeatureOptions, features, "manifest.json")
+            data = replace_with_features(data, _locate_extractor(folder, asked))
+        return data
+    # Version 0.1.0 always derived the number of classes from the largest label.
+    options["num_classes"] = (manifest["model"] or {}).get("num_classes")
+    data = PeerData.load(**{**recipe, "dataset_options": options})
+    return replace(data, labels_counted=bool(data.num_classes))
+
+
+def check_same_data(
+    folder: RunFolder,
+    manifest: Mapping[str, Any],
+    data: PeerData,
+    error: type[DflUnlearnError],
+) -> None:
+    """Raise ``error`` if the data differ from those that the run was trained on."""
+    known = manifest["data"]
+    found = data.fingerprint()
+    if found == known["fingerprint"]:
+        return
+    files = ", ".join(_locate_files(folder, known).values())
+    remedy = (
+        f"{validate.clean(files)} has changed since training: restore the old file"
+        if files
+        else f"pass the data that the run was trained on, {_describe_data(known)}"
+    )
+    if "features" in (known["recipe"] or {}):
+        remedy += (
+            "; if samples and extractor are unchanged, another device or batch size "
+            "has rounded the features differently: copy the features that the run "
+            f"was trained on into {validate.clean(str(features_folder()))}"
+        )
+    raise error(
+        f"{folder.root}/manifest.json: data must have the fingerprint "
+        f"{known['fingerprint'][:16]}..., got {found[:16]}...; {remedy}"
+    )
+
+
+def _describe_data(known: Mapping[str, Any]) -> str:
+    """Describe the training data, as far as the manifest records them."""
+    about = known.get("about")  # absent in folders of version 0.1.0
+    if about is None:
+        return "arrays"
+    size = f"{about['rows']} samples of shape {tuple(about['shape'])}"
+    return validate.clean(f"{about['name']!r}, {size} at {about['peers']} peers")
+
+
+def _path_options(recipe: Mapping[str, Any]) -> dict[str, str]:
+    """Return the options of a recipe that are paths."""
+    if not recipe or recipe["dataset"] not in datasets:
+        return {}
+    settings = declared_settings(datasets.get(recipe["dataset"]))
+    return {
+        name: value
+        for name, value in recipe["dataset_options"].items()
+        if isinstance(value, str)
+        and name in settings
+        and "Path" in str(settings[name].annotation)
+    }
+
+
+def _absolute_paths(recipe: Mapping[str, Any]) -> dict[str, str]:
+    return {
+        name: str(Path(value).expanduser().absolute())
+        for name, value in _path_options(recipe).items()
+    }
+
+
+def _locate_extractor(folder: RunFolder, asked: FeatureOptions) -> FeatureOptions:
+    """Locate the extractor's folder at its stored path or in a parent of the run."""
+    path = Path(asked.use)
+    if not path.is_absolute() or path.is_dir():
+        return asked
+    nearby = (above / path.name for above in folder.root.absolute().parents)
+    return replace(asked, use=str(next((p for p in nearby if p.is_dir()), path)))
+
+
+def _locate_files(folder: RunFolder, known: Mapping[str, Any]) -> dict[str, str]:
+    """Locate the recipe's files at their stored paths or in a parent of the run."""
+    places = known.get("places", {})  # absent in folders of version 0.1.0
+
+    def candidates(name: str, path: Path) -> Iterator[Path]:
+        if name in places:
+            yield Path(places[name])
+        yield path.expanduser()
+        yield from (above / path for above in folder.root.absolute().parents)
+
+    return {
+        name: str(next((p for p in candidates(name, Path(value)) if p.exists()), value))
+        for name, value in _path_options(known["recipe"] or {}).items()
+    }

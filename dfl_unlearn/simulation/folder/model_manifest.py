@@ -1,0 +1,159 @@
+"""Storage of a run's model: its recipe and its initial parameters.
+
+Built-in models are rebuilt from a recipe; a custom module must be passed again. Initial
+parameters that cannot be redrawn from the seed are stored, as is the linearization
+point of a linearized model.
+"""
+
+from collections.abc import Mapping
+from typing import Any, get_args
+
+import torch
+from torch import Tensor, nn
+
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.personal_state import tensors_digest
+from dfl_unlearn.errors import (
+    InvalidArgumentError,
+    MissingInputError,
+    StoreCorruptError,
+)
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.inputs import as_model
+from dfl_unlearn.models.linearized_model import (
+    NAME,
+    OWN,
+    LinearizedModel,
+    Origin,
+    provenance_of,
+)
+from dfl_unlearn.models.zoo import models
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+
+START = "start.safetensors"
+
+
+def write_initial_params(folder: RunFolder, model: FlatModel) -> str | None:
+    """Write user-supplied initial parameters, if any, and return their digest."""
+    start = initialization_tensors(model)
+    if start:
+        folder.write_tensors(START, start)
+    return tensors_digest(start)
+
+
+def initialization_tensors(model: FlatModel) -> dict[str, Tensor]:
+    """Return the tensors that a recipe lacks; empty for a random initialization."""
+    start: dict[str, Tensor] = {}
+    if type(model) in (FlatModel, LinearizedModel) and model.start is not None:
+        start["params"] = model.start
+        origin = provenance_of(model.condition)
+        if (
+            not _is_custom_module(model) or origin == "these_data"
+        ):  # otherwise the module states it
+            start["origin"] = _encode_origin(origin)
+    if isinstance(model, LinearizedModel):
+        start |= {"point": model.point, "linearized": _encode_linearization(model)}
+    return start
+
+
+def read_model(
+    folder: RunFolder,
+    manifest: Mapping[str, Any],
+    model: FlatModel | nn.Module | None,
+    data: PeerData,
+) -> FlatModel:
+    """Rebuild a run's model with its original initial parameters."""
+    recipe, start = manifest["model"], _read_initialization(folder, manifest)
+    if recipe is not None and recipe["use"] == NAME:
+        found: FlatModel = _rebuild_linearized_model(recipe, model, start, data)
+    else:
+        found = _rebuild_plain_model(recipe, model, data)
+    if "params" not in start:  # version 0.1.0 always initialized at random
+        return found.starting_from(None) if _is_custom_module(found) else found
+    if "origin" not in start:
+        return found.starting_from(start["params"], saw=found.saw)
+    origin = get_args(Origin)[int(start["origin"])]
+    saw = None if origin == "unknown" else origin
+    if provenance_of(found.condition) != origin:
+        found = found.starting_from(None)
+    return found.starting_from(start["params"], saw=saw)
+
+
+def _read_initialization(
+    folder: RunFolder, manifest: Mapping[str, Any]
+) -> Mapping[str, Tensor]:
+    known = manifest.get("start")
+    if known is None:
+        return {}
+    start = folder.read_tensors(START)
+    if (found := tensors_digest(start)) != known:
+        raise StoreCorruptError(
+            f"{folder.root}/{START}: must have the digest {str(known)[:16]}..., got "
+            f"{str(found)[:16]}...; the file was changed"
+        )
+    return start
+
+
+def _rebuild_plain_model(
+    recipe: Mapping[str, Any] | None,
+    given: FlatModel | nn.Module | None,
+    data: PeerData,
+) -> FlatModel:
+    if given is not None:
+        return as_model(given, data)
+    try:
+        return as_model(_build_from_recipe(recipe), data)
+    except InvalidArgumentError as error:
+        raise StoreCorruptError(
+            f"manifest.json: model must fit the data, got one that does not "
+            f"({error}); the file was changed"
+        ) from error
+
+
+def _rebuild_linearized_model(
+    recipe: Mapping[str, Any],
+    given: FlatModel | nn.Module | None,
+    start: Mapping[str, Tensor],
+    data: PeerData,
+) -> LinearizedModel:
+    """Linearize the supplied or rebuilt neural network as it was for the run."""
+    inner = {"use": recipe["network"]} | {
+        name.removeprefix("network_"): value
+        for name, value in recipe.items()
+        if name.startswith("network_")
+    }
+    given = given.network if isinstance(given, LinearizedModel) else given
+    network = _rebuild_plain_model(None if inner["use"] == OWN else inner, given, data)
+    if network.size != len(start["point"]) or network.loss_name == "custom":
+        raise InvalidArgumentError(
+            f"model: must have {len(start['point']):,} parameters and a named loss, "
+            f"got {network!r}; pass the neural network that was linearized"
+        )
+    l2, bound, origin = start["linearized"].tolist()
+    origin = get_args(Origin)[int(origin)]
+    return LinearizedModel(network, start["point"], l2=l2, bound=bound, origin=origin)
+
+
+def _encode_linearization(model: LinearizedModel) -> Tensor:
+    """Encode the constants that certificates assume, so that the digest covers them."""
+    numbers = torch.tensor([model.l2, model.jacobian_bound], dtype=torch.float64)
+    return torch.cat([numbers, _encode_origin(model.origin)])
+
+
+def _encode_origin(origin: Origin) -> Tensor:
+    return torch.tensor([get_args(Origin).index(origin)], dtype=torch.float64)
+
+
+def _is_custom_module(model: FlatModel) -> bool:
+    return type(model) is FlatModel and model.recipe is None
+
+
+def _build_from_recipe(recipe: Mapping[str, Any] | None) -> FlatModel:
+    if recipe is None:
+        raise MissingInputError(
+            "model: must be given for this run, got none; it is not a built-in "
+            "model: load_run(path, model=FlatModel.from_module(...))"
+        )
+    recipe = dict(recipe)
+    recipe["input_shape"] = tuple(recipe["input_shape"])
+    return models.build(recipe.pop("use"), **recipe)

@@ -1,0 +1,512 @@
+"""The run folder: a directory of plain files owned by one run.
+
+Every file is written atomically; ``results.jsonl`` grows by complete lines, each with a
+checksum. This module handles arrays, JSON and text and knows nothing of runs or
+protocols. See ``docs/run-folder.md`` for the layout and its rules.
+"""
+
+import os
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.atomic import (
+    cause,
+    from_json,
+    link_file,
+    make_folder,
+    to_json,
+    write_file,
+    writing,
+)
+from dfl_unlearn._core.files.checksummed_lines import ChecksummedLog
+from dfl_unlearn._core.files.deferred_flush import flush_leftovers, may_have_lost_writes
+from dfl_unlearn._core.files.filesystem import (
+    is_flush_deferred,
+    lock,
+    open_file,
+    sync_folder,
+    warn_no_locks,
+)
+from dfl_unlearn._core.files.safetensors_io import (
+    TensorForm,
+    from_safetensors,
+    to_safetensors,
+)
+from dfl_unlearn.errors import (
+    ConfigError,
+    InputFileError,
+    InvalidArgumentError,
+    RunLockedError,
+    StoreCorruptError,
+    UnsafeFormatError,
+)
+from dfl_unlearn.simulation.folder.log import LOG, attach_log_file
+
+_RESULTS = "results.jsonl"
+_DONE = "done.json"
+_LOCK = "lock"
+_MAX_NAME = 64
+# Frequent record types are synced in batches; all others immediately.
+_FREQUENT = frozenset({"round", "metric"})
+_SYNC_EVERY = 100
+
+
+def runs_root(argument: str | Path | None = None) -> Path:
+    """Return the parent directory of run folders.
+
+    Args:
+        argument: A folder given by the user, or None.
+
+    Returns:
+        The argument, else the variable ``DFL_UNLEARN_RUNS``, else ``runs``.
+    """
+    return Path(argument or os.environ.get("DFL_UNLEARN_RUNS") or "runs")
+
+
+class RunFolder:
+    """A folder owned by one run; all writes are confined to it.
+
+    Attributes:
+        root: The folder, an absolute path without links.
+    """
+
+    def __init__(self, path: str | Path) -> None:
+        """Open an existing run folder.
+
+        Args:
+            path: The folder, e.g. ``runs/demo``.
+
+        Raises:
+            UnsafeFormatError: If the folder is a symbolic link.
+            InputFileError: If it does not exist or is not a run folder.
+            StoreCorruptError: If it is a sweep case left incomplete by a power failure.
+        """
+        path = Path(path)
+        if path.is_symlink():
+            raise UnsafeFormatError(
+                f"{path}: must be a real folder, got a symbolic link; give the folder "
+                "that it points to"
+            )
+        if not path.is_dir():
+            got = "a file" if path.exists() else "nothing there"
+            raise InputFileError(
+                f"{path}: must be a run folder, got {got}; make one with "
+                "'dfl-unlearn run' or list those under the runs folder"
+            )
+        if not ((path / _LOCK).is_file() or (path / "manifest.json").is_file()):
+            raise InputFileError(
+                f"{path}: must be a run folder, got a folder without {_LOCK} and "
+                "manifest.json; give the run's own folder, e.g. runs/demo"
+            )
+        self.root = path.resolve()
+        if may_have_lost_writes(self.root):
+            raise StoreCorruptError(
+                f"{path}: must be completely written to disk, got a case whose "
+                "machine crashed or is still writing it; run its sweep again, which "
+                "restarts the case"
+            )
+        self._lock: int | None = None
+        self._guarded = True
+        self._depth = 0
+        self._results = ChecksummedLog(self.path(_RESULTS), self.locked)
+        self._unsynced = 0
+        self._twin: Path | None = None
+
+    @classmethod
+    def create(cls, root: str | Path | None, name: str) -> "RunFolder":
+        """Create a new run folder; an existing one is never modified.
+
+        Args:
+            root: The parent directory, or None for ``runs_root()``.
+            name: Its name, ``[A-Za-z0-9][A-Za-z0-9._-]{0,63}``; if it is taken,
+                ``-2``, ``-3`` and so on are appended.
+
+        Returns:
+            The new folder, empty except for its lock file.
+
+        Raises:
+            ConfigError: If the name is not allowed.
+            UnsafeFormatError: If its path is a symbolic link.
+        """
+        validate.identifier(error=ConfigError, name=name)
+        base = runs_root(root)
+        number = 1
+        while True:
+            suffix = "" if number == 1 else f"-{number}"
+            path = base / (name[: _MAX_NAME - len(suffix)] + suffix)
+            if path.is_symlink():
+                raise UnsafeFormatError(
+                    f"{path}: must be free or a real folder, got a symbolic link; "
+                    "remove the link or choose another name"
+                )
+            with writing(path):
+                base.mkdir(parents=True, exist_ok=True)
+                try:
+                    path.mkdir()
+                except FileExistsError:
+                    number += 1
+                    continue
+                write_file(path / _LOCK, b"")
+                if not is_flush_deferred(path):
+                    sync_folder(base)
+            return cls(path)
+
+    @property
+    def name(self) -> str:
+        """The folder's name."""
+        return self.root.name
+
+    def path(self, rel: str) -> Path:
+        """Return the absolute path of a file inside the folder.
+
+        Args:
+            rel: Relative path with ``/`` as separator.
+
+        Returns:
+            The absolute path; the file need not exist.
+
+        Raises:
+            InvalidArgumentError: If it is absolute or leads out of the folder.
+            UnsafeFormatError: If a part of it is a symbolic link.
+        """
+        parts = rel.split("/")
+        if not {"", ".", ".."}.isdisjoint(parts) or rel != validate.clean(rel):
+            raise InvalidArgumentError(
+                f"path: must be inside the run folder, got {validate.show(rel)}; use "
+                "plain names separated by /"
+            )
+        place = str(self.root)
+        for part in parts:
+            place = f"{place}/{part}"
+            if os.path.islink(place):
+                raise UnsafeFormatError(
+                    f"{place}: must be a plain file or folder, got a symbolic link; "
+                    "links inside a run folder are not allowed, copy the file instead"
+                )
+        return self.root / rel
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Lock the folder for writing; reentrant for the same object.
+
+        While it is locked, the package's log is also written to ``log.jsonl``.
+
+        Yields:
+            Nothing; the lock is released on exit, or when the process dies.
+
+        Raises:
+            RunLockedError: If another process, or another object, holds it.
+        """
+        if self._depth == 0:
+            self._lock = self._acquire()
+            if self._lock is None:
+                raise RunLockedError(
+                    f"{self.root} is in use by {self._describe_lock_holder()}; the "
+                    "lock is released automatically when that process ends"
+                )
+            self._log = attach_log_file(self.path(LOG))
+            if not self._guarded:
+                warn_no_locks(self.root)
+        self._depth += 1
+        try:
+            yield
+        finally:
+            self._depth -= 1
+            if self._depth == 0 and self._lock is not None:
+                self._log.detach()
+                os.close(self._lock)
+                self._lock = None
+
+    @contextmanager
+    def sharing_with(self, other: Path) -> Iterator[None]:
+        """Deduplicate tensor files written in this block against another folder.
+
+        Args:
+            other: A run folder. If it has identical bytes at the same relative path,
+                the new file is a hard link to that one.
+
+        Yields:
+            Nothing.
+        """
+        self._twin = other
+        try:
+            yield
+        finally:
+            self._twin = None
+
+    # --- atomic files ----------------------------------------------------------
+
+    def write_bytes(
+        self, rel: str, data: bytes | memoryview, *, private: bool = False
+    ) -> Path:
+        """Write a file atomically.
+
+        Args:
+            rel: Relative path; missing directories are created.
+            data: The content.
+            private: Whether only the owner may read it.
+
+        Returns:
+            The file's path.
+        """
+        place = self.path(rel)
+        make_folder(place.parent)
+        write_file(place, data, private=private)
+        return place
+
+    def read_bytes(self, rel: str) -> bytes:
+        """Return a file's content.
+
+        Args:
+            rel: Path relative to the folder.
+
+        Returns:
+            The bytes.
+
+        Raises:
+            InputFileError: If it is missing or unreadable.
+        """
+        place = self.path(rel)
+        try:
+            return place.read_bytes()
+        except OSError as error:
+            raise InputFileError(
+                f"{place}: must be a readable file, got {cause(error)}; the run "
+                "folder is incomplete, repeat the run"
+            ) from error
+
+    def write_text(self, rel: str, text: str, *, private: bool = False) -> Path:
+        """Write UTF-8 text; see ``write_bytes``."""
+        return self.write_bytes(rel, text.encode(), private=private)
+
+    def read_text(self, rel: str) -> str:
+        """Return a file's text.
+
+        Args:
+            rel: Path relative to the folder.
+
+        Returns:
+            The text.
+
+        Raises:
+            StoreCorruptError: If it is not UTF-8.
+        """
+        try:
+            return self.read_bytes(rel).decode()
+        except UnicodeDecodeError as error:
+            raise StoreCorruptError(
+                f"{self.path(rel)}: must be UTF-8, got byte {error.object[error.start]}"
+                f" at offset {error.start}; the file is damaged, repeat the run"
+            ) from error
+
+    def write_json(self, rel: str, value: object, *, private: bool = False) -> Path:
+        """Write JSON with sorted keys, so that equal values give equal files.
+
+        Args:
+            rel: Path relative to the folder.
+            value: Dictionaries with string keys, lists, strings, finite numbers,
+                booleans and None.
+            private: Whether only the owner may read it.
+
+        Returns:
+            The file's path.
+        """
+        text = to_json(rel, value, indent=2) + "\n"
+        return self.write_text(rel, text, private=private)
+
+    def read_json(self, rel: str) -> Any:
+        """Return the value of a JSON file.
+
+        Args:
+            rel: Path relative to the folder.
+
+        Returns:
+            The value.
+
+        Raises:
+            StoreCorruptError: If it is not JSON, has a repeated key or a number that
+                is not finite.
+        """
+        text = self.read_text(rel)
+        try:
+            return from_json(text)
+        except ValueError as error:
+            raise StoreCorruptError(
+                f"{self.path(rel)}: must be JSON, got {validate.clean(str(error))}; "
+                "the file is damaged, repeat the run"
+            ) from error
+
+    def write_tensors(
+        self, rel: str, tensors: Mapping[str, Tensor | NDArray[Any]]
+    ) -> Path:
+        """Write tensors as safetensors, readable by the owner only.
+
+        Args:
+            rel: Path relative to the folder, ending in ``.safetensors``.
+            tensors: Name -> float32, float64, int64, uint8 or bool.
+
+        Returns:
+            The file's path.
+        """
+        data = to_safetensors(rel, tensors)
+        if self._twin is not None:
+            place = self.path(rel)
+            make_folder(place.parent)
+            if link_file(place, data, source=self._twin / rel):
+                return place
+        return self.write_bytes(rel, data, private=True)
+
+    def read_tensors(
+        self, rel: str, *, expected: Mapping[str, TensorForm] | None = None
+    ) -> dict[str, Tensor]:
+        """Return the tensors of a safetensors file.
+
+        Args:
+            rel: Path relative to the folder.
+            expected: Name -> (dtype, shape) of exactly the tensors it must hold,
+                checked before any is allocated; None accepts any.
+
+        Returns:
+            Name -> tensor on the CPU.
+
+        Raises:
+            InputFileError: If the file is missing or unreadable.
+            StoreCorruptError: If it is corrupt, its header exceeds 16 MiB, or it has an
+                unsupported dtype or other tensors than expected.
+        """
+        place = self.path(rel)
+        if not place.is_file():
+            raise InputFileError(
+                f"{place}: must be a readable file, got nothing there; the run folder "
+                "is incomplete, repeat the run"
+            )
+        try:
+            return from_safetensors(place, expected)
+        except OSError as error:
+            raise InputFileError(
+                f"{place}: must be a readable file, got {cause(error)}; check its "
+                "permissions"
+            ) from error
+        except ValueError as error:
+            raise StoreCorruptError(
+                f"{place}: must be an intact safetensors file, got "
+                f"{validate.clean(str(error))}; it is damaged, repeat the run"
+            ) from error
+
+    def remove_leftovers(self, rel: str = "") -> None:
+        """Remove temporary files of killed writes; the folder must be locked.
+
+        Args:
+            rel: A subdirectory; "" means the entire folder.
+        """
+        place = self.path(rel) if rel else self.root
+        for file in place.rglob(".*.tmp-*"):
+            with writing(file):
+                file.unlink(missing_ok=True)
+
+    # --- results, one checked line each -------------------------------------------
+
+    def append(self, *records: Mapping[str, Any]) -> None:
+        """Add records to ``results.jsonl`` with one write.
+
+        Rounds and metrics are synced in batches of 100 and by ``finish``; all other
+        records are synced immediately.
+
+        Args:
+            records: JSON objects; the key ``type`` gives their kind.
+        """
+        self._unsynced += len(records)
+        kinds = {record.get("type") for record in records}
+        durable = not kinds <= _FREQUENT or self._unsynced >= _SYNC_EVERY
+        self._results.append(*records, durable=durable)
+        if durable:
+            self._unsynced = 0
+
+    def sync(self) -> None:
+        """Make all records of ``results.jsonl`` durable."""
+        self._results.sync()
+        self._unsynced = 0
+
+    def records(self) -> Iterator[dict[str, Any]]:
+        """Iterate over the records of ``results.jsonl``, verifying each.
+
+        A corrupt last line, as left by a crash, is moved to ``results.torn-<n>``,
+        unless another process holds the lock and may still be writing it. A corrupt
+        earlier line raises a ``StoreCorruptError`` with its line number and byte
+        offset.
+
+        Returns:
+            An iterator over the records.
+        """
+        self.path(_RESULTS)  # rejects a symbolic link
+        return self._results.records()
+
+    def drop_line(self, number: int) -> Path:
+        """Remove a corrupt line from ``results.jsonl`` so that the rest can be read.
+
+        The file is not edited in place but replaced by a repaired copy.
+
+        Args:
+            number: The line number from the error message, counted from 1.
+
+        Returns:
+            ``results.dropped-<n>``, where the line is kept.
+        """
+        return self._results.drop(number)
+
+    def finish(self, digest: str) -> None:
+        """Declare the run complete; call it last.
+
+        Args:
+            digest: The run's digest.
+        """
+        self.sync()
+        self.write_json(_DONE, {"digest": digest, "format": 1})
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the run was completed."""
+        return self.path(_DONE).is_file()
+
+    def __repr__(self) -> str:
+        """Return the folder's path."""
+        return f"RunFolder({str(self.root)!r})"
+
+    def _acquire(self) -> int | None:
+        """Acquire the lock and return its handle, or None if it is taken."""
+        place = self.path(_LOCK)
+        with writing(place):
+            handle = open_file(place, os.O_RDWR | os.O_CREAT)
+            try:
+                self._guarded = lock(handle)
+            except BlockingIOError:
+                os.close(handle)
+                return None
+            except BaseException:
+                os.close(handle)
+                raise
+        now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        note = f"{os.getpid()} {now}\n".encode()
+        try:
+            with writing(place, len(note)):
+                # Write before truncating: ext4 flushes a file truncated to zero.
+                os.pwrite(handle, note, 0)
+                os.ftruncate(handle, len(note))
+            flush_leftovers(self.root)
+        except BaseException:
+            os.close(handle)
+            raise
+        return handle
+
+    def _describe_lock_holder(self) -> str:
+        text = self.path(_LOCK).read_bytes()[:80].decode(errors="replace").strip()
+        known = re.fullmatch(r"(\d+) (\S+)", validate.clean(text))
+        return f"pid {known[1]} since {known[2]}" if known else "another process"

@@ -1,0 +1,518 @@
+"""Saving and loading of runs; each file is written atomically.
+
+``manifest.json`` records how to rebuild data and model, which samples are forgotten and
+which state belongs to the run. All are verified by fingerprint, so a changed file or
+generator is detected before anything is computed. It also records the head of the
+ledger: a shorter ledger has lost entries, a longer one has spent more budget since.
+
+While a forget request is being committed, the manifest also holds its successor under
+``next``. An interrupted commit is completed when the folder is next opened
+(``simulation.folder.commit``). While another process is committing, the state file
+determines which of the two manifests is current.
+"""
+
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.atomic import together, write_file
+from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.failures.round_faults import MEAN_MOVED
+from dfl_unlearn.engine.personal_state import (
+    Personal,
+    flatten_personal_state,
+    personal_digest,
+    unflatten_personal_state,
+)
+from dfl_unlearn.engine.rejected_attempts import FILE as REFUSALS
+from dfl_unlearn.engine.rejected_attempts import Refusals
+from dfl_unlearn.engine.rounds.history import versions
+from dfl_unlearn.engine.run import CarriedOut, TrainedRun, state_digest
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.errors import (
+    DataMismatchError,
+    InvalidArgumentError,
+    NoiseStreamChangedError,
+    StoreCorruptError,
+)
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.rng import RngTree, noise_self_check
+from dfl_unlearn.simulation.folder.commit import FINAL, LEDGER, PERSONAL, recover_commit
+from dfl_unlearn.simulation.folder.data_manifest import (
+    arrange_as_trained,
+    check_same_data,
+    data_entry,
+    mark_forgotten,
+    rebuild_data,
+)
+from dfl_unlearn.simulation.folder.format_version import FORMAT, NEXT, write_manifest
+from dfl_unlearn.simulation.folder.model_manifest import (
+    read_model,
+    write_initial_params,
+)
+from dfl_unlearn.simulation.folder.record_files import (
+    read_history,
+    read_record,
+    read_topology,
+    topology_entry,
+    write_history,
+    write_record,
+    write_topology,
+)
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.serialization import (
+    config_from_dict,
+    config_to_dict,
+    request_from_dict,
+    request_to_dict,
+)
+from dfl_unlearn.topology.graph import Topology
+
+__all__ = [
+    "FINAL",
+    "FORMAT",
+    "LEDGER",
+    "applied_request_to_dict",
+    "check_noise_stream",
+    "check_storable",
+    "config_from_dict",
+    "config_to_dict",
+    "finish_run",
+    "has_keyed_noise",
+    "initial_manifest",
+    "load_personal",
+    "open_folder",
+    "read_applied_requests",
+    "read_data_and_model",
+    "read_ledger",
+    "read_manifest",
+    "read_network",
+    "read_parts",
+    "read_personal",
+    "read_run",
+    "read_state",
+    "remove_unused_ledger",
+    "request_from_dict",
+    "request_to_dict",
+    "save_run",
+    "stored_ledger_head",
+]
+
+FORMATS: Mapping[str, int] = {
+    "ledger.jsonl": 2,
+    "log.jsonl": 1,
+    "messages.jsonl": 1,
+    "refusals.jsonl": 1,
+    "releases.jsonl": 1,
+    "results.jsonl": 1,
+    "topology.graphml": 1,
+    "*.csv": 1,
+    "*.parquet": 1,
+    "*.safetensors": 1,
+}
+"""Format versions of files that cannot hold one; they are stored in the manifest."""
+
+
+def save_run(run: TrainedRun, path: str | Path) -> TrainedRun:
+    """Save a run and return it bound to the folder, with a durable ledger."""
+    check_storable(run.config, path)
+    folder = open_folder(path)
+    with folder.locked():
+        remove_unused_ledger(folder)
+        write_topology(folder, run.topology)
+        ledger = run.ledger.fork(folder.path(LEDGER))
+        if run.history is not None:
+            write_history(folder, run.history)
+        begun = initial_manifest(
+            folder.name, run.topology, run.data, run.model, run.config
+        )
+        begun["carried_out"] = [
+            applied_request_to_dict(past) for past in run.carried_out
+        ]
+        begun["keyed"] = run.keyed
+        begun["start"] = write_initial_params(folder, run.model)
+        return finish_run(folder, begun, replace(run, ledger=ledger))
+
+
+def open_folder(path: str | Path) -> RunFolder:
+    """Open a run folder, creating it if ``path`` is missing or empty."""
+    path = Path(path)
+    if _is_empty(path):
+        write_file(path / "lock", b"")
+    return (
+        RunFolder(path) if path.exists() else RunFolder.create(path.parent, path.name)
+    )
+
+
+def _is_empty(path: Path) -> bool:
+    """Return whether a folder is empty, apart from leftovers of a killed creation."""
+    return (
+        path.is_dir()
+        and not path.is_symlink()
+        and all(place.name.startswith(".lock.tmp-") for place in path.iterdir())
+    )
+
+
+def remove_unused_ledger(folder: RunFolder) -> None:
+    """Remove the empty ledger of a run that was killed before training began."""
+    place = folder.path(LEDGER)
+    if place.exists():
+        if place.stat().st_size:
+            raise InvalidArgumentError(
+                f"folder: must not hold another run's ledger, got {place}; choose "
+                "another name"
+            )
+        place.unlink()
+
+
+def finish_run(
+    folder: RunFolder, manifest: Mapping[str, Any], run: TrainedRun
+) -> TrainedRun:
+    """Write the final state and manifest, then ``done.json``; idempotent.
+
+    The folder must be locked and hold the topology, history and ledger of ``run``.
+    Returns the run bound to the folder.
+    """
+    with together():
+        folder.write_tensors(FINAL, {"params": run.state.params, **run.state.slots})
+        if run.personal:
+            folder.write_tensors(PERSONAL, flatten_personal_state(run.personal))
+        entry = None if run.record is None else write_record(folder, run.record)
+    state = state_digest(run.state)
+    _write_fault_event(folder, run)
+    write_manifest(
+        folder,
+        {
+            **manifest,
+            "round": run.state.round,
+            "ahead": run.ahead,
+            "state": state,
+            "final": {"state": state, "digest": run.digest},
+            "training": config_to_dict(run.config),
+            "record": entry,
+            "ledger": list(run.ledger.head),
+            "personal": personal_digest(run.personal),
+            "versions": versions(),
+            "info": {**manifest["info"], **run.info},
+        },
+    )
+    folder.finish(run.digest)
+    return replace(
+        run,
+        folder=folder.root,
+        refusals=run.refusals.kept_in(folder.path(REFUSALS)),
+        keyed=has_keyed_noise(manifest),
+    )
+
+
+def _write_fault_event(folder: RunFolder, run: TrainedRun) -> None:
+    """Log one event that counts the rounds that did not preserve the peers' mean."""
+    moved = run.info.get("faults", {}).get(MEAN_MOVED, ())
+    known = (row.get("what") for row in folder.records() if row.get("type") == "event")
+    if moved and MEAN_MOVED not in known:
+        folder.append(
+            {
+                "type": "event",
+                "round": moved[0],
+                "what": MEAN_MOVED,
+                "peer": -1,
+                "detail": f"{len(moved)} of {run.state.round} rounds did not "
+                "preserve the peers' mean, starting with this one; see info.faults in "
+                "manifest.json for all",
+            }
+        )
+
+
+def check_storable(config: SimulationConfig, path: str | Path) -> None:
+    """Check, before training, that the run can be stored at ``path``."""
+    config_to_dict(config)
+    if not Path(path).exists() or _is_empty(Path(path)):
+        return
+    folder = RunFolder(path)
+    if folder.is_done:
+        raise InvalidArgumentError(
+            f"folder: must not hold a finished run, got {path}; choose another name"
+        )
+    if folder.path("manifest.json").exists():
+        raise InvalidArgumentError(
+            f"folder: must not hold a run that was interrupted, got {path}; continue "
+            f"it with resume({str(path)!r}), or choose another name"
+        )
+
+
+def read_run(
+    path: str | Path | RunFolder,
+    *,
+    data: PeerData | None = None,
+    model: FlatModel | nn.Module | None = None,
+) -> TrainedRun:
+    """Read a run; see ``simulation.simulator.load_run``."""
+    folder = path if isinstance(path, RunFolder) else RunFolder(path)
+    if not folder.is_done:
+        raise StoreCorruptError(
+            f"{folder.root}: must hold a finished run, got no done.json; the run was "
+            f"interrupted, continue it with: dfl-unlearn resume {folder.root}"
+        )
+    with detect_corruption(f"{folder.root}/manifest.json"):
+        return _read_finished_run(folder, data, model)
+
+
+def _read_finished_run(
+    folder: RunFolder, data: PeerData | None, model: FlatModel | nn.Module | None
+) -> TrainedRun:
+    manifest, state = read_state(folder)
+    check_noise_stream(folder, manifest)
+    data, model = read_data_and_model(folder, manifest, data, model)
+    check_same_data(folder, manifest, data, StoreCorruptError)
+    if tuple(state.params.shape) != (data.n, model.size):
+        raise StoreCorruptError(
+            f"{folder.root}/{FINAL}: params must have shape {(data.n, model.size)}, "
+            f"got {tuple(state.params.shape)}; the file belongs to another run"
+        )
+    if (known := state_digest(state)) != manifest["state"]:
+        raise StoreCorruptError(
+            f"{folder.root}/{FINAL}: params must have the digest "
+            f"{manifest['state'][:16]}..., got {known[:16]}...; the file was changed"
+        )
+    validate.of_type(dict, info=manifest["info"])
+    validate.of_type(list, forgotten=manifest["forgotten"])
+    config = config_from_dict(manifest["training"])
+    return TrainedRun(
+        topology=read_topology(folder, manifest),
+        data=data,
+        model=model,
+        config=config,
+        state=state,
+        record=read_record(folder, manifest["record"]),
+        history=read_history(folder, config),
+        ledger=read_ledger(folder, manifest, config),
+        rng=RngTree(config.seed),
+        digest=_read_run_digest(folder, manifest),
+        folder=folder.root,
+        info=manifest["info"],
+        carried_out=read_applied_requests(manifest),
+        ahead=int(manifest.get("ahead", 0)),  # absent in older folders
+        personal=load_personal(folder, manifest, peers=data.n, size=model.size),
+        refusals=Refusals(folder.path(REFUSALS)),
+        keyed=has_keyed_noise(manifest),
+    )
+
+
+def has_keyed_noise(manifest: Mapping[str, Any]) -> bool:
+    """Return whether each attempt draws independent noise; see ``TrainedRun``."""
+    return bool(manifest.get("keyed", False))  # absent in folders of version 0.1.0
+
+
+def load_personal(
+    folder: RunFolder, manifest: Mapping[str, Any], *, peers: int, size: int
+) -> Personal:
+    """Load the personal state stored in a run folder."""
+    known = manifest.get("personal")  # absent in older folders
+    return read_personal(folder, PERSONAL, known, peers=peers, size=size)
+
+
+def read_personal(
+    folder: RunFolder, rel: str, digest: object, *, peers: int, size: int
+) -> Personal:
+    """Read personal state and verify it against ``digest``.
+
+    A digest of None means that there is no personal state, even if the file exists.
+    """
+    if digest is None:
+        return {}
+    validate.of_type(str, personal=digest)
+    found = unflatten_personal_state(folder.read_tensors(rel), peers, size)
+    if (known := personal_digest(found)) != digest:
+        raise StoreCorruptError(
+            f"{folder.path(rel)}: must have the digest {validate.show(digest)}, got "
+            f"{known}; the file was changed, unlearn again"
+        )
+    return found
+
+
+def check_noise_stream(folder: RunFolder, manifest: Mapping[str, Any]) -> None:
+    """Raise if the keyed random stream differs from the one the run was made with."""
+    then, now = tuple(manifest["noise_self_check"]), noise_self_check()
+    if then != now:
+        raise NoiseStreamChangedError(
+            f"{folder.root}/manifest.json: keyed noise must start {then}, got {now}; "
+            f"use the NumPy it was made with ({manifest['versions']['numpy']})"
+        )
+
+
+def read_data_and_model(
+    folder: RunFolder,
+    manifest: Mapping[str, Any],
+    data: PeerData | None,
+    model: FlatModel | nn.Module | None,
+) -> tuple[PeerData, FlatModel]:
+    """Return a run's data, with forgotten samples marked, and its model.
+
+    The caller must verify the data's fingerprint.
+    """
+    data = rebuild_data(folder, manifest) if data is None else data
+    data = arrange_as_trained(data, manifest)
+    return mark_forgotten(data, manifest["data"]), read_model(
+        folder, manifest, model, data
+    )
+
+
+def read_ledger(
+    folder: RunFolder, manifest: Mapping[str, Any], config: SimulationConfig
+) -> PrivacyLedger:
+    """Load a run's ledger, bound to its file; it may have grown past the manifest."""
+    return PrivacyLedger.load(
+        folder.path(LEDGER),
+        budget=config.privacy_budget,
+        expected_head=stored_ledger_head(manifest),
+    )
+
+
+def _read_run_digest(folder: RunFolder, manifest: Mapping[str, Any]) -> str:
+    """Return the current run digest; after a commit it is the state's digest."""
+    final = manifest.get("final")  # absent in older folders
+    if final is not None and final["state"] == manifest["state"]:
+        text = final["digest"]
+    elif manifest["forgotten"]:
+        text = manifest["state"]
+    else:
+        text = folder.read_json("done.json")["digest"]
+    if not re.fullmatch("[0-9a-f]{64}", text):
+        raise ValueError(f"the digest {validate.show(text)}")
+    return str(text)
+
+
+def read_applied_requests(manifest: Mapping[str, Any]) -> tuple[CarriedOut, ...]:
+    """Return the requests applied to a run's state, oldest first."""
+    return tuple(
+        CarriedOut(
+            request_id=past["request"],
+            round=past["round"],
+            rows={int(owner): rows for owner, rows in past["rows"].items()},
+            pending={int(i): s for i, s in past.get("pending", {}).items()},
+            attempt=str(past.get("attempt", "")),
+        )
+        for past in manifest.get("carried_out", ())  # absent in older folders
+    )
+
+
+def applied_request_to_dict(past: CarriedOut) -> dict[str, Any]:
+    """Return the manifest entry of an applied request."""
+    rows = {str(owner): number for owner, number in past.rows.items()}
+    told: dict[str, Any] = {
+        "request": past.request_id,
+        "round": past.round,
+        "rows": rows,
+    }
+    if past.pending:
+        told["pending"] = {str(i): norm for i, norm in past.pending.items()}
+    if past.attempt:
+        told["attempt"] = past.attempt
+    return told
+
+
+def read_manifest(folder: RunFolder) -> dict[str, Any]:
+    """Read the manifest, first completing any interrupted commit.
+
+    The key ``next`` is present only while another process is committing.
+    """
+    recover_commit(folder)
+    manifest: dict[str, Any] = folder.read_json("manifest.json")
+    with detect_corruption(f"{folder.root}/manifest.json"):
+        if manifest.get("format") not in (1, FORMAT):
+            raise StoreCorruptError(
+                f"{folder.root}/manifest.json: format must be 1 or {FORMAT}, got "
+                f"{validate.show(manifest.get('format'))}; read it with the version "
+                "that wrote it"
+            )
+        for name, number in manifest.get("formats", {}).items():  # absent in 0.1.0
+            if number > FORMATS.get(name, 0):
+                raise StoreCorruptError(
+                    f"{folder.root}/{validate.clean(name)}: format must be at most "
+                    f"{FORMATS.get(name, 0)}, got {validate.show(number)}; read it "
+                    "with the version that wrote it"
+                )
+    return manifest
+
+
+def read_state(folder: RunFolder) -> tuple[dict[str, Any], PeerState]:
+    """Return the current manifest and state; see the module docstring."""
+    manifest = read_manifest(folder)
+    tensors = folder.read_tensors(FINAL)
+    with detect_corruption(f"{folder.root}/manifest.json"):
+        params = tensors.pop("params")
+        coming = manifest.pop(NEXT, None)  # another process is committing
+        if coming and coming["state"] == state_digest(PeerState(params=params)):
+            manifest = coming
+        validate.integer(at_least=0, round=manifest["round"])
+        state = PeerState(params=params, slots=tensors, round=manifest["round"])
+    return manifest, state
+
+
+def read_network(path: str | Path) -> tuple[Topology, SimulationConfig, int]:
+    """Read a run's topology, configuration and current round, but not its data."""
+    folder = RunFolder(path)
+    manifest, state = read_state(folder)
+    with detect_corruption(f"{folder.root}/manifest.json"):
+        config = config_from_dict(manifest["training"])
+        return read_topology(folder, manifest), config, state.round
+
+
+def read_parts(path: str | Path) -> tuple[Topology, PeerData, FlatModel]:
+    """Read the topology, data and model of a finished or unfinished run.
+
+    The samples of committed requests are marked as forgotten.
+    """
+    folder = RunFolder(path)
+    manifest = read_manifest(folder)
+    with detect_corruption(f"{folder.root}/manifest.json"):
+        data, model = read_data_and_model(folder, manifest, None, None)
+        check_same_data(folder, manifest, data, DataMismatchError)
+        return read_topology(folder, manifest), data, model
+
+
+def stored_ledger_head(known: Mapping[str, Any]) -> tuple[int, str] | None:
+    """Return the ledger head stored in a manifest or outcome; None in old files."""
+    if known.get("ledger") is None:
+        return None
+    seq, digest = known["ledger"]
+    validate.integer(at_least=-1, ledger=seq)
+    validate.of_type(str, ledger=digest)
+    return seq, digest
+
+
+def initial_manifest(
+    name: str,
+    topology: Topology,
+    data: PeerData,
+    model: FlatModel,
+    config: SimulationConfig,
+) -> dict[str, Any]:
+    """Return the manifest of a run before its first round."""
+    return {
+        "formats": dict(FORMATS),
+        "run": name,
+        "round": 0,
+        "ahead": 0,
+        "state": None,
+        "training": config_to_dict(config),
+        "data": data_entry(data),
+        "model": None if model.recipe is None else dict(model.recipe),
+        "topology": topology_entry(topology),
+        "record": None,
+        "forgotten": [],
+        "carried_out": [],
+        "ledger": None,
+        "keyed": True,
+        "noise_self_check": list(noise_self_check()),
+        "versions": versions(),
+        "info": {},
+    }

@@ -1,0 +1,147 @@
+"""JSON serialization of configurations and forget requests."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any, cast
+
+from dfl_unlearn._core.stored_fields import stored_fields, to_tables
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyBudget
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.config import (
+    LocalSteps,
+    SimulationConfig,
+    foreign,
+    trainers,
+)
+from dfl_unlearn.engine.failures.plan import FaultPlan, fault_models
+from dfl_unlearn.engine.messages.network_clock import NetworkClock
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.errors import InvalidArgumentError
+from dfl_unlearn.topology.graph import TopologySchedule
+from dfl_unlearn.topology.schedules import schedules
+from dfl_unlearn.topology.time_varying.explicit_sequence import to_listed_schedule
+
+
+def config_to_dict(config: SimulationConfig) -> dict[str, Any]:
+    """Serialize a configuration to JSON values; the inverse of ``config_from_dict``.
+
+    The registered names of trainer and schedule are stored under the key ``use``.
+    """
+    if config.schedule is not None:
+        config = replace(config, schedule=to_listed_schedule(config.schedule))
+    _check_registered(config)
+    values: dict[str, Any] = to_tables(config, (trainers, fault_models, schedules))
+    if config.schedule is None:  # omitted, as in older folders
+        del values["schedule"]
+    if config.device == "cpu":  # omitted, as in older folders
+        del values["device"]
+    if not config.local.known:
+        values["local"]["use"] = foreign.name_of(config.local)
+    if _is_foreign(config.trainer):
+        values["trainer"]["use"] = foreign.name_of(config.trainer)
+    return values
+
+
+def config_from_dict(values: Mapping[str, Any]) -> SimulationConfig:
+    """Deserialize the result of ``config_to_dict``."""
+    record = dict(values["record"])
+    return SimulationConfig(
+        **{
+            **values,
+            "trainer": _trainer_from_dict(dict(values["trainer"])),
+            "schedule": _schedule_from_dict(values.get("schedule")),
+            "local": _local_steps_from_dict(values["local"]),
+            "local_layers": _lists_to_tuples(values.get("local_layers", ())),
+            "faults": _faults_from_dict(
+                values.get("faults", {})
+            ),  # absent in older folders
+            "record": RecordPlan(**{**record, "parts": frozenset(record["parts"])}),
+            "privacy_budget": PrivacyBudget(**values["privacy_budget"]),
+            "clock": NetworkClock(**values.get("clock", {})),  # absent in older folders
+        }
+    )
+
+
+def _check_registered(config: SimulationConfig) -> None:
+    """Reject a configuration with unregistered parts, which cannot be stored."""
+    if not _is_foreign(config.trainer):
+        trainers.name_of(config.trainer)
+    for model in config.faults.models:
+        fault_models.name_of(model)
+    schedule = config.schedule
+    if schedule is not None and not (
+        schedules.find(schedule) and getattr(schedule, "in_files", True)
+    ):
+        raise InvalidArgumentError(
+            "config.schedule: must be registered and serializable to store a run, "
+            f"got {type(schedule).__name__}; register its class with schedules, or "
+            "list its rounds with ListedNetworks.of(schedule.at, rounds)"
+        )
+
+
+def _is_foreign(trainer: object) -> bool:
+    return hasattr(trainer, "trusted") and trainers.find(trainer) is None
+
+
+def _foreign_from_dict(given: dict[str, Any]) -> Any:
+    """Rebuild third-party local steps or a trainer without importing their code."""
+    kind: Any = foreign.get(given.pop("use"))
+    return kind.stored(**given)
+
+
+def _trainer_from_dict(given: dict[str, Any]) -> Any:
+    if given["use"] not in trainers and given["use"] in foreign:
+        return _foreign_from_dict(given)
+    return trainers.build(given.pop("use"), **given)
+
+
+def _local_steps_from_dict(values: Mapping[str, Any]) -> LocalSteps:
+    given = {name: _lists_to_tuples(value) for name, value in values.items()}
+    if "use" in given:
+        return cast(LocalSteps, _foreign_from_dict(given))
+    return LocalSteps(**given)
+
+
+def _schedule_from_dict(values: Mapping[str, Any] | None) -> TopologySchedule | None:
+    if values is None:
+        return None
+    given = {name: _lists_to_tuples(value) for name, value in values.items()}
+    return schedules.build(given.pop("use"), **given)
+
+
+def _faults_from_dict(values: Mapping[str, Any]) -> FaultPlan:
+    models = []
+    for entry in values.get("models", ()):
+        given = {name: _lists_to_tuples(value) for name, value in entry.items()}
+        models.append(fault_models.build(given.pop("use"), **given))
+    return FaultPlan(**{**values, "models": tuple(models)})
+
+
+def _lists_to_tuples(value: Any) -> Any:
+    """Convert JSON lists to tuples, recursively."""
+    return (
+        tuple(map(_lists_to_tuples, value))
+        if isinstance(value, list | tuple)
+        else value
+    )
+
+
+_OF_GRAPHS = frozenset({"edges", "feature_dims"})  # runs store requests on samples only
+
+
+def request_to_dict(request: ForgetRequest) -> dict[str, Any]:
+    """Serialize a request to JSON values; the inverse of ``request_from_dict``."""
+    values = stored_fields(request)
+    return {name: values[name] for name in values if name not in _OF_GRAPHS}
+
+
+def request_from_dict(values: Mapping[str, Any]) -> ForgetRequest:
+    """Deserialize the result of ``request_to_dict``, ignoring the key ``format``."""
+    return ForgetRequest(
+        **{
+            **{name: value for name, value in values.items() if name != "format"},
+            "items": tuple(tuple(rows) for rows in values["items"]),
+            "peers": tuple(values["peers"]),
+            "coalesced": tuple(values.get("coalesced", ())),  # absent in older folders
+        }
+    )

@@ -1,0 +1,443 @@
+"""Training in a run folder: starting, resuming after a kill, and extending.
+
+Before the first round, the folder holds everything needed to reproduce the run: the
+manifest (configuration, recipes, fingerprints), the topology, and the ledger with the
+privacy cost of all rounds. From then on a kill loses only the rounds since the last
+checkpoint and does not change the result, because batches and noise are keyed.
+
+To extend a finished run, it is first turned into an unfinished one: its state is
+written as a checkpoint, ``done.json`` is removed, and the manifest gets the new
+``rounds``. A kill after any of these steps leaves a run that can be resumed.
+"""
+
+import logging
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from torch import nn
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.atomic import sync_folder
+from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.callbacks import Callback
+from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
+from dfl_unlearn.engine.inputs import bind_schedule
+from dfl_unlearn.engine.personal_state import without_statistics
+from dfl_unlearn.engine.rounds.history import (
+    describe_arithmetic,
+    history_to_rows,
+    is_evaluation_due,
+    recorded_numerics,
+    versions,
+)
+from dfl_unlearn.engine.rounds.recorder import PartialRecord
+from dfl_unlearn.engine.run import TrainedRun, state_digest
+from dfl_unlearn.engine.scoring.sampled_estimate import describe_scoring
+from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.engine.trainers.least_squares import closed_form_config
+from dfl_unlearn.engine.training.early_stopping import with_fixed_rates
+from dfl_unlearn.engine.training.loop import TrainingPlan, train
+from dfl_unlearn.engine.training.privacy_spending import (
+    TRAINING,
+    spend_training_budget,
+    with_allowed_record,
+)
+from dfl_unlearn.engine.training.progress import TrainingSnapshot
+from dfl_unlearn.errors import (
+    ConfigMismatchError,
+    DataMismatchError,
+    ResumeWouldUndoUnlearningError,
+)
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.simulation.checkpoint_writer import CheckpointWriter
+from dfl_unlearn.simulation.folder.checkpoint import (
+    RunIdentity,
+    check_same_training,
+    load_latest_checkpoint,
+    write_checkpoint,
+)
+from dfl_unlearn.simulation.folder.commit import PERSONAL, finish_commit
+from dfl_unlearn.simulation.folder.data_manifest import check_same_data
+from dfl_unlearn.simulation.folder.format_version import write_manifest
+from dfl_unlearn.simulation.folder.model_manifest import write_initial_params
+from dfl_unlearn.simulation.folder.record_files import read_topology, write_topology
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.run_io import (
+    LEDGER,
+    check_noise_stream,
+    config_from_dict,
+    config_to_dict,
+    finish_run,
+    initial_manifest,
+    load_personal,
+    read_applied_requests,
+    read_data_and_model,
+    read_ledger,
+    read_manifest,
+    read_run,
+    read_state,
+    remove_unused_ledger,
+    stored_ledger_head,
+)
+from dfl_unlearn.topology.graph import Topology
+
+_log = logging.getLogger(__name__)
+_MANIFEST, _DONE = "manifest.json", "done.json"
+
+
+@dataclass(frozen=True, kw_only=True)
+class UnfinishedRun:
+    """A stored run that has rounds left to train.
+
+    Attributes:
+        folder: The folder, locked.
+        manifest: The folder's manifest.
+        topology: The communication graph.
+        data: The peers' data, with forgotten samples marked.
+        model: The model.
+        config: The configuration; its ``rounds`` may exceed the manifest's.
+        finished: The finished run, if this one extends it.
+    """
+
+    folder: RunFolder
+    manifest: Mapping[str, Any]
+    topology: Topology
+    data: PeerData
+    model: FlatModel
+    config: SimulationConfig
+    finished: TrainedRun | None = None
+
+    @property
+    def requests(self) -> tuple[str, ...]:
+        """Ids of the committed requests applied to the state."""
+        return tuple(past["request_id"] for past in self.manifest["forgotten"])
+
+    @property
+    def identity(self) -> RunIdentity:
+        """The properties that the run's checkpoints must match."""
+        known = self.manifest
+        with detect_corruption(f"{self.folder.root}/{_MANIFEST}"):
+            return RunIdentity(
+                training=known["training"],
+                data=known["data"]["fingerprint"],
+                graph=known["topology"]["fingerprint"],
+                requests=self.requests,
+                noted={
+                    "versions": versions(),
+                    "noise_self_check": known["noise_self_check"],
+                    "arithmetic": known["info"]["arithmetic"],
+                },
+            )
+
+    def training_plan(self, execution: ExecutionConfig) -> TrainingPlan:
+        """Return the plan that continues the run with the arithmetic it began with."""
+        with detect_corruption(f"{self.folder.root}/{_MANIFEST}"):
+            arithmetic = recorded_numerics(self.manifest["info"]["arithmetic"])
+        inputs = self.topology, self.data, self.model, self.config
+        return TrainingPlan(*inputs, execution, arithmetic)
+
+
+def start_run(folder: RunFolder, plan: TrainingPlan) -> UnfinishedRun:
+    """Make a folder resumable before the first round; no budget is spent yet."""
+    topology, data, model, config = plan.topology, plan.data, plan.model, plan.config
+    # Detect an insufficient privacy budget before anything is written.
+    spend_training_budget(
+        PrivacyLedger(config.privacy_budget), config.private, config.rounds
+    )
+    named = plan.kernel_config
+    remove_unused_ledger(folder)
+    write_topology(folder, topology)
+    ledger = PrivacyLedger(config.privacy_budget, folder.path(LEDGER))
+    with limited_threads(named.blas_threads):
+        arithmetic = describe_arithmetic(model, named)
+    manifest = initial_manifest(folder.name, topology, data, model, config) | {
+        "ledger": list(ledger.head),
+        "planned": [_planned_rounds_entry(0, config.rounds, ledger)],
+        "info": {"arithmetic": arithmetic | describe_scoring(data, config)},
+        "start": write_initial_params(folder, model),
+    }
+    write_manifest(folder, manifest)
+    return UnfinishedRun(
+        folder=folder,
+        manifest=manifest,
+        topology=topology,
+        data=data,
+        model=model,
+        config=config,
+    )
+
+
+def open_for_resuming(
+    folder: RunFolder,
+    *,
+    rounds: int | None = None,
+    config: SimulationConfig | None = None,
+    data: PeerData | None = None,
+    model: FlatModel | nn.Module | None = None,
+) -> UnfinishedRun | TrainedRun:
+    """Open a run for resuming, without changing its stored settings yet.
+
+    The arguments are those of ``resume``. Returns the finished run if there is nothing
+    to train.
+    """
+    folder.remove_leftovers()
+    with detect_corruption(f"{folder.root}/{_MANIFEST}"):
+        finish_commit(folder)
+        manifest = read_manifest(folder)
+        if config is not None:
+            config = bind_schedule(config, read_topology(folder, manifest))
+            if _uses_least_squares(manifest["training"]):
+                config = closed_form_config(config)
+            config = with_allowed_record(config)
+            if config.kernel == "probe":  # the run stores the selected kernel
+                config = replace(config, kernel=manifest["training"]["kernel"])
+            if config.patience is not None:  # the run stores the best round
+                found_rounds = manifest["training"]["rounds"]
+                config = replace(with_fixed_rates(config), rounds=found_rounds)
+            check_same_training(config_to_dict(config), manifest["training"])
+            rounds = config.rounds if rounds is None else rounds
+        planned = manifest["training"]["rounds"]
+        wanted = planned if rounds is None else rounds
+        _check_rounds(manifest["training"], wanted)
+        if folder.is_done:
+            run = read_run(folder.root, data=data, model=model)
+            if wanted <= max(planned, run.state.round):
+                return run
+            return UnfinishedRun(
+                folder=folder,
+                manifest=manifest,
+                topology=run.topology,
+                data=run.data,
+                model=run.model,
+                config=replace(run.config, rounds=wanted),
+                finished=run,
+            )
+        found = _read_unfinished_run(folder, manifest, data, model)
+        return replace(found, config=replace(found.config, rounds=wanted))
+
+
+def train_in_folder(
+    run: UnfinishedRun,
+    plan: TrainingPlan,
+    callbacks: Sequence[Callback] = (),
+    *,
+    fresh: bool = False,
+    start: TrainingSnapshot | None = None,
+) -> TrainedRun:
+    """Train a run to its last round, from its newest valid checkpoint.
+
+    The folder must be locked. A ``fresh`` run begins at ``start`` instead. Returns the
+    finished run, bound to its folder.
+    """
+    if run.config.rounds > run.manifest["training"]["rounds"]:
+        run = _extend_run(run)
+    folder, manifest, config = run.folder, run.manifest, run.config
+    ledger = read_ledger(folder, manifest, config)
+    start = start if fresh else load_latest_checkpoint(folder, run.identity)
+    if start is None and run.requests:
+        raise ResumeWouldUndoUnlearningError(
+            f"{folder.root}: there must be a checkpoint that includes the committed "
+            f"requests {', '.join(run.requests)}, got none; training from the first "
+            "round again would undo the unlearning"
+        )
+    if ledger.head[0] == 0 and start is None and config.private is not None:
+        # Killed between the first entry's two lines; the digest covers both.
+        ledger = PrivacyLedger(config.privacy_budget).again(folder.path(LEDGER))
+    _spend_missing_budget(ledger, config, manifest["planned"])
+    if start is not None:
+        _log.info("%s: resuming after round %d", folder.root, start.state.round)
+    writer = CheckpointWriter(
+        plan.execution, folder=folder, identity=run.identity, ledger=ledger
+    )
+    for row in () if start is None else start.rows:
+        writer.on_evaluate(row)
+    recorded = manifest["info"]["arithmetic"]
+    finished = train(
+        plan,
+        callbacks,
+        label="training",
+        ledger=ledger,
+        checkpointer=writer,
+        start=start,
+        keeps_record=start is None or start.recorded is not None,
+        requests=run.requests,
+        ahead=int(manifest["ahead"]),
+    )
+    now = finished.info["arithmetic"]
+    if now != recorded:
+        changed = (
+            f"{key} {recorded.get(key)}, then {now.get(key)}"
+            for key in sorted(recorded | now)
+            if recorded.get(key) != now.get(key)
+        )
+        _log.warning(
+            "%s: training resumed with different libraries than it began with (%s); "
+            "the last bits may differ from an uninterrupted run's",
+            folder.root,
+            "; ".join(changed),
+        )
+    if start is not None and run.requests and start.state.round >= config.rounds:
+        # No round was trained since the request, so the digest is that of the state.
+        finished = replace(finished, digest=state_digest(finished.state))
+    info = {**manifest["info"], **finished.info}
+    personal = load_personal(folder, manifest, peers=run.data.n, size=run.model.size)
+    return finish_run(
+        folder,
+        manifest,
+        replace(
+            finished,
+            info=info,
+            carried_out=read_applied_requests(manifest),
+            personal=personal or finished.personal,
+        ),
+    )
+
+
+def _read_unfinished_run(
+    folder: RunFolder,
+    manifest: Mapping[str, Any],
+    data: PeerData | None,
+    model: FlatModel | nn.Module | None,
+) -> UnfinishedRun:
+    check_noise_stream(folder, manifest)
+    _check_complete(manifest)
+    data, model = read_data_and_model(folder, manifest, data, model)
+    check_same_data(folder, manifest, data, DataMismatchError)
+    return UnfinishedRun(
+        folder=folder,
+        manifest=manifest,
+        topology=read_topology(folder, manifest),
+        data=data,
+        model=model,
+        config=config_from_dict(manifest["training"]),
+    )
+
+
+def _check_complete(manifest: Mapping[str, Any]) -> None:
+    """Validate every manifest entry that resuming needs, before budget is spent."""
+    validate.integer(at_least=0, ahead=manifest["ahead"])
+    for part in manifest["planned"]:
+        validate.integer(at_least=0, first=part["first"], rounds=part["rounds"])
+        validate.integer(at_least=-1, after=part["after"])
+    for past in manifest["forgotten"]:
+        validate.of_type(str, forgotten=past["request_id"])
+    stored_ledger_head(manifest)
+    recorded = manifest["info"]["arithmetic"]
+    validate.of_type(str, kernel=recorded["kernel"])
+    recorded_numerics(recorded)
+    recorded["blas"]
+    read_applied_requests(manifest)
+
+
+def _uses_least_squares(training: Mapping[str, Any]) -> bool:
+    return bool(training["trainer"].get("use") == "least-squares")
+
+
+def _check_rounds(training: Mapping[str, Any], wanted: int) -> None:
+    """Reject fewer rounds, and more rounds if that would change earlier ones."""
+    planned = training["rounds"]
+    if wanted < planned:
+        raise ConfigMismatchError(
+            f"training.rounds is {wanted} here but {planned} in the checkpoint; it "
+            "can only be increased"
+        )
+    if wanted > planned and _uses_least_squares(training):
+        raise ConfigMismatchError(
+            f"training.rounds must stay {planned} for ridge-head, got {wanted}; it is "
+            "solved in closed form, so leave rounds out"
+        )
+    schedule = training["local"]["lr_schedule"]
+    fixed = training["local"].get("cosine_rounds")
+    if wanted > planned and schedule == "cosine" and not fixed:
+        raise ConfigMismatchError(
+            f"training.rounds is {wanted} here but {planned} in the checkpoint, and "
+            f"training.local.lr_schedule is {schedule!r}: the learning rates of the "
+            "completed rounds depend on it; start a new run, or use constant or "
+            "inverse_sqrt"
+        )
+
+
+def _extend_run(run: UnfinishedRun) -> UnfinishedRun:
+    """Durably raise the run's number of rounds, if the privacy budget allows it.
+
+    A finished run first becomes an unfinished one. Its record is continued only if it
+    covers all rounds, which is not the case after a committed request.
+    """
+    folder, manifest, config, done = run.folder, run.manifest, run.config, run.finished
+    ledger = read_ledger(folder, manifest, config)
+    first = manifest["training"]["rounds"] if done is None else done.state.round
+    extra = config.rounds - first
+    spend_training_budget(ledger.fork(), config.private, extra, first=first)
+    changes: dict[str, Any] = {}
+    if done is not None:
+        manifest, _ = read_state(folder)
+        run = replace(run, manifest=manifest)
+        rows = [] if done.history is None else history_to_rows(done.history)
+        info, record = done.info, None if run.requests else done.record
+        progress = TrainingSnapshot(
+            state=done.state,
+            recorded=None
+            if record is None
+            else PartialRecord(
+                rates=record.step_sizes,
+                norms=record.gradient_norms,
+                checkpoints=record.checkpoints,
+            ),
+            rows=tuple(row for row in rows if is_evaluation_due(row[0], config)),
+            seconds=float(info.get("seconds", 0.0)),
+            faults={"faults": info["faults"]} if "faults" in info else {},
+        )
+        write_checkpoint(folder, progress, run.identity, ledger=ledger.head, keep=2)
+        os.unlink(folder.path(_DONE))
+        sync_folder(folder.root)
+        changes = {"ledger": list(ledger.head), "ahead": done.ahead}
+        if not without_statistics(done.personal):  # further training invalidates them
+            changes["personal"] = None
+    planned = manifest.get("planned", [])  # absent in older folders
+    longer = {
+        **manifest,
+        **changes,
+        "training": {**manifest["training"], "rounds": config.rounds},
+        "planned": [*planned, _planned_rounds_entry(first, extra, ledger)],
+        "goes_on": {"round": first},  # the run exceeds its config.json
+    }
+    write_manifest(folder, longer)
+    if longer.get("personal") is None:
+        folder.path(PERSONAL).unlink(missing_ok=True)
+    return replace(run, manifest=longer, finished=None)
+
+
+def _planned_rounds_entry(
+    first: int, rounds: int, ledger: PrivacyLedger
+) -> dict[str, int]:
+    """Return the manifest entry of rounds whose privacy cost is to be recorded."""
+    return {"first": first, "rounds": rounds, "after": ledger.head[0]}
+
+
+def _spend_missing_budget(
+    ledger: PrivacyLedger,
+    config: SimulationConfig,
+    planned: Sequence[Mapping[str, int]],
+) -> None:
+    """Spend the budget of planned private rounds that the ledger does not list.
+
+    The manifest stores the ledger's length at the time of planning, so an entry for
+    other rounds with the same numbers is not mistaken for theirs. In case of doubt the
+    budget is spent again.
+    """
+    for part in planned:
+        charged = any(
+            entry.seq > part["after"]
+            and entry.request_id == TRAINING
+            and entry.round == part["first"]
+            and getattr(entry.mechanism, "steps", 0) == part["rounds"]
+            for entry in ledger.entries
+        )
+        if not charged:
+            spend_training_budget(
+                ledger, config.private, part["rounds"], first=part["first"]
+            )

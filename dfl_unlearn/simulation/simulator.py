@@ -1,0 +1,382 @@
+"""Entry points of decentralized training: ``simulate``, ``resume`` and ``retrain``."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from os import PathLike
+from pathlib import Path
+from typing import Any
+
+import networkx as nx
+from numpy.typing import NDArray
+from torch import nn
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.callbacks import Callback, notify_callbacks
+from dfl_unlearn.engine.config import ExecutionConfig, SimulationConfig
+from dfl_unlearn.engine.device import check_device
+from dfl_unlearn.engine.events.checks import check_event_settings
+from dfl_unlearn.engine.failures.byzantine import MessageAttack
+from dfl_unlearn.engine.failures.push_sum_mass import warn_if_mass_is_small
+from dfl_unlearn.engine.failures.round_faults import check_network
+from dfl_unlearn.engine.inputs import (
+    bind_schedule,
+    check_schedule,
+    coerce_labels,
+    match_peer_names,
+)
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.rounds.history import (
+    peer_scores,
+    versions,
+)
+from dfl_unlearn.engine.rounds.shard import local_layer_slices
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trainers.d_sgd import DSgd
+from dfl_unlearn.engine.trainers.interface import optional_method
+from dfl_unlearn.engine.trainers.least_squares import config_for_model
+from dfl_unlearn.engine.trainers.push_sum import PushSum
+from dfl_unlearn.engine.training.curvature_statistics import check_statistics
+from dfl_unlearn.engine.training.defaults import converging
+from dfl_unlearn.engine.training.kernel_timing import with_fastest_kernel
+from dfl_unlearn.engine.training.loop import (
+    TrainingPlan,
+    continue_training,
+    initial_state,
+    kept_open,
+    samples_per_round,
+    train,
+)
+from dfl_unlearn.engine.training.memory import retraining_memory
+from dfl_unlearn.errors import (
+    InvalidArgumentError,
+    TopologyError,
+)
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.inputs import as_model
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.inputs import as_topology
+from dfl_unlearn.topology.time_varying.explicit_sequence import ListedNetworks
+
+__all__ = [
+    "continue_training",
+    "initial_state",
+    "kept_open",
+    "peer_scores",
+    "resume",
+    "retrain",
+    "samples_per_round",
+    "simulate",
+    "versions",
+]
+
+
+def simulate(
+    topology: Topology | nx.Graph | NDArray[Any] | str | PathLike[str],
+    data: PeerData,
+    model: FlatModel | nn.Module | str,
+    config: SimulationConfig | None = None,
+    *,
+    execution: ExecutionConfig | None = None,
+    callbacks: Sequence[Callback] = (),
+    folder: str | Path | None = None,
+    rounds: int | None = None,
+    seed: int | None = None,
+) -> TrainedRun:
+    """Simulate decentralized training: peers take local steps and gossip.
+
+    Args:
+        topology: The communication graph: a ``Topology``, a registered name (built with
+            one vertex per peer of ``data``), a NetworkX graph, an adjacency matrix or
+            the path of a graph file. Vertices are matched to the peers of ``data`` by
+            name, or else by position.
+        data: The peers' local datasets.
+        model: A ``FlatModel``, a registered name (built for the data's shape) or a
+            PyTorch module, whose loss is inferred from the labels; see
+            ``models.inputs.as_model``.
+        config: All settings that affect results. None selects rounds and learning rates
+            that converge for this kind of model; see ``converging``.
+        execution: Settings that affect only speed and display. If both this and
+            ``config`` are None, long training reports its progress on standard error.
+        callbacks: Called after each round; see ``engine.callbacks``.
+        folder: A new or empty folder to store the run in, or None. A stored run that is
+            interrupted at any round can be continued with ``resume``.
+        rounds: Number of gossip rounds; only without ``config``.
+        seed: Seed of all randomness, 0 by default; only without ``config``.
+
+    Returns:
+        The trained run. Equal arguments give bitwise identical results.
+
+    Raises:
+        TopologyError: If the topology and the data have different numbers of peers.
+        InvalidArgumentError: If a schedule has a different number of peers, or
+            ``rounds`` or ``seed`` is passed together with ``config``.
+        NumericalError: If training diverges; the message names the peer and round.
+        ResourceError: If the run would not fit into memory.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, SimulationConfig, simulate
+        >>> data = PeerData.load("gaussian-classes", peers=4, seed=0)
+        >>> run = simulate("ring", data, "logistic", SimulationConfig(rounds=5))
+        >>> tuple(run.state.params.shape)
+        (4, 33)
+    """
+    if execution is None:
+        execution = ExecutionConfig(progress=config is None)
+    validate.of_type(
+        PeerData,
+        why="e.g. PeerData.load('digits', peers=8), or PeerData.from_datasets([...])",
+        data=data,
+    )
+    if isinstance(config, type):
+        config = config()
+    if isinstance(execution, type):
+        execution = execution()
+    if config is not None:
+        validate.of_type(SimulationConfig, config=config)
+        for name, value in (("rounds", rounds), ("seed", seed)):
+            if value is not None:
+                raise InvalidArgumentError(
+                    f"{name}: must not be passed together with a config, got "
+                    f"{validate.show(value)}; set it in SimulationConfig({name}=...)"
+                )
+    validate.of_type(ExecutionConfig, execution=execution)
+    inputs, stored = (topology, data, model, config, execution), folder is not None
+    plan = plan_training(*inputs, stored=stored, rounds=rounds, seed=seed)
+    return run_training(plan, callbacks, folder)
+
+
+def resume(
+    folder: str | Path,
+    *,
+    rounds: int | None = None,
+    config: SimulationConfig | None = None,
+    data: PeerData | None = None,
+    model: FlatModel | nn.Module | None = None,
+    execution: ExecutionConfig | None = None,
+    callbacks: Sequence[Callback] = (),
+    **options: Any,
+) -> TrainedRun:
+    """Resume an interrupted run, or train a finished run for more rounds.
+
+    The result has the same digest as an uninterrupted run, regardless of the number of
+    interruptions and of the engine that ran each part: states come from the newest
+    valid checkpoint and randomness is keyed. An extended run has the digest of a run
+    planned with that many rounds, provided that training spent no privacy budget (the
+    ledger has one entry per part) and no request was committed in between.
+
+    Args:
+        folder: The run folder.
+        rounds: Total number of rounds, at least as many as planned. None finishes the
+            planned rounds.
+        config: Checked against the stored settings; only ``rounds`` may be larger.
+        data: The peers' data, if the run was trained on user-supplied arrays.
+        model: The model, if it is not a built-in one.
+        execution: Settings that affect only speed and display.
+        callbacks: Called after each round; see ``engine.callbacks``.
+        **options: Fields of ``ExecutionConfig``, instead of ``execution``.
+
+    Returns:
+        The finished run; unchanged if there was nothing to do.
+
+    Raises:
+        InvalidArgumentError: If both ``execution`` and ``options`` are passed.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, resume, simulate
+        >>> data = PeerData.load("gaussian-classes", peers=4, seed=0)
+        >>> run = simulate("ring", data, "logistic", rounds=5, folder="short-run")
+        >>> resume("short-run", rounds=8).state.round
+        8
+    """
+    from dfl_unlearn.simulation.resuming import open_for_resuming, train_in_folder
+
+    if execution is not None and options:
+        raise InvalidArgumentError(
+            "execution: must not be passed together with "
+            f"{', '.join(sorted(options))}; set them in the ExecutionConfig"
+        )
+    execution = execution if execution is not None else ExecutionConfig(**options)
+    if rounds is not None:
+        validate.integer(rounds=rounds, at_least=1, at_most=10_000_000)
+    kept = RunFolder(folder)
+    with kept.locked():
+        run = open_for_resuming(
+            kept, rounds=rounds, config=config, data=data, model=model
+        )
+        if isinstance(run, TrainedRun):
+            return run
+        if isinstance(run.config.schedule, ListedNetworks):
+            run.config.schedule.check_training(run.config.rounds)
+        plan = run.training_plan(execution)
+        plan.check_memory(stored=True)
+        finished = train_in_folder(run, plan, callbacks)
+    notify_callbacks(callbacks, "on_end", finished)
+    return finished
+
+
+def retrain(
+    run: TrainedRun,
+    data: PeerData,
+    *,
+    seed_offset: int = 0,
+    execution: ExecutionConfig | None = None,
+) -> TrainedRun:
+    """Retrain a run from scratch on other data of the same peers.
+
+    Args:
+        run: Provides the topology, model, configuration and seeds.
+        data: The retain set: the same stored samples, some of them dropped.
+        seed_offset: Added to the seed; 0 repeats all randomness (initial parameters,
+            batch order).
+        execution: Settings that affect only speed and display.
+
+    Returns:
+        The retrained run, without a folder.
+    """
+    execution = execution if execution is not None else ExecutionConfig()
+    retraining_memory(run, execution).check(allow_large=execution.allow_large)
+    config = replace(
+        run.config,
+        seed=run.config.seed + seed_offset,
+        record=RecordPlan(parts=frozenset()),
+    )
+    used = run.info.get("arithmetic", {})
+    arithmetic = {"kernel": used["kernel"]} if "kernel" in used else {}
+    plan = TrainingPlan(run.topology, data, run.model, config, execution, arithmetic)
+    return train(plan, label="retraining", rng=run.rng if seed_offset == 0 else None)
+
+
+def plan_training(
+    topology: Topology | nx.Graph | NDArray[Any] | str | PathLike[str],
+    data: PeerData,
+    model: FlatModel | nn.Module | str,
+    config: SimulationConfig | None,
+    execution: ExecutionConfig,
+    *,
+    stored: bool = True,
+    rounds: int | None = None,
+    seed: int | None = None,
+) -> TrainingPlan:
+    """Resolve and validate the arguments of ``simulate``, before anything is written.
+
+    ``stored`` tells whether the run gets a folder, which takes memory too.
+
+    Returns:
+        The plan for ``run_training``.
+
+    Raises:
+        TopologyError: If the topology and the data have different numbers of peers.
+        InvalidArgumentError: If settings exclude each other or do not fit the topology.
+        ResourceError: If memory or the device is missing.
+    """
+    topology, data = match_peer_names(as_topology(topology, n=data.n), data)
+    data = coerce_labels(model, data)
+    model = as_model(model, data)
+    if config is None:
+        seed = 0 if seed is None else seed
+        config = converging(data, model, rounds=rounds, seed=seed)
+        if topology.stochastic == "column" and config.trainer == DSgd():
+            config = replace(config, trainer=PushSum())
+    config = bind_schedule(config_for_model(config, model), topology)
+    if topology.n != data.n:
+        raise TopologyError(
+            f"topology: must have as many peers as the data, got {topology.n} peers "
+            f"and data for {data.n}; use load_topology(..., n={data.n})"
+        )
+    plan = TrainingPlan(topology, data, model, config, execution)
+    if "curvature" in plan.config.record.parts:
+        check_statistics(model, data, config)
+    check_schedule(config, topology)
+    check_event_settings(config, topology, model)
+    check_network(config, topology)
+    if config.device != "cpu" and model.cpu_only:
+        raise InvalidArgumentError(
+            f"device: must be 'cpu' for {model.cpu_only}, got {config.device!r}; leave "
+            "it out"
+        )
+    check_device(config, execution)
+    _check_averaging(model, config)
+    local_layer_slices(model, config)
+    model.check_data(data.store.inputs, data.num_classes)
+    if config.kernel != "auto":
+        _ = plan.kernel_config  # raises if the requested kernel cannot run here
+    plan.check_memory(stored=stored)
+    return plan
+
+
+def run_training(
+    plan: TrainingPlan, callbacks: Sequence[Callback], folder: str | Path | None
+) -> TrainedRun:
+    """Train a validated plan from the first round, in ``folder`` if one is given."""
+    if folder is not None:
+        from dfl_unlearn.simulation.folder.run_io import check_storable, open_folder
+        from dfl_unlearn.simulation.resuming import start_run, train_in_folder
+
+        check_storable(plan.config, folder)
+    config, best = plan.config, None
+    warn_if_mass_is_small(config, config.schedule or plan.topology)
+    if config.kernel == "probe":
+        plan = replace(plan, config=with_fastest_kernel(plan.data, plan.model, config))
+    if config.patience is not None:
+        from dfl_unlearn.engine.training.early_stopping import train_to_best_round
+
+        plan, best = train_to_best_round(plan, callbacks)
+    if folder is None:
+        run = train(plan, callbacks, label="training", start=best)
+    else:
+        kept = open_folder(folder)
+        with kept.locked():
+            begun = start_run(kept, plan)
+            run = train_in_folder(begun, plan, callbacks, fresh=True, start=best)
+    notify_callbacks(callbacks, "on_end", run)
+    return run
+
+
+def _check_averaging(model: FlatModel, config: SimulationConfig) -> None:
+    """Reject settings that need ``W @ rows`` if the model has custom averaging."""
+    if model.mix_block is None:
+        return
+    name = ""
+    combines = optional_method(config.trainer, "combine")
+    if config.private is not None or config.trainer.mixed != ("params",) or combines:
+        name = f"trainer={type(config.trainer).__name__}"
+    elif any(isinstance(m, MessageAttack) for m in config.faults.models):
+        name = "Byzantine peers"
+    elif config.faults.oldest:
+        name = "faults with delayed messages"
+    elif config.device != "cpu":
+        name = f"device={config.device!r}"
+    if name:
+        raise InvalidArgumentError(
+            "config: must use the trainer d-sgd on a CPU, without delayed messages, "
+            f"for a model with custom averaging, got {name}; change it, or use a "
+            "model that is averaged by the mixing matrix alone"
+        )
+
+
+def load_run(
+    path: str | Path, *, data: PeerData | None = None, model: FlatModel | None = None
+) -> TrainedRun:
+    """Load a finished run from its folder.
+
+    Args:
+        path: The run folder.
+        data: The peers' data, if the run was trained on user-supplied arrays, which are
+            never stored.
+        model: The model, if it is not a built-in one.
+
+    Returns:
+        The run as it was saved, with its ledger bound to the folder.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, load_run, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2, folder="saved-run")
+        >>> load_run("saved-run").digest == run.digest
+        True
+    """
+    from dfl_unlearn.simulation.folder.run_io import read_run
+
+    return read_run(path, data=data, model=model)

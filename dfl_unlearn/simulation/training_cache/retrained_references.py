@@ -1,0 +1,224 @@
+"""Cache of retrained references in a run folder: ``reference/<request>``.
+
+Format 1 holds only the models. Format 2 adds the rest of the retraining result and its
+training key, so that it can replace retraining: as the reference for further attempts,
+as the result of the protocol ``retrain``, and in other cases of a sweep. Readers of
+format 1 can read format 2.
+"""
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+
+from dfl_unlearn._core.files.atomic import together
+from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.config import ExecutionConfig
+from dfl_unlearn.engine.personal_state import tensors_digest
+from dfl_unlearn.engine.record.plan import RecordPlan
+from dfl_unlearn.engine.rounds.history import history_to_rows, rows_to_history
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.training.progress import TrainingSnapshot
+from dfl_unlearn.engine.training.protocol_timer import (
+    count_seconds,
+    untimed,
+    work_clock,
+)
+from dfl_unlearn.errors import DflUnlearnError
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.simulator import retrain
+from dfl_unlearn.simulation.training_cache.index import TrainingIndex
+from dfl_unlearn.simulation.training_cache.reuse import has_digest, training_ledger
+from dfl_unlearn.simulation.training_cache.training_key import (
+    new_occasion,
+    training_key,
+)
+
+_log = logging.getLogger(__name__)
+
+FORMAT = 2
+_KEY = "training_key"  # in a retrained run's info
+_SECONDS = (
+    "history.seconds"  # kept in the manifest, so that equal runs have equal tensors
+)
+_OCCASION: ContextVar[str | None] = ContextVar("_OCCASION", default=None)
+
+
+@contextmanager
+def reusing_references(occasion: str | None = None) -> Iterator[None]:
+    """Allow ``retrain_cached`` to use cached references within this context.
+
+    Outside it, retraining is always computed, so replaying an attempt is a real check.
+    """
+    token = _OCCASION.set(_OCCASION.get() or occasion or new_occasion())
+    try:
+        yield
+    finally:
+        _OCCASION.reset(token)
+
+
+def retrain_cached(
+    run: TrainedRun,
+    data: PeerData,
+    *,
+    seed_offset: int = 0,
+    execution: ExecutionConfig | None = None,
+) -> TrainedRun:
+    """Call ``retrain``, or load its result from the run's folder if cached.
+
+    A cache hit advances ``work_clock`` by the duration of the original retraining.
+    """
+    key = None if seed_offset else _retraining_key(run, data)
+    if key is None or run.folder is None:
+        return retrain(run, data, seed_offset=seed_offset, execution=execution)
+    with untimed():
+        found = _find_reference(run.folder, key, run, data)
+    if found is None:
+        return _retrain_timed(key, run, data, execution)
+    count_seconds(float(found.info["seconds"]))
+    return found
+
+
+def retrained_reference(
+    run: TrainedRun,
+    request: ForgetRequest,
+    *,
+    execution: ExecutionConfig,
+    keep: bool,
+    index: TrainingIndex | None = None,
+) -> TrainedRun:
+    """Return the run retrained without the forget set of a resolved request.
+
+    With ``keep`` it is written to the run's folder immediately. ``index`` lists other
+    cases that may have cached it.
+    """
+    data = run.data.without(request)
+    run = run.replaced(topology=run.network_after(request))
+    key = _retraining_key(run, data) if keep else None
+    if key is None or run.folder is None:
+        return retrain_cached(run, data, execution=execution)
+    folder = RunFolder(run.folder)
+    with nullcontext() if index is None else index.locked(key):
+        others = () if index is None else index.holders(key)
+        for holder in (folder, *(case for case, _ in others)):
+            if reference := _find_reference(holder.root, key, run, data):
+                break
+        else:
+            reference = _retrain_timed(key, run, data, execution)
+        with folder.locked(), folder.sharing_with(holder.root):
+            write_reference(folder, request, reference)
+        if index is not None:
+            index.note(key, folder, reference.digest)
+    return reference
+
+
+def write_reference(
+    folder: RunFolder, request: ForgetRequest, reference: TrainedRun
+) -> str:
+    """Store a retrained run once and return its relative path in the folder.
+
+    A different run for the same request id gets a suffix. The same run stored in format
+    1, or under an outdated key, is updated.
+    """
+    info = dict(reference.info)
+    key = info.pop(_KEY, None)
+    at = base = f"reference/{request.request_id}"
+    number = 1
+    while folder.path(f"{at}/manifest.json").is_file():
+        known = folder.read_json(f"{at}/manifest.json")
+        if known["digest"] == reference.digest:
+            if key in (None, known.get("key")):
+                return at
+            break
+        number += 1
+        at = f"{base}-{number}"
+    state = reference.state
+    tensors = {"params": state.params}
+    entry = {"format": 1, "digest": reference.digest, "round": state.round}
+    if key is not None and reference.history is not None:
+        rows = tuple(history_to_rows(reference.history))
+        arrays = TrainingSnapshot(state=state, recorded=None, rows=rows).arrays()
+        entry |= {"format": FORMAT, "seconds": arrays.pop(_SECONDS).tolist()}
+        tensors = {name: torch.as_tensor(array) for name, array in arrays.items()}
+        entry |= {"key": key, "tensors": tensors_digest(tensors)}
+    with together():  # also syncs the new directories
+        folder.write_tensors(f"{at}/state.safetensors", tensors)
+    folder.write_json(f"{at}/manifest.json", {**entry, "info": info})
+    return at
+
+
+def _retraining_key(run: TrainedRun, data: PeerData) -> str | None:
+    """Return the training key of retraining, or None if caching does not apply."""
+    occasion = _OCCASION.get()
+    if occasion is None or run.folder is None or run.rng != RngTree(run.config.seed):
+        return None
+    kernel = run.info.get("arithmetic", {}).get("kernel")  # retraining uses it too
+    return training_key(
+        run.topology,
+        data,
+        run.model,
+        run.config,
+        kernel=kernel,
+        occasion=occasion,
+    )
+
+
+def _retrain_timed(
+    key: str, run: TrainedRun, data: PeerData, execution: ExecutionConfig | None
+) -> TrainedRun:
+    began = work_clock()
+    reference = retrain(run, data, execution=execution)
+    seconds = work_clock() - began
+    return replace(reference, info={**reference.info, "seconds": seconds, _KEY: key})
+
+
+def _find_reference(
+    root: Path, key: str, run: TrainedRun, data: PeerData
+) -> TrainedRun | None:
+    """Load a folder's reference with this key, if it has an intact one."""
+    for place in sorted(root.glob("reference/*/manifest.json")):
+        try:
+            with detect_corruption(place):
+                at = f"reference/{place.parent.name}"
+                if reference := _read_reference(RunFolder(root), at, key, run, data):
+                    return reference
+        except DflUnlearnError as error:
+            _log.info("cannot reuse the retraining in %s: %s", place.parent, error)
+    return None
+
+
+def _read_reference(
+    folder: RunFolder, at: str, key: str, run: TrainedRun, data: PeerData
+) -> TrainedRun | None:
+    known = folder.read_json(f"{at}/manifest.json")
+    if known.get("format") != FORMAT or known["key"] != key:
+        return None
+    tensors = folder.read_tensors(f"{at}/state.safetensors")
+    if tensors_digest(tensors) != known["tensors"]:
+        return None
+    tensors[_SECONDS] = torch.tensor(known["seconds"], dtype=torch.float64)
+    config = replace(run.config, record=RecordPlan(parts=frozenset()))
+    progress = TrainingSnapshot.from_arrays(
+        tensors, round=config.rounds, seconds=0.0, faults={}, states={}
+    )
+    reference = TrainedRun(
+        topology=run.topology,
+        data=data,
+        model=run.model,
+        config=config,
+        state=progress.state,
+        record=None,
+        history=rows_to_history(progress.rows),
+        ledger=training_ledger(config),
+        rng=run.rng,
+        digest=known["digest"],
+        info={**known["info"], "seconds": float(known["info"]["seconds"]), _KEY: key},
+    )
+    return reference if has_digest(reference, known["digest"]) else None

@@ -1,0 +1,124 @@
+"""Cache key that identifies a training before it runs.
+
+The key covers everything that identifies a run in its manifest (settings, fingerprints
+of data and topology, model, arithmetic, versions) and the source of this package. It
+cannot cover user code or files named by a setting. A training that depends on either
+gets a key that is valid for one *occasion* only, such as one call of ``run_sweep``.
+"""
+
+import functools
+import json
+import os
+import uuid
+from collections.abc import Mapping
+from dataclasses import fields, is_dataclass
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+import dfl_unlearn
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.kernels.selection import select_kernel
+from dfl_unlearn.engine.personal_state import tensors_digest
+from dfl_unlearn.engine.rounds.history import describe_arithmetic
+from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.errors import InvalidArgumentError, UnknownNameError
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.models.linearized_model import OWN
+from dfl_unlearn.registry import ADDED_NAMES
+from dfl_unlearn.simulation.folder.model_manifest import initialization_tensors
+from dfl_unlearn.simulation.folder.run_io import initial_manifest
+from dfl_unlearn.topology.graph import Topology
+
+_IDENTITY = ("training", "model", "topology", "noise_self_check", "versions")
+_ROWS = ("store", "test", "own_tests", "triggered", "backdoor", "recipe")
+"""Fields of the data that the fingerprint covers, as far as training reads them."""
+_SELF_CONTAINED = tuple(
+    f"dfl_unlearn.{part}." for part in ("accounting", "engine", "models", "topology")
+)
+"""Subpackages whose classes neither wrap external programs nor download weights."""
+
+
+def new_occasion() -> str:
+    """Return a unique id for a period in which code and files do not change."""
+    return uuid.uuid4().hex
+
+
+def training_key(
+    topology: Topology,
+    data: PeerData,
+    model: FlatModel,
+    config: SimulationConfig,
+    *,
+    occasion: str,
+    kernel: str | None = None,
+) -> str | None:
+    """Return 32 hex digits that are equal only for bitwise identical trainings.
+
+    ``kernel`` overrides the configuration's. Returns None for trainings that are never
+    shared: those whose model or settings cannot be serialized, and private training
+    with user code, whose noise need not follow the seed.
+    """
+    if model.recipe is None or model.recipe.get("network") == OWN:
+        return None
+    lasting = all(map(_is_self_contained, (config, model, model.recipe)))
+    if not lasting and config.private is not None:
+        return None
+    try:
+        manifest = initial_manifest("", topology, data, model, config)
+    except (InvalidArgumentError, UnknownNameError):
+        return None
+    named = select_kernel(data, model, config, kernel)
+    with limited_threads(named.blas_threads):
+        arithmetic = describe_arithmetic(model, named)
+    facts = [
+        [manifest[name] for name in _IDENTITY],
+        [manifest["data"]["fingerprint"], _data_metadata(data)],
+        [model.loss_name, model.l2, tensors_digest(initialization_tensors(model))],
+        [arithmetic, kernel, torch.backends.cpu.get_cpu_capability()],
+        _source_digest() if lasting else occasion,
+    ]
+    text = json.dumps(facts, sort_keys=True, default=repr)
+    return sha256(text.encode()).hexdigest()[:32]
+
+
+def _data_metadata(data: PeerData) -> dict[str, Any]:
+    """Return the data's metadata, such as public bounds that a record quotes."""
+    named = {f.name: getattr(data, f.name) for f in fields(data) if f.name not in _ROWS}
+    return {
+        name: value
+        for name, value in named.items()
+        if value is not None and not isinstance(value, np.ndarray)
+    }
+
+
+def _is_self_contained(value: object) -> bool:
+    """Return whether the package's source alone determines a setting's meaning."""
+    if value is None or isinstance(value, int | float):
+        return True
+    if isinstance(value, str):
+        is_file = os.path.isfile(value) or os.sep in value
+        return value not in ADDED_NAMES and not is_file
+    if isinstance(value, Mapping):
+        return all(map(_is_self_contained, value.values()))
+    if isinstance(value, tuple | list | frozenset):
+        return all(map(_is_self_contained, value))
+    inner = fields(value) if is_dataclass(value) else ()
+    return type(value).__module__.startswith(_SELF_CONTAINED) and all(
+        _is_self_contained(getattr(value, each.name)) for each in inner
+    )
+
+
+@functools.cache
+def _source_digest() -> str:
+    """Return the SHA-256 of the package's source, which can change within a version."""
+    digest = sha256()
+    for folder, _, names in sorted(os.walk(Path(dfl_unlearn.__file__).parent)):
+        for name in sorted(names):
+            if name.endswith((".py", ".c", ".h")) and not name.startswith("."):
+                digest.update(Path(folder, name).read_bytes())
+    return digest.hexdigest()

@@ -1,1 +1,0 @@
-"""Low-level storage: run folders of arrays, JSON and text, and tables of metrics."""

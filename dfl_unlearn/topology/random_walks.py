@@ -1,0 +1,479 @@
+r"""Random walks with restarts: stationary law, return times and communication cost.
+
+A token is held by one peer at a time. At every hop it restarts at its source u with
+probability :math:`\pi_r`, else it moves by the transition matrix P: from peer i to peer
+j with probability ``P[i, j]``. A *segment* lasts from one visit of u to the next; with
+``avoid=u`` only a restart leads to u, so that segments are geometric on every graph.
+
+=====================  ==============================
+symbol                 name here
+=====================  ==============================
+:math:`P`              ``transition``, shape ``(N, N)``
+:math:`\pi`            ``law``, shape ``(N,)``
+:math:`\pi_r`          ``restart``
+:math:`u`              ``source``
+=====================  ==============================
+
+Sources: the token walk with restarts is the one of Lamri and Maniatakos (2025), Fully
+decentralized certified unlearning [notes]. Everything computed here is standard Markov
+chain algebra: Levin, Peres and Wilmer (2009), Markov chains and mixing times.
+"""
+
+from bisect import bisect_right
+from functools import lru_cache
+from typing import Any, Literal, get_args
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+from scipy.sparse import (
+    coo_array,
+    csc_array,
+    csgraph,
+    csr_array,
+    diags_array,
+    eye_array,
+)
+from scipy.sparse.linalg import spsolve
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.errors import (
+    InvalidArgumentError,
+    InvalidTypeError,
+    TopologyError,
+    UnknownPeerError,
+)
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.mixing import TOLERANCE, Matrix, adjacency
+
+Walk = Literal["uniform", "mh"]
+WALKS: tuple[Walk, ...] = get_args(Walk)
+
+
+def walk_matrix(
+    topology: Topology,
+    walk: Walk = "uniform",
+    *,
+    lazy: float = 0.0,
+    avoid: int | None = None,
+) -> csr_array:
+    r"""Return the transition matrix of a random walk on an undirected topology.
+
+    ``uniform`` moves to each neighbour with equal probability; its stationary law is
+    proportional to the degree. ``mh`` (Metropolis-Hastings) moves along an edge with
+    probability :math:`1/\max(d_i, d_j)` and stays otherwise; its stationary law is
+    uniform on every connected graph.
+
+    Args:
+        topology: Undirected, with at least two peers. Its weights are ignored.
+        walk: ``uniform`` or ``mh``.
+        lazy: Laziness :math:`\kappa` in [0, 1), which gives :math:`(1-\kappa)P + \kappa
+            I`.
+        avoid: A peer u that the walk never moves to or stays at; each row is
+            conditioned on this. The walk can still leave u after a restart.
+
+    Returns:
+        P, CSR float64 with sorted indices, shape ``(N, N)``, rows summing to 1.
+
+    Raises:
+        TopologyError: If the topology is directed or has one peer, or if a peer's only
+            neighbour is ``avoid``.
+        UnknownPeerError: If there is no peer ``avoid``.
+
+    References:
+        Metropolis et al. (1953); the form without self-weight is the one of Lamri and
+        Maniatakos (2025) [notes].
+    """
+    validate.one_of(WALKS, walk=walk)
+    validate.number(lazy=lazy, at_least=0.0, below=1.0)
+    _check_walkable(topology)
+    links = coo_array(adjacency(topology.graph))
+    rows, columns = links.coords
+    degrees = np.bincount(rows, minlength=topology.n)
+    if walk == "uniform":
+        moves = 1.0 / degrees[rows]
+    else:
+        moves = 1.0 / np.maximum(degrees[rows], degrees[columns])
+    moving = csr_array(coo_array((moves, (rows, columns)), shape=links.shape))
+    rest = 1.0 - moving.sum(axis=1)
+    rest[rest < 1e-14 * degrees] = 0.0  # rounding error of d (1/d)
+    transition = csr_array((1.0 - lazy) * (moving + diags_array(rest)))
+    if lazy > 0:
+        transition = csr_array(transition + lazy * eye_array(topology.n))
+    if avoid is not None:
+        transition = _remove_moves_to(topology, transition, avoid)
+    transition.eliminate_zeros()
+    scale = 1.0 / transition.sum(axis=1)
+    transition = csr_array(diags_array(scale) @ transition)
+    transition.sort_indices()
+    return transition
+
+
+def restart_law(transition: Matrix, source: int, restart: float) -> NDArray[np.float64]:
+    r"""Return the stationary law of a walk that restarts at its source.
+
+    .. math:: \pi = \pi_r\, e_u^\top (I - (1 - \pi_r) P)^{-1},
+
+    the only solution of :math:`\pi = \pi_r e_u^\top + (1 - \pi_r)\,\pi P`.
+
+    Args:
+        transition: P, shape ``(N, N)``, rows summing to 1.
+        source: The restart peer u.
+        restart: :math:`\pi_r` in (0, 1].
+
+    Returns:
+        The stationary law, shape ``(N,)``, summing to 1.
+
+    Raises:
+        InvalidArgumentError: If P is not stochastic, or restart not in (0, 1].
+        UnknownPeerError: If there is no peer ``source``.
+
+    Example:
+        >>> import networkx as nx
+        >>> ring = Topology.from_graph(nx.cycle_graph(8))
+        >>> law = restart_law(walk_matrix(ring), source=0, restart=0.2)
+        >>> print(law.round(6)[:3])
+        [0.335948 0.169935 0.088889]
+    """
+    chain = _validate_transition(transition)
+    n = chain.shape[0]
+    _check_peer(n, source=source)
+    _check_restart(restart)
+    system = csc_array(eye_array(n) - (1.0 - restart) * chain.T)
+    start = np.zeros(n)
+    start[source] = restart
+    law = np.maximum(np.atleast_1d(spsolve(system, start)), 0.0)
+    normed: NDArray[np.float64] = law / law.sum()
+    return normed
+
+
+def hitting_times(transition: Matrix, target: int) -> NDArray[np.float64]:
+    r"""Return the expected number of hops to reach a target from each peer.
+
+    The least solution of :math:`h_v = 1 + \sum_w P_{vw} h_w` with
+    :math:`h_{target} = 0`.
+
+    Args:
+        transition: P, shape ``(N, N)``, rows summing to 1.
+        target: A peer.
+
+    Returns:
+        Expected hitting times, shape ``(N,)``; 0 at the target, and infinite where the
+        walk may never arrive.
+
+    Raises:
+        InvalidArgumentError: If P is not stochastic.
+        UnknownPeerError: If there is no such peer.
+    """
+    chain = _validate_transition(transition)
+    n = chain.shape[0]
+    _check_peer(n, target=target)
+    times = np.where(_may_never_reach(chain, target), np.inf, 0.0)
+    inner = np.flatnonzero(np.isfinite(times) & (np.arange(n) != target))
+    if inner.size:
+        system = csc_array(eye_array(inner.size) - chain[inner][:, inner])
+        times[inner] = np.atleast_1d(spsolve(system, np.ones(inner.size)))
+    return times
+
+
+def visit_weights(law: ArrayLike, most: float = 10.0) -> NDArray[np.float64]:
+    r"""Return importance weights that make a walk's steps unbiased for the mean loss.
+
+    A step at v of size :math:`\eta w_v` with :math:`w_v = 1/(N\pi_v)` moves the token
+    by :math:`-\eta \sum_v \pi_v w_v \nabla f_v = -\eta \nabla F` in expectation
+    (``docs/derivations.md`` D17). Clipping the weights biases this against rarely
+    visited peers.
+
+    Args:
+        law: :math:`\pi`, shape ``(N,)``, non-negative and summing to 1.
+        most: Upper bound on the weights, above 0.
+
+    Returns:
+        Weights, shape ``(N,)``, in (0, most].
+    """
+    pi = _validate_distribution(law)
+    validate.number(most=most, above=0.0)
+    with np.errstate(divide="ignore", over="ignore"):
+        return np.minimum(1.0 / (pi.size * pi), most)
+
+
+def expected_messages(
+    topology: Topology, law: ArrayLike, source: int, restart: float
+) -> float:
+    r"""Return a bound on the mean number of messages per hop.
+
+    A move sends one message (none when the token stays); a restart is routed along a
+    shortest path: :math:`(1 - \pi_r) + \pi_r\, \mathbb{E}_{v \sim \pi}\, d(v, u)`.
+
+    Args:
+        topology: Undirected, with N peers.
+        law: Distribution of the token before a hop, shape ``(N,)``, e.g.
+            ``restart_law``.
+        source: The restart peer u.
+        restart: :math:`\pi_r` in (0, 1].
+
+    Returns:
+        Messages per hop; exact for walks that never stay.
+
+    Raises:
+        TopologyError: If the topology is directed or has one peer.
+        InvalidArgumentError: If the law does not have one entry per peer.
+    """
+    _check_walkable(topology)
+    pi = _validate_distribution(law)
+    if pi.size != topology.n:
+        raise InvalidArgumentError(
+            f"law: must have one entry for each of {topology.n} peers, got {pi.size}"
+        )
+    _check_restart(restart)
+    return float((1.0 - restart) + restart * (pi @ topology.hops(source)))
+
+
+def next_hops(topology: Topology, target: int) -> NDArray[np.int64]:
+    """Return each peer's next hop on a shortest path to a target.
+
+    Args:
+        topology: Undirected.
+        target: A peer.
+
+    Returns:
+        Shape ``(N,)``: the lowest-index neighbour that is one hop nearer to the target.
+        The target's entry is the target itself.
+
+    Raises:
+        TopologyError: If the topology is directed or has one peer.
+        UnknownPeerError: If there is no such peer.
+    """
+    _check_walkable(topology)
+    distance = topology.hops(target)
+    rows, columns = coo_array(adjacency(topology.graph)).coords
+    nearer = distance[columns] == distance[rows] - 1
+    following = np.full(topology.n, topology.n, dtype=np.int64)
+    following[target] = target
+    np.minimum.at(following, rows[nearer], columns[nearer])
+    return following
+
+
+def shortest_path(topology: Topology, source: int, target: int) -> list[int]:
+    """Return the peers along a shortest path, chosen deterministically.
+
+    Args:
+        topology: Undirected.
+        source: The first peer.
+        target: The last peer.
+
+    Returns:
+        The path including both ends, following ``next_hops``.
+
+    Raises:
+        TopologyError: If the topology is directed or has one peer.
+        UnknownPeerError: If there is no such peer.
+    """
+    _check_walkable(topology)
+    _check_peer(topology.n, source=source)
+    following = next_hops(topology, target)
+    path = [int(source)]
+    while path[-1] != target:
+        path.append(int(following[path[-1]]))
+    return path
+
+
+def segment_law(restart: float, length: int) -> NDArray[np.float64]:
+    r"""Return the law of the steps away from u per segment, if only restarts return.
+
+    .. math:: P(h) = \pi_r (1 - \pi_r)^h, \quad h = 0, 1, \dots
+
+    of mean :math:`(1 - \pi_r)/\pi_r` and variance :math:`(1 - \pi_r)/\pi_r^2`. The gap
+    between two visits is h + 1.
+
+    Args:
+        restart: :math:`\pi_r` in (0, 1].
+        length: Number of values, at least 1.
+
+    Returns:
+        Probabilities of h = 0 .. length - 1, shape ``(length,)``.
+    """
+    _check_restart(restart)
+    validate.integer(length=length, at_least=1)
+    law: NDArray[np.float64] = restart * np.power(1.0 - restart, np.arange(length))
+    return law
+
+
+def visits_law(restart: float, hops: int) -> NDArray[np.float64]:
+    r"""Return the law of the number of visits, :math:`1 + Bin(T - 1, \pi_r)`.
+
+    The first hop is a visit; later ones are restarts (no other move leads to u).
+
+    Args:
+        restart: :math:`\pi_r` in (0, 1].
+        hops: T, at least 1.
+
+    Returns:
+        Probabilities of K = 0 .. T, shape ``(T + 1,)``; that of 0 visits is 0.
+    """
+    from scipy import stats  # takes longer to load than the rest of this package
+
+    _check_restart(restart)
+    validate.integer(hops=hops, at_least=1)
+    law = stats.binom.pmf(np.arange(-1, hops), hops - 1, restart)
+    return np.asarray(law, dtype=np.float64)
+
+
+def draw_holders(
+    transition: Matrix,
+    source: int,
+    restart: float,
+    hops: int,
+    generator: np.random.Generator,
+) -> NDArray[np.int64]:
+    """Sample the token's holder at every hop; the first holder is the source.
+
+    Args:
+        transition: P, shape ``(N, N)``, rows summing to 1.
+        source: The restart peer.
+        restart: Probability of a restart at each hop after the first, in (0, 1].
+        hops: T, at least 1.
+        generator: Supplies two uniforms per hop after the first, even if the second is
+            unused.
+
+    Returns:
+        Holders, shape ``(T,)``.
+
+    Raises:
+        InvalidArgumentError: If P is not stochastic, or restart not in (0, 1].
+        UnknownPeerError: If there is no peer ``source``.
+    """
+    chain = _validate_transition(transition)
+    n = chain.shape[0]
+    _check_peer(n, source=source)
+    _check_restart(restart)
+    validate.integer(hops=hops, at_least=1)
+
+    @lru_cache(maxsize=1024)
+    def moves(holder: int) -> tuple[NDArray[Any], NDArray[np.float64]]:
+        row = slice(*chain.indptr[holder : holder + 2])
+        return chain.indices[row], np.cumsum(chain.data[row])
+
+    holders = [source] * hops
+    for t, (coin, place) in enumerate(generator.random((hops - 1, 2)).tolist(), 1):
+        if coin >= restart:
+            targets, reached = moves(holders[t - 1])
+            step = bisect_right(reached, place * reached[-1])
+            holders[t] = int(targets[min(step, len(targets) - 1)])
+    return np.array(holders, dtype=np.int64)
+
+
+def refuse_dead_ends(topology: Topology, avoid: int) -> None:
+    """Check that the avoided peer is not any peer's only neighbour.
+
+    Args:
+        topology: The topology.
+        avoid: The peer that the walk never moves to.
+
+    Raises:
+        TopologyError: If a peer has no other neighbour.
+        UnknownPeerError: If there is no peer ``avoid``.
+    """
+    _check_peer(topology.n, avoid=avoid)
+    alone = [v for v in topology.graph[avoid] if topology.graph.degree[v] == 1]
+    if alone:
+        raise TopologyError(
+            f"avoid: every other peer must have a neighbour besides peer {avoid}, got "
+            f"peer {min(alone)} with none; allow visits of peer {avoid} "
+            "(natural_visit='relay' or 'noisy') or add an edge"
+        )
+
+
+def _remove_moves_to(
+    topology: Topology, transition: csr_array, avoid: int
+) -> csr_array:
+    """Remove all transitions into a peer; the caller renormalises the rows."""
+    refuse_dead_ends(topology, avoid)
+    entries = coo_array(transition)
+    rows, columns = entries.coords
+    keep = columns != avoid
+    return csr_array(
+        coo_array(
+            (entries.data[keep], (rows[keep], columns[keep])), shape=transition.shape
+        )
+    )
+
+
+def _may_never_reach(chain: csr_array, target: int) -> NDArray[np.bool_]:
+    """Return the peers from which the walk may never reach the target."""
+    n = chain.shape[0]
+    back = csr_array(chain.T)
+    lost = ~np.isfinite(csgraph.dijkstra(back, unweighted=True, indices=target))
+    if not lost.any():
+        return np.zeros(n, dtype=bool)
+    entries = coo_array(chain)
+    rows, columns = entries.coords
+    keep = (rows != target) & (columns != target)
+    open_back = csr_array(
+        coo_array((entries.data[keep], (columns[keep], rows[keep])), shape=chain.shape)
+    )
+    far = csgraph.dijkstra(
+        open_back, unweighted=True, indices=np.flatnonzero(lost), min_only=True
+    )
+    missing: NDArray[np.bool_] = np.isfinite(far)
+    return missing
+
+
+def _validate_transition(transition: Matrix) -> csr_array:
+    try:
+        chain = csr_array(transition, dtype=np.float64, copy=True)
+    except (TypeError, ValueError) as error:
+        raise InvalidTypeError(
+            "transition: must be a NumPy array or a SciPy sparse matrix, "
+            f"got {type(transition).__name__}"
+        ) from error
+    if chain.ndim != 2 or chain.shape[0] != chain.shape[1] or not chain.shape[0]:
+        raise InvalidArgumentError(
+            f"transition: must be a square matrix, got shape {chain.shape}"
+        )
+    chain.sum_duplicates()
+    chain.eliminate_zeros()
+    if not (chain.data > 0).all():  # False for NaN too
+        raise InvalidArgumentError(
+            f"transition: must have no negative entry, got {chain.data.min():g}"
+        )
+    sums = chain.sum(axis=1)
+    worst = int(np.argmax(np.abs(sums - 1.0)))
+    if not abs(sums[worst] - 1.0) <= TOLERANCE:
+        raise InvalidArgumentError(
+            f"transition: row {worst} must sum to 1, got {sums[worst]:.12g}; "
+            "use walk_matrix"
+        )
+    return chain
+
+
+def _validate_distribution(law: ArrayLike) -> NDArray[np.float64]:
+    pi = np.asarray(law, dtype=np.float64)
+    ok = pi.ndim == 1 and pi.size > 0 and bool((pi >= 0).all())
+    if not ok or not abs(pi.sum() - 1.0) <= TOLERANCE:
+        raise InvalidArgumentError(
+            "law: must be non-negative numbers that sum to 1, "
+            f"got {validate.show(pi.tolist())}"
+        )
+    return pi
+
+
+def _check_restart(restart: float) -> None:
+    validate.number(restart=restart, above=0.0, at_most=1.0)
+
+
+def _check_peer(n: int, **named: Any) -> None:
+    validate.integer(at_least=0, at_most=n - 1, error=UnknownPeerError, **named)
+
+
+def _check_walkable(topology: Topology) -> None:
+    validate.of_type(Topology, topology=topology)
+    if topology.directed:
+        raise TopologyError(
+            "topology: must be undirected for a token walk, got a directed one "
+            f"({validate.show(topology.name)}); add the reverse of every arc"
+        )
+    if topology.n < 2:
+        raise TopologyError(
+            "topology: must have at least 2 peers for a token walk, got 1; a single "
+            "model needs no token"
+        )

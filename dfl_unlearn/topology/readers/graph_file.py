@@ -1,0 +1,191 @@
+"""Strict reader for untrusted graph files.
+
+Size, encoding, nesting depth and element counts are limited. Formats that can contain
+code are rejected, and so are defects that a library would repair silently. Peers follow
+the order of the file; see ``topology.order``.
+"""
+
+import re
+import unicodedata
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import networkx as nx
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.text_file import read_bytes, to_utf8
+from dfl_unlearn.errors import (
+    InvalidArgumentError,
+    TopologyError,
+    UnsafeFormatError,
+    UnsupportedFormatError,
+)
+from dfl_unlearn.topology.peer_order import order_by_file, order_by_name, to_single_line
+from dfl_unlearn.topology.readers.adjacency_list import read_adjacency_list, read_metis
+from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays, edges_from_networkx
+from dfl_unlearn.topology.readers.edge_list import read_edge_list
+from dfl_unlearn.topology.readers.gml import read_gml
+from dfl_unlearn.topology.readers.graphml_gexf import read_gexf, read_graphml
+from dfl_unlearn.topology.readers.matrix_market import read_matrix_market
+from dfl_unlearn.topology.readers.pajek import read_pajek
+from dfl_unlearn.topology.simple_graph import build_simple_graph, validate_order
+
+MAX_BYTES = 256 * 2**20
+
+_CODE = {".gpickle", ".joblib", ".npy", ".npz", ".pickle", ".pkl", ".pt", ".pth"}
+# Signatures of other formats in a file with an edge-list extension.
+_BEGINNINGS = (
+    (re.compile(r"\s*<[\s\S]{0,2000}?\bgraphml\b"), ".graphml"),
+    (re.compile(r"\s*<[\s\S]{0,2000}?\bgexf\b"), ".gexf"),
+    (re.compile(r"\s*(?:(?:Creator|Version|#)[^\n]*\n\s*)*graph\s*\["), ".gml"),
+    (re.compile(r"\s*\*(?:vertices|network)\b", re.IGNORECASE), ".net"),
+    (re.compile(r"%%MatrixMarket\b", re.IGNORECASE), ".mtx"),
+)
+
+
+def read_graph(
+    path: Path,
+    *,
+    directed: bool = False,
+    make_undirected: bool = False,
+    strict: bool = False,
+    merge_parallel: bool = False,
+    largest_component: bool = False,
+    order: str = "file",
+    max_bytes: int = MAX_BYTES,
+) -> tuple[nx.Graph, tuple[str, ...]]:
+    """Read a graph file as a simple graph with nodes ``0 .. N-1``.
+
+    Args:
+        path: GraphML (``.graphml``), GML (``.gml``), GEXF (``.gexf``), Pajek
+            (``.net``), METIS (``.graph``), Matrix Market (``.mtx``), an adjacency list
+            (``.adjlist``), or a text file (``.edges``, ``.edgelist``, ``.txt``,
+            ``.csv``, ``.tsv``) with ``u v [weight]`` on each line or an adjacency
+            matrix.
+        directed: Keep the directions of a directed file. An edge list is read as
+            directed only if this or ``make_undirected`` is set.
+        make_undirected: Drop the directions of a directed file. Without either, every
+            arc of a directed file must have its reverse.
+        strict: Reject self-loops instead of dropping them with a warning.
+        merge_parallel: Merge parallel edges and add their weights; otherwise they are
+            rejected.
+        largest_component: Drop all peers outside the largest component.
+        order: ``file`` keeps the file's vertex order, except that ids that are exactly
+            0 .. N-1 become the peer indices, and an edge list is sorted naturally.
+            ``name`` sorts integer ids by value, then the others as strings, as version
+            0.1.0 did.
+        max_bytes: Limit on the file size.
+
+    Returns:
+        The graph with the file's attributes, and a label for each peer: the node
+        attribute ``label`` where every node has one, else the file's id.
+    """
+    validate.of_type(bool, directed=directed, make_undirected=make_undirected)
+    validate.integer(max_bytes=max_bytes, at_least=1)
+    validate_order(order)
+    if directed and make_undirected:
+        raise InvalidArgumentError(
+            "directed: must not be set together with make_undirected, got both; "
+            "choose one"
+        )
+    where = validate.clean(str(path))
+    kind = path.suffix.lower()
+    if kind in _CODE:
+        raise UnsafeFormatError(
+            f"{where}: must be a text format, got {kind}, which can run code when it "
+            "is opened; save the graph as GraphML"
+        )
+    if kind in {".yaml", ".yml"}:
+        raise UnsupportedFormatError(
+            f"{where}: must be a graph or a preset, got YAML; use TOML or JSON for "
+            "configuration, TOML for presets and GraphML for graphs"
+        )
+    if kind not in _READERS and kind not in _TEXTS:
+        raise UnsupportedFormatError(
+            f"{where}: must end in one of {', '.join(sorted([*_READERS, *_TEXTS]))} "
+            f"or .toml, got {validate.show(kind)}; save the graph as GraphML, or "
+            "rename an edge list to .edges"
+        )
+    data = read_bytes(
+        path,
+        where,
+        max_bytes=max_bytes,
+        remedy="(raise with --max-graph-mb, or max_bytes in Python)",
+    )
+    links = _read_by_format(
+        kind, data, where, order=order, arcs=directed or make_undirected
+    )
+    plain, names = build_simple_graph(
+        links,
+        order_by_name(links.names, where, texts=True)
+        if order == "name"
+        else order_by_file(links.names),
+        strict=strict,
+        directed=directed,
+        make_undirected=make_undirected,
+        merge_parallel=merge_parallel,
+        largest_component=largest_component,
+        source=where,
+    )
+    labels = _node_labels(plain, where)
+    return plain, _normalize_names(names if labels is None else labels, where)
+
+
+def _read_by_format(
+    kind: str, data: bytes, where: str, *, order: str, arcs: bool
+) -> EdgeArrays:
+    if kind in _READERS:
+        return _READERS[kind](data, where)
+    text = to_utf8(data, where).decode()
+    for beginning, other in _BEGINNINGS:
+        if beginning.match(text):
+            return _READERS[other](data, where)
+    if not text.isascii():
+        text = unicodedata.normalize("NFC", text)  # unify equivalent spellings
+    return read_edge_list(text, where, order=order, arcs=arcs)
+
+
+def _as_bytes_reader(read: Callable[[str, str], Any]) -> Callable[[bytes, str], Any]:
+    return lambda data, where: read(to_utf8(data, where).decode(), where)
+
+
+_TEXTS = (".csv", ".edgelist", ".edges", ".tsv", ".txt")
+_READERS: dict[str, Callable[[bytes, str], EdgeArrays]] = {
+    ".adjlist": _as_bytes_reader(read_adjacency_list),
+    ".gexf": lambda data, where: edges_from_networkx(read_gexf(data, where)),
+    ".gml": _as_bytes_reader(
+        lambda text, where: edges_from_networkx(read_gml(text, where))
+    ),
+    ".graph": _as_bytes_reader(read_metis),
+    ".graphml": lambda data, where: edges_from_networkx(read_graphml(data, where)),
+    ".mtx": _as_bytes_reader(read_matrix_market),
+    ".net": _as_bytes_reader(read_pajek),
+}
+
+
+def _node_labels(graph: nx.Graph, where: str) -> tuple[str, ...] | None:
+    """Return the ``label`` of every node, or None if a node has none."""
+    given = [attributes.get("label") for _, attributes in graph.nodes(data=True)]
+    for label in given:
+        if not isinstance(label, str | int | float | None):
+            raise TopologyError(
+                f"{where}: a node must have one label, got {validate.show(label)}; "
+                "remove the others"
+            )
+    return None if None in given else tuple(map(str, given))
+
+
+def _normalize_names(names: tuple[str, ...], where: str) -> tuple[str, ...]:
+    """Normalise names to single NFC lines and reject control characters."""
+    letters = "".join(names)
+    if letters.isascii() and letters.isprintable():
+        return names
+    plain = tuple(unicodedata.normalize("NFC", to_single_line(name)) for name in names)
+    for name in plain:
+        if validate.clean(name) != name:
+            raise TopologyError(
+                f"{where}: node names must have no control characters, "
+                f"got {ascii(name)[:200]}; rename the node"
+            )
+    return plain

@@ -1,0 +1,177 @@
+"""Conversion of arbitrary graphs to simple graphs with nodes ``0 .. N-1``."""
+
+from typing import cast
+
+import networkx as nx
+from scipy.sparse import csgraph
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.limits import EDGES, PEERS, check_limit
+from dfl_unlearn.errors import (
+    DisconnectedGraphError,
+    TopologyError,
+)
+from dfl_unlearn.topology.adjacency import adjacency_matrix
+from dfl_unlearn.topology.peer_order import ORDERS, Order, order_by_graph, order_by_name
+from dfl_unlearn.topology.readers import edge_arrays as _links
+from dfl_unlearn.topology.readers.edge_arrays import EdgeArrays
+
+
+def relabel_graph(
+    graph: nx.Graph,
+    *,
+    order: str = "file",
+    strict: bool = False,
+    make_undirected: bool = False,
+    merge_parallel: bool = False,
+    largest_component: bool = False,
+    source: str = "graph",
+) -> tuple[nx.Graph, tuple[str, ...]]:
+    """Relabel a graph's nodes to ``0 .. N-1`` and drop its self-loops.
+
+    The options are those of ``Topology.from_graph``. ``strict`` rejects self-loops
+    instead of warning, and ``source`` names the graph in messages.
+
+    Returns:
+        A copy with sorted nodes and edges and their attributes, and the old names as
+        strings.
+    """
+    validate.of_type(nx.Graph, graph=graph)
+    check_graph_size(graph.number_of_nodes(), graph.number_of_edges(), source=source)
+    links = _links.edges_from_networkx(graph)
+    places = (
+        order_by_name(links.names, source, texts=False)
+        if validate_order(order) == "name"
+        else order_by_graph(links.names)
+    )
+    return build_simple_graph(
+        links,
+        places,
+        strict=strict,
+        directed=not make_undirected,
+        make_undirected=make_undirected,
+        merge_parallel=merge_parallel,
+        largest_component=largest_component,
+        source=source,
+    )
+
+
+def build_simple_graph(
+    links: EdgeArrays,
+    places: list[int],
+    *,
+    strict: bool,
+    directed: bool,
+    make_undirected: bool,
+    merge_parallel: bool,
+    largest_component: bool,
+    source: str,
+) -> tuple[nx.Graph, tuple[str, ...]]:
+    """Build a simple graph from edge arrays whose size is already checked.
+
+    ``places`` gives each peer's vertex index, and ``directed`` keeps directions. The
+    other options are those of ``relabel_graph``.
+
+    Returns:
+        The graph with sorted nodes and edges, and the name of each node.
+
+    Raises:
+        TopologyError: If the graph is empty, or has parallel edges, an invalid weight,
+            an arc without its reverse or, with ``strict``, self-loops.
+    """
+    validate.of_type(
+        bool,
+        strict=strict,
+        directed=directed,
+        make_undirected=make_undirected,
+        merge_parallel=merge_parallel,
+        largest_component=largest_component,
+    )
+    if links.n == 0:
+        raise TopologyError(
+            f"{source}: graph has no nodes; a network needs at least 2 peers"
+        )
+    _links.check_weights(links, source)
+    links = _links.drop_self_loops(links, source, strict=strict)
+    if links.directed and not directed:
+        links = _links.drop_directions(
+            links, source, forced=make_undirected, merge=merge_parallel
+        )
+    links = _links.reorder_vertices(links, places)
+    links = _links.merge_parallel_edges(links, source, merge=merge_parallel)
+    if largest_component:
+        kept = _links.largest_component_vertices(links)
+        if len(kept) < links.n:
+            _links.warn_user(
+                f"{source}: kept the largest component, {len(kept)} of {links.n} peers"
+            )
+            links = _links.reorder_vertices(links, kept.tolist())
+    return _links.build_networkx_graph(links), tuple(map(str, links.names))
+
+
+def validate_order(order: object) -> Order:
+    """Validate the ``order`` option and return it."""
+    validate.one_of(ORDERS, order=order)
+    return cast(Order, order)
+
+
+def check_graph_size(peers: int, edges: float, *, source: str = "graph") -> None:
+    """Reject graphs with over 100,000 peers or 5,000,000 (expected) edges."""
+    check_limit(PEERS, peers, source)
+    check_limit(EDGES, edges, source)
+
+
+def check_connected(
+    graph: nx.Graph, labels: tuple[str, ...], *, source: str = "graph"
+) -> None:
+    """Reject a graph in which some peer cannot reach another.
+
+    Raises:
+        DisconnectedGraphError: Lists the sizes and peers of up to five components.
+    """
+    count, _ = csgraph.connected_components(
+        adjacency_matrix(graph), directed=graph.is_directed(), connection="strong"
+    )
+    if count == 1:
+        return
+    find = (
+        nx.strongly_connected_components
+        if graph.is_directed()
+        else nx.connected_components
+    )
+    remedy = "add edges"
+    if graph.is_directed():
+        remedy = (
+            "arcs count in their direction only: pass make_undirected=True, add arcs"
+        )
+    raise DisconnectedGraphError(
+        f"{source}: must be connected, got "
+        f"{describe_components(list(find(graph)), labels)}; {remedy}, or pass "
+        "largest_component=True to keep one component"
+    )
+
+
+def describe_components(components: list[set[int]], labels: tuple[str, ...]) -> str:
+    """Describe the number of components, and the sizes and peers of the first five."""
+    parts = sorted(sorted(part) for part in components)
+    more = ", ..." if len(parts) > 5 else ""
+    sizes = ", ".join(str(len(part)) for part in parts[:5])
+    sets = ", ".join(_format_component(part, labels) for part in parts[:5])
+    return f"{len(parts)} components of sizes {sizes}{more}: {sets}{more}"
+
+
+def _format_component(part: list[int], labels: tuple[str, ...]) -> str:
+    """Format a component as ``{0..11}`` or ``{13, 14}``, or with the peers' names."""
+    words: list[str] = []
+    run: list[int] = []
+    for peer, following in zip(part, [*part[1:], -1], strict=True):
+        run.append(peer)
+        if following == peer + 1 and labels[following] == str(following):
+            continue
+        numbered = len(run) > 2 and labels[run[0]] == str(run[0])
+        words += (
+            [f"{run[0]}..{run[-1]}"] if numbered else [labels[peer] for peer in run]
+        )
+        run = []
+    shown = [validate.clean(word)[:80] for word in words[:10]]
+    return "{" + ", ".join(shown + ["..."] * (len(words) > 10)) + "}"

@@ -1,0 +1,1 @@
+"""Influence of one peer's data on the models of all peers."""

@@ -1,0 +1,517 @@
+r"""Exact influence of a peer's data on every peer, by differentiating training.
+
+Give the traced samples the weight :math:`\omega` (1 present, 0 absent). The tangent
+:math:`S_i = \partial x_i / \partial\omega` at :math:`\omega = 1` is propagated through
+a replay of the run (see ``tracing.round_derivative`` for the recursion): from the
+recorded initial state, with the same batches, through every local step, momentum update
+and mixing step.
+
+The meaning of :math:`\omega` depends on the request:
+
+* ``fixed`` requests: a batch keeps its divisor, so :math:`\omega` scales the samples'
+  losses and :math:`\dot\nabla` is their part of the batch gradient;
+* ``local_mean`` requests: the batch loss is :math:`\sum \omega_r \ell_r / \sum
+  \omega_r`, so the retained samples gain the weight that the traced ones lose;
+* a whole peer (an index, or a request of kind ``peer``): its data term is multiplied,
+  its divisor, its l2 term and its network weight stay. ``leave_out`` of a whole
+  peer is the retraining of ``ForgetRequest.whole_peer``, which also drops the l2 term
+  and redistributes that weight: a larger change than :math:`\omega = 0`.
+
+:math:`S` is a derivative, so the state without the data equals :math:`X - S` only to
+first order. ``leave_out`` actually trains without the data.
+
+This needs no derivative, so it supports robust aggregation, compressed messages and
+Byzantine peers. In the second training the peer has no samples and only relays models;
+all randomness and the other peers' step sizes are unchanged. The difference is
+therefore exactly 0 wherever no message can have carried the data. It is also 0 where
+the contribution was below the rounding error of the run's dtype or was discarded; that
+holds only for these data and this seed and is no guarantee.
+"""
+
+import logging
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cache
+from itertools import pairwise
+from typing import Literal, get_args
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.config import ExecutionConfig
+from dfl_unlearn.engine.failures.round_faults import TrainingFaults
+from dfl_unlearn.engine.record.round_weights import Mixing, RoundWeights
+from dfl_unlearn.engine.rounds.least_squares import is_closed_form
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
+from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_gaps, theory_violation
+from dfl_unlearn.engine.trainers.interface import mixing_schedule, optional_method
+from dfl_unlearn.engine.trainers.push_sum import PushSum
+from dfl_unlearn.engine.training.memory import influence_memory
+from dfl_unlearn.errors import (
+    InvalidArgumentError,
+    MissingRecordError,
+    NumericalError,
+    ReplayDivergedError,
+    ResourceError,
+    UnsupportedModelError,
+    UnsupportedRequestError,
+)
+from dfl_unlearn.simulation.simulator import retrain, samples_per_round
+from dfl_unlearn.tracing.influence_trace import (
+    InfluenceMode,
+    InfluenceTrace,
+    best_trace,
+    influence_trace,
+    mixing_power,
+)
+from dfl_unlearn.tracing.light_cone import event_mixing_traces, push_sum_masses
+from dfl_unlearn.tracing.replay import Replay, TracedSamples
+from dfl_unlearn.tracing.round_derivative import Reversible
+from dfl_unlearn.tracing.storage import load_influence
+from dfl_unlearn.tracing.supported_trainers import (
+    build_round_derivative,
+    check_differentiable,
+    derivative_of,
+    nondifferentiable_reason,
+)
+
+_LOG = logging.getLogger(__name__)
+
+# Largest cost (per-sample gradients times parameters) of an automatic exact replay.
+_AFFORDABLE = 5e8
+_MEASURABLE = 2e10  # the same for leave_out, used where no other mode applies
+_AUTOGRAD = 10  # approximate slowdown of a model without closed forms
+
+
+def track_influence(
+    run: TrainedRun,
+    what: ForgetRequest | int,
+    mode: InfluenceMode = "exact",
+    *,
+    every: int = 1,
+    vectors: bool = False,
+) -> InfluenceTrace:
+    """Trace how the influence of some data spread during training.
+
+    The cost is about two to three gradients per step for each peer that the data have
+    reached.
+
+    Args:
+        run: The trained run; its record must hold ``initial_state``.
+        what: A forget request, or a peer for all of its data.
+        mode: ``exact`` differentiates a replay of training; ``leave_out`` also trains
+            without the data, and supports every trainer. For the other modes see
+            ``influence_trace`` (``norm_bound`` applies to entire peers only).
+        every: Rounds between trace entries for ``exact`` and ``leave_out``; the last
+            round is always included.
+        vectors: Whether these two modes store the vectors as well as their norms.
+
+    Returns:
+        The trace; exactly 0 where no message can have carried the data.
+
+    Raises:
+        MissingRecordError: If the initial state was not recorded.
+        UnsupportedRequestError: If training used per-sample clipping, or an iteration
+            with no known derivative.
+        ReplayDivergedError: If the replay does not end in the run's state.
+        ResourceError: If it would not fit into memory.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, SimulationConfig, simulate
+        >>> data = PeerData.load("gaussian-classes", peers=4, seed=0)
+        >>> run = simulate("ring", data, "logistic", SimulationConfig(rounds=5))
+        >>> trace = track_influence(run, 0)
+        >>> (trace.norms > 0).all(axis=1).tolist()  # the far peer is two hops away
+        [False, True, True, True, True]
+    """
+    validate.of_type(TrainedRun, run=run)
+    validate.one_of(get_args(InfluenceMode), mode=mode)
+    validate.integer(every=every, at_least=1)
+    validate.of_type(bool, vectors=vectors)
+    chosen = TracedSamples(run, what)
+    if mode == "norm_bound" or mode == "mixing_power":
+        return _trace_from_record(run, what, chosen, mode)
+    if mode == "exact":
+        check_differentiable(run)
+    replay = Replay(run)
+    kept = -(-replay.rounds // every) if vectors else 0
+    influence_memory(run, kept=kept).check()
+    with limited_threads(run.config.threads):
+        follow = _exact_trace if mode == "exact" else leave_out_trace
+        return follow(replay, chosen, every, vectors)
+
+
+def _trace_from_record(
+    run: TrainedRun,
+    what: ForgetRequest | int,
+    chosen: TracedSamples,
+    mode: Literal["norm_bound", "mixing_power"],
+) -> InfluenceTrace:
+    if run.record is None:
+        raise MissingRecordError(
+            f"run: must hold a record for mode={mode!r}, got none; use the run that "
+            "training returned"
+        )
+    if mode == "norm_bound" and isinstance(what, ForgetRequest) and what.kind != "peer":
+        raise UnsupportedRequestError(
+            "mode: must be 'exact' or 'mixing_power' for a request of kind "
+            f"{what.kind!r}, got 'norm_bound'; training recorded gradient norms per "
+            "peer only: pass the peer, or pass gradient_norms to influence_trace"
+        )
+    if mode == "mixing_power":
+        return next(mixing_power_traces(run, [chosen.source], run.record.rounds))
+    return influence_trace(
+        run.record, run.topology, chosen.source, mode, mixing=mixing_of(run, mode)
+    )
+
+
+def mixing_power_traces(
+    run: TrainedRun, sources: Sequence[int], rounds: int
+) -> Iterator[InfluenceTrace]:
+    """Yield ``mixing_power`` traces: how averaging alone spreads a peer's updates."""
+    if isinstance(run.config.trainer, EventTrainer):
+        yield from event_mixing_traces(run, sources, rounds)
+        return
+    if is_closed_form(
+        run.config, 0
+    ):  # one all-reduce gives every peer the same fraction
+        for source in sources:
+            trace = mixing_power(run.topology, source, rounds)
+            share = 1 / len(run.topology.members)
+            yield replace(trace, norms=np.full_like(trace.norms, share))
+        return
+    mixing, form = mixing_of(run, "mixing_power"), run.config.trainer.form
+    if mixing is not None and len(sources) > 1:
+        mixing = cache(mixing)
+    mass = (
+        push_sum_masses(run, rounds)
+        if isinstance(run.config.trainer, PushSum)
+        else None
+    )
+    for source in sources:
+        trace = mixing_power(run.topology, source, rounds, mixing=mixing, form=form)
+        yield trace if mass is None else replace(trace, norms=trace.norms / mass)
+
+
+def mixing_of(
+    run: TrainedRun, mode: Literal["norm_bound", "mixing_power"] = "norm_bound"
+) -> Mixing | None:
+    """Return the mixing matrices of each round, or None if they always equal W.
+
+    Args:
+        run: The trained run.
+        mode: The influence mode that will use them.
+
+    Returns:
+        The ``mixing`` argument of ``influence_trace``.
+
+    Raises:
+        UnsupportedRequestError: If peers restarted from local checkpoints, whose
+            influence no bound tracks, or the trainer is not of the D-SGD type.
+    """
+    why = theory_violation(run, despite=("tracker", "noise", "weights"))
+    if mode == "norm_bound" and why:
+        raise UnsupportedRequestError(
+            f"mode: must be 'mixing_power' for {why}, got 'norm_bound', which holds "
+            "only for gradient steps and products with W; or measure it with "
+            "'leave_out'"
+        )
+    draws = run.faults()
+    if draws is None:
+        schedule = mixing_schedule(run.config.trainer, run.schedule)
+        if schedule is run.topology:
+            return None
+        works = np.ones(run.topology.n, dtype=np.bool_)
+        return lambda t: RoundWeights(by_age=(schedule.at(t).weights,), works=works)
+    if mode == "norm_bound" and run.config.faults.own_checkpoints is not None:
+        raise UnsupportedRequestError(
+            "mode: must be 'mixing_power' for a run in which peers restarted from "
+            "local checkpoints, got 'norm_bound'; no bound tracks the contents of "
+            "those checkpoints"
+        )
+    return TrainingFaults(draws, 0).weights
+
+
+def _exact_trace(
+    replay: Replay, chosen: TracedSamples, every: int, vectors: bool
+) -> InfluenceTrace:
+    recursion = build_round_derivative(replay, chosen)
+
+    def changes() -> Iterator[tuple[PeerState, Tensor]]:
+        change = recursion.start(replay.initial)
+        for before, after in pairwise(
+            _states_from(replay, replay.initial, replay.rounds)
+        ):
+            change = recursion.forward(before.round, before, after, change)
+            yield after, change.params
+
+    return replay.trace(chosen, "exact", changes(), every=every, vectors=vectors)
+
+
+def _states_from(replay: Replay, start: PeerState, rounds: int) -> Iterator[PeerState]:
+    yield start
+    yield from replay.states(start, rounds)
+
+
+def best_influence(run: TrainedRun, source: int) -> InfluenceTrace:
+    """Return the most accurate affordable trace of a peer's influence.
+
+    In order of preference: a trace cached in the run's folder; the exact derivative, if
+    a replay is possible and takes at most a second or two (estimated from operation
+    counts, never from a clock); the norm bound, if it is not vacuous; the mixing power.
+    With Byzantine peers or nonlinear aggregation the mixing weights say little, so
+    ``leave_out`` is used unless it takes more than a few seconds.
+
+    Args:
+        run: The trained run.
+        source: The peer.
+
+    Returns:
+        The trace over all rounds; its ``mode`` tells which method was used.
+    """
+    kept = load_influence(run, source)
+    if kept is not None:
+        return kept
+    if run.record is None:
+        return next(mixing_power_traces(run, [source], run.config.rounds))
+    if mode := affordable_replay_mode(run):
+        try:
+            return track_influence(run, source, mode)
+        except (MissingRecordError, UnsupportedModelError, ResourceError) as error:
+            _LOG.debug("no %s influence: %s", mode, error)
+        except (ReplayDivergedError, NumericalError) as error:
+            _LOG.warning("no %s influence: %s", mode, error)
+    try:
+        mixing = mixing_of(run)
+    except UnsupportedRequestError:
+        return next(mixing_power_traces(run, [source], run.record.rounds))
+    return best_trace(run.record, run.topology, source, mixing=mixing)
+
+
+def affordable_replay_mode(run: TrainedRun, sources: int = 1) -> InfluenceMode | None:
+    """Return the replay mode that is affordable by default; never runs Flower."""
+    if not nondifferentiable_reason(run):
+        return "exact" if influence_is_cheap(run, sources) else None
+    found, trainer = theory_gaps(run.config), run.config.trainer
+    if "steps" in found or optional_method(trainer, "backend") or run.data.n == 1:
+        return None
+    linear = "trainer" not in found or derivative_of(trainer) is not None
+    needed = "lies" in found or not linear
+    return (
+        "leave_out" if needed and sources * _replay_cost(run) <= _MEASURABLE else None
+    )
+
+
+def influence_is_cheap(run: TrainedRun, sources: int = 1) -> bool:
+    """Return whether ``sources`` exact traces take at most a second or two.
+
+    Args:
+        run: The trained run.
+        sources: Number of traces.
+
+    Returns:
+        An estimate from operation counts, never from a clock; False without a record.
+    """
+    linear = run.model.convex and run.model.structure is not None
+    return sources * _replay_cost(run) * (1 if linear else _AUTOGRAD) <= _AFFORDABLE
+
+
+def _replay_cost(run: TrainedRun) -> float:
+    """Return per-sample gradients times parameters; inf if there is no record."""
+    if run.record is None:
+        return math.inf
+    return run.record.rounds * samples_per_round(run.data, run.config) * run.model.size
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class SourceInfluence:
+    r"""Contribution of every peer's data to a linear functional of one peer's model.
+
+    Attributes:
+        peer: The peer whose model is examined.
+        direction: v, shape ``(P,)`` float64.
+        values: :math:`\langle v, \partial x_{peer} / \partial \omega_u \rangle` for
+            every peer u, shape ``(N,)`` float64.
+        functional: The kind of v: ``movement``, ``test_loss`` or ``given``.
+    """
+
+    peer: int
+    direction: NDArray[np.float64]
+    values: NDArray[np.float64]
+    functional: str
+
+
+def who_influenced(
+    run: TrainedRun,
+    peer: int,
+    direction: Tensor | Literal["movement", "test_loss"] = "movement",
+) -> SourceInfluence:
+    r"""Attribute one peer's model to the data of all peers at once.
+
+    This is the adjoint of ``track_influence``: one replay and one backward pass,
+    regardless of the number of peers. The value for source u is the derivative of
+    :math:`\langle v, x_{peer} \rangle` with respect to the weight of all of u's data.
+
+    Args:
+        run: The trained run; its record must hold ``initial_state``.
+        peer: The peer whose model is examined.
+        direction: The vector v. ``movement`` is the unit vector from the peer's initial
+            to its final parameters, so a value is the part of that distance due to u's
+            data, to first order. ``test_loss`` is the gradient of the mean test loss
+            (data term) at the peer's model, so a **negative** value means that the data
+            helped. Any vector of shape ``(P,)`` is also accepted.
+
+    Returns:
+        One value per source.
+
+    Raises:
+        MissingRecordError: If the initial state was not recorded.
+        UnsupportedRequestError: If the iteration has no known derivative.
+        ReplayDivergedError: If the replay does not end in the run's state.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, SimulationConfig, simulate
+        >>> data = PeerData.load("gaussian-classes", peers=4, seed=0)
+        >>> run = simulate("path", data, "logistic", SimulationConfig(rounds=2))
+        >>> who_influenced(run, 0).values[3].item()  # three hops away: too far
+        0.0
+    """
+    validate.of_type(TrainedRun, run=run)
+    run.data.check_peer(peer)
+    check_differentiable(run)
+    replay = Replay(run)
+    with limited_threads(run.config.threads):
+        # Gradient checkpointing: store every span-th state and recompute those in
+        # between, which holds twice the square root of the number of rounds in memory.
+        span = max(1, math.isqrt(replay.rounds))
+        marks = [replay.initial]
+        for state in replay.states(replay.initial, replay.rounds):
+            if state.round % span == 0 or state.round == replay.rounds:
+                marks.append(state)
+        replay.check_final_state(marks[-1])
+        v, functional = _resolve_direction(run, peer, direction, marks[-1])
+        recursion = build_round_derivative(replay, None)
+        if isinstance(recursion, Reversible):
+            credit = _attribute_by_adjoint(replay, recursion, marks, peer, v)
+        else:
+            credit = _attribute_by_replays(replay, peer, v)
+    return SourceInfluence(
+        peer=peer, direction=v.numpy(), values=credit, functional=functional
+    )
+
+
+def _attribute_by_adjoint(
+    replay: Replay, recursion: Reversible, marks: list[PeerState], peer: int, v: Tensor
+) -> NDArray[np.float64]:
+    """Return every source's value from one backward pass over all rounds."""
+    change = recursion.start(replay.initial)
+    change.params[peer] = v
+    credit = np.zeros(replay.run.data.n)
+    for begin, end in reversed(list(pairwise(marks))):
+        states = list(_states_from(replay, begin, end.round - begin.round))
+        for before, after in reversed(list(pairwise(states))):
+            change = recursion.backward(before.round, before, after, change, credit)
+    recursion.finish(replay.initial, change, credit)
+    return credit
+
+
+def _attribute_by_replays(replay: Replay, peer: int, v: Tensor) -> NDArray[np.float64]:
+    """Return every source's value from one forward replay per source."""
+    credit = np.zeros(replay.run.data.n)
+    for source in replay.run.topology.members.tolist():
+        trace = _exact_trace(
+            replay, TracedSamples(replay.run, source), replay.rounds, True
+        )
+        assert trace.vectors is not None
+        credit[source] = trace.vectors[-1, peer] @ v.numpy()
+    return credit
+
+
+def _resolve_direction(
+    run: TrainedRun,
+    peer: int,
+    direction: Tensor | Literal["movement", "test_loss"],
+    final: PeerState,
+) -> tuple[Tensor, str]:
+    """Return the direction v as float64, and its name."""
+    if isinstance(direction, Tensor):
+        if tuple(direction.shape) != (run.model.size,):
+            raise InvalidArgumentError(
+                f"direction: must have shape ({run.model.size},), got "
+                f"{tuple(direction.shape)}; pass one number per parameter"
+            )
+        return direction.detach().double().clone(), "given"
+    validate.one_of(("movement", "test_loss"), direction=direction)
+    row = final.params[peer].double()
+    if direction == "movement":
+        assert run.record is not None
+        assert run.record.initial is not None
+        moved = row - run.record.initial[peer].double()
+        return moved / moved.norm().clamp_min(1e-300), "movement"
+    if len(run.data.test) == 0:
+        raise InvalidArgumentError(
+            "direction: must be 'movement' or a vector for data without a test set, "
+            "got 'test_loss'; pass a test set to PeerData"
+        )
+    leaf = row.requires_grad_()
+    loss = run.model.sample_losses(leaf, run.data.test).mean()
+    (gradient,) = torch.autograd.grad(loss, leaf)
+    return gradient, "test_loss"
+
+
+def leave_out(
+    run: TrainedRun, request: ForgetRequest, *, execution: ExecutionConfig | None = None
+) -> TrainedRun:
+    """Retrain without a request's forget set, using the same seeds.
+
+    This is the counterfactual that ``track_influence`` approximates to first order.
+
+    Args:
+        run: The trained run.
+        request: The data to leave out; its ``normalization`` defines the mean over the
+            retain set. A peer that leaves is treated as never having been in the
+            network.
+        execution: Settings that affect only speed and display.
+
+    Returns:
+        The counterfactual run, without a folder.
+    """
+    validate.of_type(TrainedRun, run=run)
+    validate.of_type(ForgetRequest, request=request)
+    request = run.resolved(request)
+    closed = run.replaced(topology=run.network_after(request))
+    return retrain(closed, run.data.without(request), execution=execution)
+
+
+def leave_out_trace(
+    replay: Replay, chosen: TracedSamples, every: int, vectors: bool
+) -> InfluenceTrace:
+    """Return each model's distance to a training without the traced samples."""
+    other = Replay(_drop_traced_samples(replay.run, chosen))
+    both = (one.states(replay.initial, replay.rounds) for one in (replay, other))
+    changes = (
+        (state, state.params.double() - without.params)
+        for state, without in zip(*both, strict=True)
+    )
+    return replay.trace(chosen, "leave_out", changes, every=every, vectors=vectors)
+
+
+def _drop_traced_samples(run: TrainedRun, chosen: TracedSamples) -> TrainedRun:
+    data = run.data
+    gone = chosen.rows & data.keep
+    vacated = data.counted & ~data.keep
+    left = np.bincount(data.owner[data.keep & ~gone], minlength=data.n)
+    emptied = (left == 0) & (data.retained > 0)
+    vacated |= gone & emptied[data.owner] if chosen.moves_divisor else gone
+    idle = tuple(np.flatnonzero(emptied).tolist())
+    return replace(
+        run, data=replace(data, dropped=gone | ~data.keep, vacated=vacated, idle=idle)
+    )

@@ -1,0 +1,579 @@
+r"""Influence of a peer's data, estimated from W and recorded gradient norms.
+
+Give peer u's data the weight :math:`\omega` and let :math:`S_i = \partial x_i /
+\partial \omega`. Two measures of it need no gradients of others:
+
+* ``norm_bound`` propagates :math:`s_i \ge \|S_i\|` with the recorded norms of u's batch
+  gradients. For convex losses (``docs/derivations.md`` D11)
+
+  - cta: :math:`s^+ = (W + (c_i - W_{ii}) I) s + \eta \|g\| e_u`,
+    :math:`c_i = \max(W_{ii} - \eta\lambda, \eta\beta - W_{ii})`;
+  - atc: :math:`s^+ = W (c\, s + \eta \|g\| e_u)`,
+    :math:`c = \max(1 - \eta\lambda, \eta\beta - 1)`;
+
+  c is below 1 under the usual step conditions; above it the bound is valid but grows,
+  and is flagged ``vacuous``.
+* ``mixing_power`` uses only the topology: :math:`\frac1T \sum_{k=1}^T (W^k)_{iu}`.
+
+Both are exactly 0 outside the light cone, i.e. wherever no message can have carried the
+data. The derivative itself (mode ``exact``) needs a replay of training; see
+``tracing.exact_influence.track_influence``.
+
+Three functions use only the topology: ``first_contact`` (the light cone),
+``influence_matrix`` (each peer's contribution to each model) and ``resolvent_weights``
+(how a correction of the mean model is distributed).
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Literal
+
+import numpy as np
+import scipy.sparse as sp
+from numpy.typing import NDArray
+from scipy.sparse.csgraph import shortest_path
+from scipy.sparse.linalg import spsolve
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.limits import DENSE_PEERS, check_limit
+from dfl_unlearn._core.peer_names import format_peer
+from dfl_unlearn.engine.record.round_weights import DelayedMixer, Mixing, RoundWeights
+from dfl_unlearn.engine.record.training_record import Dynamics, TrainingRecord
+from dfl_unlearn.errors import (
+    InvalidArgumentError,
+    MissingRecordError,
+    UnknownPeerError,
+    UnsupportedRequestError,
+)
+from dfl_unlearn.topology.graph import Topology, TopologySchedule
+from dfl_unlearn.tracing.reach import Reach
+
+InfluenceMode = Literal["exact", "norm_bound", "mixing_power", "leave_out"]
+Form = Literal["atc", "cta"]
+
+_SOURCES = 64  # sources propagated together, so that they fit the cache
+
+
+@dataclass(frozen=True, kw_only=True)
+class InfluenceTrace:
+    """One peer's influence on every peer, round by round.
+
+    Attributes:
+        source: The peer whose data spread.
+        mode: ``exact`` (norms of the derivative :math:`S_i`, in the parameters' units),
+            ``norm_bound`` (an upper bound on them), ``mixing_power`` (visit frequencies
+            of a random walk; needs no training data) or ``leave_out`` (distances to the
+            models trained without the data).
+        rounds: Rounds completed, shape ``(T',)``.
+        norms: Influence on each peer, shape ``(T', N)``, float64, >= 0.
+        hops: Hop distance of each peer from the source, shape ``(N,)``.
+        vacuous: Whether a peer's bound is too loose to be informative, shape ``(N,)``;
+            never for ``exact``.
+        vectors: The derivatives themselves, shape ``(T', N, P)`` float64, or None.
+        labels: The peers' display names; if empty, their indices are used.
+    """
+
+    source: int
+    mode: InfluenceMode
+    rounds: NDArray[np.int64]
+    norms: NDArray[np.float64]
+    hops: NDArray[np.int64]
+    vacuous: NDArray[np.bool_]
+    vectors: NDArray[np.float64] | None = None
+    labels: tuple[str, ...] = ()
+
+    def __repr__(self) -> str:
+        """Return the source, mode and size of the trace."""
+        rounds, peers = self.norms.shape
+        return (
+            f"InfluenceTrace(of peer {self.source}, {self.mode}, {rounds} rounds, "
+            f"{peers} peers)"
+        )
+
+    def shares(self) -> NDArray[np.float64]:
+        """Return each peer's fraction of the total influence, shape ``(T', N)``.
+
+        Rows sum to 1, or are 0 in rounds without any influence yet.
+        """
+        total = self.norms.sum(axis=1, keepdims=True)
+        shares: NDArray[np.float64] = np.zeros_like(self.norms)
+        np.divide(self.norms, total, out=shares, where=total > 0)
+        return shares
+
+    def by_hop(self) -> NDArray[np.float64]:
+        """Return the mean share at each hop distance, shape ``(T', diameter+1)``."""
+        shares = self.shares()
+        means: NDArray[np.float64] = np.stack(
+            [
+                shares[:, self.hops == h].mean(axis=1)
+                for h in range(int(self.hops.max()) + 1)
+            ],
+            axis=1,
+        )
+        return means
+
+    def front(self, x: float = 0.1) -> NDArray[np.float64]:
+        """Return the first round in which each peer's share reaches x/N.
+
+        Args:
+            x: Fraction of the uniform share, > 0.
+
+        Returns:
+            Rounds, shape ``(N,)``, float64; inf where it never does.
+        """
+        validate.number(x=x, above=0)
+        reached = self.shares() >= x / np.count_nonzero(self.hops >= 0)
+        first = self.rounds[reached.argmax(axis=0)].astype(np.float64)
+        return np.where(reached.any(axis=0), first, np.inf)
+
+    def reach(self) -> Reach:
+        """Return the rounds by which the influence had reached every peer.
+
+        Returns:
+            The rounds ``everybody``, ``tenth`` and ``half``, which print as a sentence.
+        """
+        members = self.hops >= 0  # departed peers are unreachable
+        touched = self.norms[:, members] > 0
+        reached = touched.any(axis=0)
+        everybody = tenth = half = None
+        if reached.all():
+            everybody = int(self.rounds[touched.argmax(axis=0).max()])
+            lasts = (self.front(part)[members].max() for part in (0.1, 0.5))
+            tenth, half = (int(t) if np.isfinite(t) else None for t in lasts)
+        source = self.source
+        return Reach(
+            who=format_peer(self.labels, source) if self.labels else f"peer {source}",
+            everybody=everybody,
+            tenth=tenth,
+            half=half,
+            reached=int(reached.sum()),
+            peers=touched.shape[1],
+            rounds=int(self.rounds.max(initial=0)),
+            mode=self.mode,
+        )
+
+    def effective_spread(self) -> NDArray[np.float64]:
+        """Return exp(entropy of the shares), shape ``(T',)``, in [1, N].
+
+        This is the effective number of influenced peers; 0 before any influence.
+        """
+        shares = self.shares()
+        logs = np.log(shares, out=np.zeros_like(shares), where=shares > 0)
+        spread = np.exp(-(shares * logs).sum(axis=1))
+        return np.where(shares.sum(axis=1) > 0, spread, 0.0)
+
+    def distance_to_uniform(self) -> NDArray[np.float64]:
+        """Return the total variation distance of the shares to 1/N, ``(T',)``."""
+        n = self.norms.shape[1]
+        distance: NDArray[np.float64] = 0.5 * np.abs(self.shares() - 1 / n).sum(axis=1)
+        return distance
+
+
+def influence_trace(
+    record: TrainingRecord,
+    topology: Topology,
+    source: int,
+    mode: Literal["norm_bound", "mixing_power"] = "norm_bound",
+    *,
+    gradient_norms: NDArray[np.float64] | None = None,
+    mixing: Mixing | None = None,
+) -> InfluenceTrace:
+    """Return how a peer's influence spread over the rounds of a run.
+
+    Args:
+        record: The training record.
+        topology: The communication graph.
+        source: The peer.
+        mode: ``norm_bound`` or ``mixing_power``.
+        gradient_norms: Norms of the forget set's part of the source's gradients, shape
+            ``(T,)``; None uses the recorded norms of all its data.
+        mixing: The effective mixing matrices of a run with faults, from
+            ``tracing.exact_influence.mixing_of``; None means W in every round.
+
+    Returns:
+        The trace of all rounds.
+
+    Raises:
+        UnknownPeerError: If ``source`` is not a peer.
+        InvalidArgumentError: If ``gradient_norms`` has another shape.
+        MissingRecordError: If the record lacks gradient norms.
+        UnsupportedRequestError: If the training iteration has no such bound, or the run
+            had faults and ``mixing`` is missing.
+    """
+    validate.one_of(("norm_bound", "mixing_power"), mode=mode)
+    _check_peer(topology, source)
+    if record.dynamics.faulty and mixing is None:
+        raise UnsupportedRequestError(
+            "mixing: must be given for a run with faults (its rounds did not mix by "
+            "W), got None; use engine.tracing.influence.track_influence"
+        )
+    if mode == "mixing_power":
+        return mixing_power(
+            topology, source, record.rounds, mixing=mixing, form=record.dynamics.form
+        )
+    if gradient_norms is None:
+        if record.gradient_norms is None:
+            raise MissingRecordError(
+                "record: must hold gradient_norms for mode='norm_bound', got none; "
+                "train with RecordPlan() or use mode='mixing_power'"
+            )
+        gradient_norms = record.gradient_norms[:, source]
+    _check_bound_applies(record.dynamics, mixing)
+    if np.shape(gradient_norms) != (record.rounds,):
+        raise InvalidArgumentError(
+            f"gradient_norms: must have shape ({record.rounds},), got "
+            f"{np.shape(gradient_norms)}"
+        )
+    norms = np.zeros((record.rounds, topology.n))
+    grows = np.zeros(topology.n, dtype=bool)
+    bounds = _propagate_bounds(
+        record, topology, [source], gradient_norms[:, None], mixing, grows
+    )
+    for t, s in enumerate(bounds):
+        norms[t] = s[:, 0]
+    return InfluenceTrace(
+        source=source,
+        mode="norm_bound",
+        rounds=np.arange(1, record.rounds + 1),
+        norms=norms,
+        hops=topology.hops(source),
+        vacuous=grows,
+    )
+
+
+def influence_bounds(record: TrainingRecord, topology: Topology) -> NDArray[np.float64]:
+    """Bound every peer's influence on every peer at the end of training.
+
+    This is the last row of ``influence_trace(..., mode="norm_bound")`` for all sources.
+
+    Args:
+        record: The training record of a run without faults.
+        topology: The communication graph.
+
+    Returns:
+        Shape ``(N, N)``; entry (i, u) bounds how far peer u's data moved peer i, per
+        unit of their weight. Exactly 0 outside the light cone.
+
+    Raises:
+        MissingRecordError: If the record lacks gradient norms.
+        UnsupportedRequestError: If the training iteration has no such bound.
+    """
+    check_limit(DENSE_PEERS, topology.n, "influence_bounds")
+    _check_bound_applies(record.dynamics)
+    if record.dynamics.faulty:
+        raise UnsupportedRequestError(
+            "record: must come from a run without faults, got one with faults; use "
+            "engine.tracing.influence.track_influence for one source"
+        )
+    if record.gradient_norms is None:
+        raise MissingRecordError(
+            "record: must hold gradient_norms, got none; train with RecordPlan()"
+        )
+    found = np.zeros((topology.n, topology.n))
+    for first in range(0, topology.n, _SOURCES):
+        sources = list(range(first, min(first + _SOURCES, topology.n)))
+        norms = record.gradient_norms[:, sources]
+        grows = np.zeros(topology.n, dtype=bool)
+        for s in _propagate_bounds(record, topology, sources, norms, None, grows):
+            found[:, sources] = s
+    return found
+
+
+def _propagate_bounds(
+    record: TrainingRecord,
+    topology: Topology,
+    sources: Sequence[int],
+    gradient_norms: NDArray[np.float64],
+    mixing: Mixing | None,
+    grows: NDArray[np.bool_],
+) -> Iterator[NDArray[np.float64]]:
+    """Propagate the norm bounds of S sources through the rounds.
+
+    ``gradient_norms`` has shape ``(T, S)``. ``grows``, shape ``(N,)``, is set in place
+    wherever a bound can grow without new data.
+
+    Yields:
+        The bounds after each round, shape ``(N, S)``.
+    """
+    dynamics = record.dynamics
+    each = np.arange(len(sources))
+    s = np.zeros((topology.n, len(sources)))
+    now = RoundWeights(by_age=(topology.weights,), works=np.ones(topology.n, np.bool_))
+    boxes = DelayedMixer()
+    assert dynamics.smoothness is not None
+    beta = float(dynamics.smoothness.value)
+    steps = dynamics.local_steps
+    for t, (eta, g) in enumerate(zip(record.step_sizes, gradient_norms, strict=True)):
+        low, high = (
+            eta * (dynamics.scale * b + dynamics.weight_decay * (dynamics.scale > 0))
+            for b in (dynamics.decay, beta)
+        )
+        now = now if mixing is None else mixing(t)
+        own, works = now.by_age[0].diagonal(), now.works
+        kick = eta * g * works[sources]
+        with np.errstate(over="ignore"):  # a bound that grows may become infinite
+            if dynamics.form == "atc":
+                step = np.maximum(1 - low, high - 1)
+                factor = np.where(works, step**steps, 1.0)
+                kick *= np.maximum(1.0, step[sources]) ** (steps[sources] - 1)
+                local = factor[:, None] * s
+                local[sources, each] += kick
+                s = boxes.mix(now, local)
+                grows |= factor > 1
+            elif (steps == 1).all():
+                step = np.where(works, np.maximum(own - low, high - own), own)
+                s = boxes.mix(now, s) + (step - own)[:, None] * s
+                s[sources, each] += kick
+                grows |= step > own
+            else:
+                # The local change is L(x) - x, and L has Lipschitz factor step**K.
+                step = np.maximum(1 - low, high - 1)
+                factor = np.maximum(step, 1.0) ** steps
+                kick *= factor[sources]
+                s = boxes.mix(now, s) + np.where(works, 1 + factor, 0.0)[:, None] * s
+                s[sources, each] += kick
+                grows |= True
+        yield s
+
+
+def mixing_power(
+    topology: Topology,
+    source: int,
+    rounds: int,
+    *,
+    mixing: Mixing | None = None,
+    form: str = "atc",
+) -> InfluenceTrace:
+    """Return a peer's influence through the topology alone: the mean of W's powers.
+
+    Args:
+        topology: The communication graph.
+        source: The peer.
+        rounds: Number of powers, T.
+        mixing: The effective mixing matrices of a run with faults; None means W.
+        form: The training iteration. With ``cta`` a step is sent one round later, so
+            the powers run from 0 to t - 1.
+
+    Returns:
+        A trace whose row t is ``(1/t) sum_{k=1..t} W^k e_source``, or the same with
+        products of the rounds' effective mixing matrices.
+
+    Raises:
+        UnsupportedRequestError: If training was event-driven.
+    """
+    if form == "events":
+        raise UnsupportedRequestError(
+            "form: must be synchronous, got 'events', which do not mix by W; use "
+            "influence(run, peer, mode='mixing_power')"
+        )
+    norms = np.zeros((rounds, topology.n))
+    power = np.zeros(topology.n)
+    power[source] = 1.0
+    total = np.zeros(topology.n)
+    boxes = DelayedMixer()
+    for t in range(rounds):
+        if form == "cta":
+            mixed = (
+                topology.weights @ total
+                if mixing is None
+                else boxes.mix(mixing(t), total)
+            )
+            total = mixed + power
+        elif mixing is None:
+            power = topology.weights @ power
+            total += power
+        else:
+            total = boxes.mix(mixing(t), total + power)
+        norms[t] = total / (t + 1)
+    return InfluenceTrace(
+        source=source,
+        mode="mixing_power",
+        rounds=np.arange(1, rounds + 1),
+        norms=norms,
+        hops=topology.hops(source),
+        vacuous=np.zeros(topology.n, dtype=bool),
+    )
+
+
+def first_contact(topology: Topology, source: int, form: str) -> NDArray[np.int64]:
+    """Return the first round after which a peer's data can have moved each peer.
+
+    Before that round the influence is exactly 0 (the light cone).
+
+    Args:
+        topology: The communication graph.
+        source: The peer.
+        form: ``cta`` sends a step one round later, which gives the hop distance + 1;
+            ``atc`` and ``gradient_tracking`` send it in the same round, which gives the
+            hop distance, but at least 1.
+
+    Returns:
+        Rounds counted from 1, shape ``(N,)``.
+    """
+    validate.one_of(("atc", "cta", "gradient_tracking"), form=form)
+    hops = topology.hops(source)
+    return hops + 1 if form == "cta" else np.maximum(hops, 1)
+
+
+def influence_matrix(topology: TopologySchedule, rounds: int) -> NDArray[np.float64]:
+    r"""Return each peer's contribution to every model through mixing alone.
+
+    :math:`C = \frac1T \sum_{k=1}^{T} W_T \cdots W_k`, which is :math:`\frac1T \sum_k
+    W^k` on a static topology. It is the fraction of each peer's updates that every peer
+    holds after T rounds, if all updates are equal. A symmetric W needs one
+    eigendecomposition for any T; otherwise T sparse products are used. The result is
+    dense, so more than 2000 peers are rejected (``influence_trace`` follows one
+    source).
+
+    Args:
+        topology: A topology, or a schedule of topologies.
+        rounds: T >= 1.
+
+    Returns:
+        Shape ``(N, N)``; row i gives the origin of peer i's updates and sums to 1 (for
+        row-stochastic W). Exactly 0 outside the light cone.
+
+    Example:
+        >>> from dfl_unlearn import load_topology
+        >>> influence_matrix(load_topology("ring", n=4), 1)[0].round(3).tolist()
+        [0.333, 0.333, 0.0, 0.333]
+    """
+    validate.integer(rounds=rounds, at_least=1)
+    n = topology.n
+    check_limit(DENSE_PEERS, n, "influence_matrix")
+    if isinstance(topology, Topology):
+        dense = topology.weights.toarray()
+        if np.array_equal(dense, dense.T):
+            values, basis = np.linalg.eigh(dense)
+            gap = 1 - values
+            # A geometric series; at the eigenvalue 1 every term is 1.
+            near = gap < 1e-12
+            series = np.where(
+                near,
+                1.0,
+                values * (1 - values**rounds) / np.where(near, 1.0, gap) / rounds,
+            )
+            matrix: NDArray[np.float64] = (basis * series) @ basis.T
+            if rounds < n - 1:  # n - 1 bounds the diameter
+                apart = shortest_path(topology.weights, unweighted=True)
+                matrix[apart > rounds] = 0.0
+            return np.maximum(matrix, 0.0)
+    total = np.zeros((n, n))
+    eye = np.eye(n)
+    for t in range(rounds):
+        total = topology.at(t).weights @ (total + eye)
+    return total / rounds
+
+
+def resolvent_weights(
+    topology: Topology,
+    source: int,
+    learning_rate: float,
+    curvature: float,
+    form: Form = "cta",
+) -> NDArray[np.float64]:
+    r"""Return each peer's multiple of a correction of the mean model.
+
+    Under uniform curvature h, D-SGD responds to a small change of the source's gradient
+    with the multiples (``docs/derivations.md`` D12)
+
+    - cta: :math:`a = N\eta h\,(I - W + \eta h I)^{-1} e_u`,
+    - atc: :math:`a = N\eta h\,(I - (1 - \eta h) W)^{-1} W e_u`
+
+    of the change of the mean; for :math:`\eta h \ll 1 - \rho` all tend to 1.
+
+    Args:
+        topology: The communication graph, with a doubly stochastic mixing matrix.
+        source: The peer u whose gradient changes.
+        learning_rate: Step size, above 0.
+        curvature: h, above 0, e.g. the mean of the Hessian's diagonal;
+            ``learning_rate * curvature`` at most 1.
+        form: ``cta`` or ``atc``.
+
+    Returns:
+        a, shape ``(N,)``, >= 0, with sum N.
+
+    Raises:
+        UnknownPeerError: If ``source`` is not a peer.
+        InvalidArgumentError: If a number is out of bounds or W is not doubly
+            stochastic.
+    """
+    validate.one_of(("atc", "cta"), form=form)
+    _check_peer(topology, source)
+    validate.number(learning_rate=learning_rate, above=0)
+    validate.number(curvature=curvature, above=0)
+    step = learning_rate * curvature
+    if not step <= 1:
+        raise InvalidArgumentError(
+            "curvature: times learning_rate must be at most 1, got "
+            f"{learning_rate:g} * {curvature:g}; D-SGD does not converge there"
+        )
+    if topology.stochastic != "doubly":
+        raise InvalidArgumentError(
+            "topology: must have doubly stochastic weights, got "
+            f"{topology.stochastic!r}; use mixing='metropolis-hastings'"
+        )
+    n, weights = topology.n, topology.weights
+    unit = np.zeros(n)
+    unit[source] = 1.0
+    identity = sp.eye_array(n, format="csr")
+    if form == "cta":
+        system, right = (1 + step) * identity - weights, unit
+    else:
+        system, right = identity - (1 - step) * weights, weights @ unit
+    if n <= DENSE_PEERS.most:
+        solution = np.linalg.solve(system.toarray(), right)
+    else:
+        solution = spsolve(system.tocsc(), right)
+    shares: NDArray[np.float64] = n * step * solution
+    return shares
+
+
+def best_trace(
+    record: TrainingRecord,
+    topology: Topology,
+    source: int,
+    *,
+    mixing: Mixing | None = None,
+) -> InfluenceTrace:
+    """Return the norm bound unless it is vacuous, and otherwise the mixing power."""
+    try:
+        trace = influence_trace(record, topology, source, "norm_bound", mixing=mixing)
+    except (UnsupportedRequestError, MissingRecordError):
+        return mixing_power(
+            topology, source, record.rounds, mixing=mixing, form=record.dynamics.form
+        )
+    if trace.vacuous.any():
+        return mixing_power(
+            topology, source, record.rounds, mixing=mixing, form=record.dynamics.form
+        )
+    return trace
+
+
+def _check_peer(topology: Topology, source: int) -> None:
+    validate.integer(source=source)
+    if not 0 <= source < topology.n:
+        raise UnknownPeerError(
+            f"source: must be a peer in 0..{topology.n - 1}, got {source}"
+        )
+
+
+def _check_bound_applies(dynamics: Dynamics, mixing: Mixing | None = None) -> None:
+    reasons: Mapping[str, bool] = {
+        f"it was trained with {dynamics.uncovered}": bool(dynamics.uncovered),
+        "its topology changed, which track_influence supports": dynamics.changing
+        and mixing is None,
+        "the loss is not convex with a known smoothness": not dynamics.convex
+        or dynamics.smoothness is None,
+        "momentum carries influence in the optimizer state": dynamics.momentum > 0,
+        f"{dynamics.optimizer} carries influence in its own state": dynamics.optimizer
+        != "sgd",
+        "gradient tracking carries influence in the tracker": dynamics.form
+        == "gradient_tracking",
+    }
+    for reason, applies in reasons.items():
+        if applies:
+            raise UnsupportedRequestError(
+                "mode: must be 'mixing_power' for this run, got 'norm_bound'; "
+                f"{reason}; 'leave_out' supports any run"
+            )

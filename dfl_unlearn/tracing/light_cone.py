@@ -1,0 +1,103 @@
+"""The light cone and other data-independent measures of influence.
+
+The light cone is the set of peers that a chain of messages can have reached. It holds
+for any data and aggregation rule, so it is the one bound on influence that applies to
+every trainer: a model outside it is entirely independent of the data.
+"""
+
+from collections.abc import Iterator, Sequence
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.failures.push_sum_mass import push_sum_matrices
+from dfl_unlearn.engine.rounds.least_squares import is_closed_form
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trainers.asynchronous.interface import EventTrainer
+from dfl_unlearn.engine.trainers.dsgd_assumptions import Gap, theory_violation
+from dfl_unlearn.engine.trainers.interface import mixing_schedule
+from dfl_unlearn.engine.trainers.push_sum import FLOOR
+from dfl_unlearn.tracing.event_reach import turn_influence_of_sources
+from dfl_unlearn.tracing.influence_trace import InfluenceTrace
+
+_MOST_SHARES = 2**24  # maximum held in memory at once
+
+# With these, a peer receives from exactly those with weight in the round's matrix.
+_ALONG_W: tuple[Gap, ...] = (
+    "tracker",
+    "noise",
+    "steps",
+    "updates",
+    "weights",
+    "averaging",
+)
+
+
+def one_hop_a_round(config: SimulationConfig) -> bool:
+    """Return whether data travel at most one edge of the run's topology per round."""
+    return config.schedule is None and _is_synchronous(config)
+
+
+def light_cone(run: TrainedRun, owners: Sequence[int]) -> NDArray[np.bool_]:
+    """Return a mask ``(N,)`` of the peers that the owners' data can have reached.
+
+    For D-SGD it follows the delivered messages and treats delayed ones as fresh. Other
+    trainers may retain old messages or send without a local step, so for them it
+    follows every edge of every round, or the chains of events.
+    """
+    reached = np.zeros(run.topology.n, dtype=np.bool_)
+    own = np.isin(np.arange(run.topology.n), owners)
+    if isinstance(run.config.trainer, EventTrainer):
+        reached |= turn_influence_of_sources(run.setup, owners, run.state.round).any(
+            axis=(0, 2)
+        )
+        return reached
+    if not _is_synchronous(run.config):
+        return ~reached
+    plain = not theory_violation(run, despite=("noise", "updates", "weights"))
+    draws = None if theory_violation(run, despite=_ALONG_W) else run.faults()
+    networks = mixing_schedule(run.config.trainer, run.schedule)
+    later = (
+        plain and run.config.trainer.form == "cta"
+    )  # a local step is sent in the next round
+    for t in range(run.state.round):
+        fresh = own & draws.at(t).works if plain and draws is not None else own
+        sent = reached if later else reached | fresh
+        network = networks.at(t) if draws is None else draws.at(t).topology
+        reached = reached | fresh | (network.weights @ sent.astype(np.float64) > 0)
+    return reached
+
+
+def _is_synchronous(config: SimulationConfig) -> bool:
+    stepwise = config.trainer.form in ("atc", "cta", "gradient_tracking")
+    return stepwise and not is_closed_form(config, 0)
+
+
+def event_mixing_traces(
+    run: TrainedRun, sources: Sequence[int], rounds: int
+) -> Iterator[InfluenceTrace]:
+    """Yield the ``mixing_power`` traces of some peers in an event-driven run."""
+    done, n = np.arange(1, rounds + 1), run.topology.n
+    together = max(1, _MOST_SHARES // (rounds * n))
+    for first in range(0, len(sources), together):
+        some = sources[first : first + together]
+        found = turn_influence_of_sources(run.setup, some, rounds)
+        for k, source in enumerate(some):
+            yield InfluenceTrace(
+                source=source,
+                mode="mixing_power",
+                rounds=done,
+                norms=found[:, :, k] / done[:, None],
+                hops=run.topology.hops(source),
+                vacuous=np.zeros(n, dtype=bool),
+            )
+
+
+def push_sum_masses(run: TrainedRun, rounds: int) -> NDArray[np.float64]:
+    """Return the push-sum weights (divisors) after each round, shape ``(T, N)``."""
+    weights = push_sum_matrices(run.config, run.schedule, run.rng)
+    found = [np.ones(run.topology.n)]
+    for t in range(rounds):
+        found.append(weights(t) @ np.maximum(found[-1], FLOOR))
+    return np.array(found[1:])

@@ -1,0 +1,38 @@
+"""The top-level function ``influence``: the trace of one peer, by index or name."""
+
+from dataclasses import replace
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.tracing.exact_influence import best_influence, track_influence
+from dfl_unlearn.tracing.influence_trace import InfluenceMode, InfluenceTrace
+
+
+def influence(
+    run: TrainedRun, peer: int | str, *, mode: InfluenceMode | None = None
+) -> InfluenceTrace:
+    """Return how a peer's data spread through the network during training.
+
+    Args:
+        run: The trained run.
+        peer: The peer's index, or its name in the graph.
+        mode: ``exact`` differentiates training, ``leave_out`` trains without the peer's
+            data, ``norm_bound`` and ``mixing_power`` are estimates. None selects the
+            most accurate mode that is cheap, as the plots do.
+
+    Returns:
+        The influence on every peer in every round; ``reach()`` summarizes it.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, influence, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> trace = influence(simulate("ring", data, "logistic", rounds=2), 0)
+        >>> trace.mode, trace.norms.shape
+        ('exact', (2, 4))
+    """
+    validate.of_type(TrainedRun, why="e.g. simulate(...) or load_run(folder)", run=run)
+    labels = run.topology.labels
+    source = run.topology.member(peer)
+    if mode is None:
+        return replace(best_influence(run, source), labels=labels)
+    return replace(track_influence(run, source, mode), labels=labels)

@@ -1,0 +1,62 @@
+"""Summary of when a peer's influence reached all other peers."""
+
+from dataclasses import dataclass
+
+MEASURED = {
+    "exact": "",
+    "norm_bound": " (estimated from an upper bound)",
+    "mixing_power": " (estimated from the mixing weights)",
+    "leave_out": " (measured by training without it)",
+}
+"""Trace mode -> the qualifier appended to a statement about influence."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Reach:
+    """The rounds by which a peer's influence had reached every peer.
+
+    A uniform share is 1/N of the total influence on all N peers. A round is None if
+    training ended first.
+
+    Attributes:
+        who: The source, e.g. ``"peer 7"``.
+        everybody: Round by which every peer had had nonzero influence.
+        tenth: Round by which every peer had held 10 % of a uniform share.
+        half: Round by which every peer had held 50 % of a uniform share.
+        reached: Number of peers with nonzero influence in any round.
+        peers: N.
+        rounds: The last round of the trace.
+        mode: How the influence was measured, as in ``InfluenceTrace``.
+
+    Example:
+        >>> from dfl_unlearn import PeerData, influence, simulate
+        >>> data = PeerData.load("digits", peers=4)
+        >>> reach = influence(simulate("ring", data, "logistic", rounds=2), 0).reach()
+        >>> reach.reached, reach.everybody
+        (4, 2)
+    """
+
+    who: str
+    everybody: int | None
+    tenth: int | None
+    half: int | None
+    reached: int
+    peers: int
+    rounds: int
+    mode: str
+
+    def __str__(self) -> str:
+        """Return the rounds as a sentence that marks estimates as such."""
+        return f"{self.who} has reached {self._describe_extent()}{MEASURED[self.mode]}"
+
+    def _describe_extent(self) -> str:
+        end = f"by the last round ({self.rounds})"
+        if self.everybody is None:
+            return f"{self.reached} of {self.peers} peers {end}"
+        first = f"all peers by round {self.everybody}"
+        if self.tenth is None:
+            return f"{first}, but not with 10 % of a uniform share {end}"
+        half = (
+            f"but not 50 % {end}" if self.half is None else f"50 % by round {self.half}"
+        )
+        return f"{first}, with 10 % of a uniform share by round {self.tenth}, {half}"

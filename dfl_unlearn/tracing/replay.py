@@ -1,0 +1,237 @@
+"""Replay of a finished training, to recover states that were not recorded.
+
+Batches use the same random keys and states the same block functions, so a replay is
+bitwise identical to the run. This is verified on the final state.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.events.backend import make_local_backend
+from dfl_unlearn.engine.failures.round_faults import TrainingFaults
+from dfl_unlearn.engine.kernels.batch_sampling import Batch, BatchPlan
+from dfl_unlearn.engine.rounds.local_training import peer_scale
+from dfl_unlearn.engine.run import TrainedRun, continuation_config
+from dfl_unlearn.engine.setup import EngineSetup
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_gaps
+from dfl_unlearn.errors import (
+    MissingRecordError,
+    ReplayDivergedError,
+)
+from dfl_unlearn.topology.graph import TopologySchedule
+from dfl_unlearn.tracing.influence_trace import InfluenceMode, InfluenceTrace
+
+_CHUNK_PEERS = 16  # as in local training
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class LocalStep:
+    """Everything needed to differentiate one local step of some peers of a block.
+
+    Attributes:
+        peers: The peers, shape ``(k,)``.
+        batch: Their minibatches.
+        rates: Learning rates; 0 for a peer that takes no step, shape ``(k,)``.
+        scale: Factors on the objectives, shape ``(k,)``.
+        decay: Factor on the parameters in each gradient: l2 (scaled) and weight decay.
+    """
+
+    peers: NDArray[np.int64]
+    batch: Batch
+    rates: NDArray[np.float64]
+    scale: NDArray[np.float64]
+    decay: NDArray[np.float64]
+
+
+class Replay:
+    """Re-execution of a run's rounds from its initial state."""
+
+    def __init__(self, run: TrainedRun) -> None:
+        """Check that the run can be replayed; nothing is computed."""
+        record = run.record
+        if record is None or record.initial is None:
+            raise MissingRecordError(
+                "run: must hold a record with initial_state to be replayed, got "
+                f"{'no record' if record is None else 'one without it'}; train with "
+                "record=RecordPlan()"
+            )
+        self.run = run
+        self.config = continuation_config(run)
+        self.rounds = record.rounds
+        self.rates = record.step_sizes
+        self.scale = peer_scale(run.data, run.config.peer_weighting, run.schedule)
+        self.gains = None  # factors on each peer's update, used instead of scale
+        if "updates" in (found := theory_gaps(run.config)) and "tracker" not in found:
+            self.gains = torch.from_numpy(self.scale)[:, None]
+            self.scale = np.sign(self.scale)
+        self.steps = run.config.local.per_round(run.data.sizes)
+        self.initial = PeerState(params=record.initial)
+        # Training started at round 0 of the network's clock, whatever happened later.
+        draws = run.faults()
+        self.faults = None if draws is None else TrainingFaults(draws, 0)
+        self._plan = BatchPlan(
+            offsets=run.data.offsets,
+            keep=run.data.keep,
+            counted=run.data.counted,
+            local=run.config.local,
+            rng=run.rng,
+            block_peers=run.config.block_peers,
+        )
+
+    def states(self, start: PeerState, rounds: int) -> Iterator[PeerState]:
+        """Train from ``start`` and yield a copy of the state after every round."""
+        backend = make_local_backend(self.config)
+        backend.start(
+            EngineSetup(
+                schedule=self.schedule,
+                data=self.run.data,
+                model=self.run.model,
+                config=self.config,
+                rng=self.run.rng,
+            ),
+            start,
+        )
+        for t in range(start.round, start.round + rounds):
+            backend.advance(t)
+            yield backend.gather()
+
+    @property
+    def schedule(self) -> TopologySchedule:
+        """The topology of every round."""
+        schedule = self.config.schedule
+        return self.run.topology if schedule is None else schedule
+
+    def trace(
+        self,
+        chosen: "TracedSamples",
+        mode: InfluenceMode,
+        changes: Iterable[tuple[PeerState, Tensor]],
+        *,
+        every: int,
+        vectors: bool,
+    ) -> InfluenceTrace:
+        """Build the trace of a perturbation over all rounds of the replay.
+
+        ``changes`` yields each round's state and perturbation, ``(N, P)`` float64.
+        """
+        kept, norms, rows = [], [], []
+        for state, change in changes:
+            if state.round % every == 0 or state.round == self.rounds:
+                kept.append(state.round)
+                norms.append(torch.linalg.vector_norm(change, dim=1).numpy())
+                if vectors:
+                    rows.append(change.numpy())
+        self.check_final_state(state)
+        topology = self.run.topology
+        return InfluenceTrace(
+            source=chosen.source,
+            mode=mode,
+            rounds=np.array(kept, dtype=np.int64),
+            norms=np.array(norms),
+            hops=np.min([topology.hops(owner) for owner in chosen.owners], axis=0),
+            vacuous=np.zeros(topology.n, dtype=bool),
+            vectors=np.array(rows) if vectors else None,
+        )
+
+    def check_final_state(self, state: PeerState) -> None:
+        """Verify a state against the run's own, if both are of the same round."""
+        run = self.run
+        if state.round != run.state.round:
+            return  # the run was trained further elsewhere
+        if not torch.equal(state.params, run.state.params):
+            wrong = (state.params != run.state.params).any(dim=1)
+            peer = int(wrong.nonzero()[0])
+            off = float((state.params - run.state.params).abs().max())
+            raise ReplayDivergedError(
+                "run: a replay must end in the run's state after round "
+                f"{state.round}, got a different state at {int(wrong.sum())} peers "
+                f"(first {peer}, by up to {off:.3g}); use the versions, threads, "
+                "machine type and, for a C kernel, the compiler that trained it, or "
+                "train it again"
+            )
+
+    def local_steps(
+        self, t: int, active: NDArray[np.bool_]
+    ) -> Iterator[list[LocalStep]]:
+        """Yield the local steps of the ``active`` peers in round t, one list per chunk.
+
+        Steps are in order, and each step's peers are a prefix of the first step's.
+        """
+        width = self.config.block_peers
+        for begin in range(0, len(self.steps), width):
+            peers = np.flatnonzero(active[begin : begin + width]) + begin
+            if not len(peers):
+                continue
+            peers = peers[np.argsort(-self.steps[peers], kind="stable")]
+            for first in range(0, len(peers), _CHUNK_PEERS):
+                chunk = peers[first : first + _CHUNK_PEERS]
+                yield [
+                    self.local_step(t, chunk[self.steps[chunk] > s], s)
+                    for s in range(int(self.steps[chunk].max()))
+                ]
+
+    def local_step(self, t: int, peers: NDArray[np.int64], s: int = 0) -> LocalStep:
+        """Return step s of round t of some peers of one block."""
+        scale = self.scale[peers]
+        rate = self.rates[min(t, self.rounds - 1)]
+        return LocalStep(
+            peers=peers,
+            batch=self._plan.batch(peers, t * self.steps[peers] + s),
+            rates=np.where(scale > 0, rate, 0.0),
+            scale=scale,
+            decay=scale * self.run.model.l2 + self.config.local.weight_decay,
+        )
+
+    def works(self, t: int) -> NDArray[np.bool_]:
+        """Return a mask ``(N,)`` of the peers that took local steps in round t."""
+        if self.faults is None:
+            return np.ones(len(self.steps), dtype=np.bool_)
+        return self.faults.works(t)
+
+    def zero_crashed(self, t: int, slot: Tensor) -> None:
+        """Zero, in place, the rows of a slot whose peers crashed in round t."""
+        if self.faults is not None and (crashed := self.faults.crashed(t)).any():
+            slot[torch.from_numpy(crashed)] = 0.0
+
+    def mix(self, t: int, rows: Tensor, *, back: bool = False) -> Tensor:
+        """Multiply ``(N, P)`` rows by round t's W, or W' if ``back``, in float64."""
+        weights = self.schedule.at(t).weights
+        if self.faults is not None:
+            weights = self.faults.weights(t).by_age[0]
+        mixed = (weights.T if back else weights) @ rows.numpy()
+        return torch.from_numpy(np.ascontiguousarray(mixed))
+
+
+class TracedSamples:
+    """The samples whose weight is differentiated, and their effect on the divisor."""
+
+    def __init__(self, run: TrainedRun, what: ForgetRequest | int) -> None:
+        """Resolve a request, or select all samples of a peer."""
+        if isinstance(what, ForgetRequest):
+            request = run.resolved(what)
+            self.source = request.requester
+            self.owners = request.peers
+            self.rows = request.mask(run.data)
+            self.moves_divisor = (
+                request.kind != "peer" and request.normalization == "local_mean"
+            )
+        else:
+            run.data.check_peer(what)
+            self.source, self.owners = int(what), (int(what),)
+            self.rows = np.zeros(len(run.data.store), dtype=np.bool_)
+            self.rows[run.data.rows(what)] = True
+            self.moves_divisor = False
+
+    def weights(self, batch: Batch) -> NDArray[np.float64]:
+        """Return the derivative of the batch weights by omega, shape ``(k, B)``."""
+        share: NDArray[np.float64] = batch.weights * self.rows[batch.index]
+        if self.moves_divisor:
+            share = share - batch.weights * share.sum(axis=1, keepdims=True)
+        return share

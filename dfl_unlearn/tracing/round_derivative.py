@@ -1,0 +1,415 @@
+r"""Forward-mode (tangent) and reverse-mode (adjoint) derivatives of a round.
+
+Training is a map of the state; give the traced samples the weight :math:`\omega` and
+differentiate it (``docs/derivations.md`` D10). One local step with learning rate
+:math:`\eta`, objective scale c, decay d and momentum m is
+
+.. math:: v^+ = m v + c\,\nabla + d\,x, \qquad x^+ = x - \eta v^+,
+
+and its derivative
+
+.. math:: \dot v^+ = m \dot v + c\,(H \dot x + \dot\nabla) + d\,\dot x, \qquad
+          \dot x^+ = \dot x - \eta \dot v^+,
+
+where :math:`\dot\nabla` is the traced samples' part of the gradient. ``atc`` mixes the
+result, ``cta`` adds the local update to the mixed models, and gradient tracking is
+differentiated line by line. ``backward`` is the transposed map: it turns the gradient
+of a scalar with respect to the state after a round into that for the state before, and
+accumulates the contribution of every peer's samples.
+
+Everything is float64. States at round boundaries are the run's own, cast to float64;
+the iterates between local steps are recomputed from them.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
+from typing import Protocol, runtime_checkable
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.tracing.batch_derivatives import BatchDerivatives, BatchLoss
+from dfl_unlearn.tracing.replay import LocalStep, Replay, TracedSamples
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Change:
+    """A tangent of the state, or an adjoint (a scalar's gradient by the state).
+
+    Attributes:
+        params: Shape ``(N, P)``, float64.
+        slots: The same for the optimizer state.
+    """
+
+    params: Tensor
+    slots: Mapping[str, Tensor] = field(default_factory=dict)
+
+    @property
+    def reached(self) -> NDArray[np.bool_]:
+        """Mask ``(N,)`` of the peers with a nonzero entry."""
+        found = (self.params != 0).any(dim=1)
+        for slot in self.slots.values():
+            found |= (slot != 0).any(dim=1)
+        return found.numpy()
+
+
+class RoundDerivative(Protocol):
+    """The derivative of a trainer's round; ``supported_trainers`` lists them."""
+
+    def start(self, state: PeerState) -> Change:
+        """Return the tangent of the initial state."""
+        ...
+
+    def forward(
+        self, t: int, before: PeerState, after: PeerState, change: Change
+    ) -> Change:
+        """Return the tangent after round t; called once per round, in order."""
+        ...
+
+
+@runtime_checkable
+class Reversible(RoundDerivative, Protocol):
+    """A round derivative with a transpose, which covers all sources in one pass."""
+
+    def backward(
+        self,
+        t: int,
+        before: PeerState,
+        after: PeerState,
+        change: Change,
+        credit: NDArray[np.float64],
+    ) -> Change:
+        """Backpropagate an adjoint through round t and return the one before it.
+
+        ``credit``, shape ``(N,)``, accumulates the derivative by each peer's weight.
+        """
+        ...
+
+    def finish(
+        self, state: PeerState, change: Change, credit: NDArray[np.float64]
+    ) -> None:
+        """Add the contribution of the state's initialization to ``credit``."""
+        ...
+
+
+class LocalDerivative:
+    """Derivative of the local steps of a round, without mixing."""
+
+    def __init__(self, replay: Replay, chosen: TracedSamples | None) -> None:
+        """Prepare the steps.
+
+        ``chosen`` selects the traced samples; None (backward only) traces all peers.
+        """
+        self._replay = replay
+        self._chosen = chosen
+        self._loss = BatchLoss(replay.run.model, replay.run.data.store)
+        self._momentum = replay.config.local.momentum
+
+    def start(self, state: PeerState) -> Change:
+        """Return the tangent of the initial state, which is zero."""
+        zeros = torch.zeros(state.params.shape, dtype=torch.float64)
+        slots = {"momentum": zeros.clone()} if self._momentum else {}
+        return Change(params=zeros, slots=slots)
+
+    def forward(self, t: int, before: PeerState, change: Change) -> Change:
+        """Propagate a tangent of ``before`` through the local steps of round t."""
+        assert self._chosen is not None
+        local = change.params.clone()
+        velocity = {k: v.clone() for k, v in change.slots.items()}
+        active = change.reached
+        active[list(self._chosen.owners)] = True
+        active &= self._replay.works(t)
+        for steps in self._replay.local_steps(t, active):
+            at = torch.from_numpy(steps[0].peers)
+            x, v = _params_and_momentum(before, at, self._momentum)
+            moved = local[at]
+            dv = velocity["momentum"][at] if velocity else torch.zeros_like(moved)
+            self.carry_(steps, x, v, moved, dv)
+            local[at] = moved
+            if velocity:
+                velocity["momentum"][at] = dv
+        if velocity:
+            self._replay.zero_crashed(t, velocity["momentum"])
+        return Change(params=local, slots=velocity)
+
+    def carry_(
+        self, steps: list[LocalStep], x: Tensor, v: Tensor, moved: Tensor, dv: Tensor
+    ) -> None:
+        """Take some peers' local steps and propagate a tangent, all in place.
+
+        ``x`` and ``v`` are their parameters and momentum, ``(k, P)`` float64; ``moved``
+        and ``dv`` are the corresponding tangents.
+        """
+        gains = self._replay.gains
+        begun = None if gains is None else (x.clone(), moved.clone())
+        for step in steps:
+            k = len(step.peers)
+            found = self._derivatives_at(step, x[:k], moved[:k])
+            scale, decay, rate, keep = _step_coefficients(step, self._momentum)
+            rise = scale * (found.product + found.chosen) + decay * moved[:k]
+            dv[:k] = torch.where(rate > 0, keep * dv[:k] + rise, dv[:k])
+            moved[:k] -= rate * dv[:k]
+            _take_step(step, found.gradient, x, v, self._momentum)
+        if gains is not None and begun is not None:
+            for now, start in zip((x, moved), begun, strict=True):
+                now.copy_(start.lerp(now, gains[steps[0].peers]))
+
+    def backward(
+        self,
+        t: int,
+        before: PeerState,
+        change: Change,
+        credit: NDArray[np.float64],
+    ) -> Change:
+        """Backpropagate through the local steps; see ``Reversible.backward``."""
+        local = change.params.clone()
+        velocity = {k: v.clone() for k, v in change.slots.items()}
+        active = Change(params=local, slots=velocity).reached
+        active &= self._replay.works(t)
+        for steps in self._replay.local_steps(t, active):
+            at = torch.from_numpy(steps[0].peers)
+            points = self._starting_points(steps, before, at)
+            gains = self._replay.gains
+            back = local[at] if gains is None else gains[at] * local[at]
+            beside = local[at] - back  # the part that bypasses the steps
+            dv = velocity["momentum"][at] if velocity else torch.zeros_like(back)
+            for step, x in zip(reversed(steps), reversed(points), strict=True):
+                k = len(step.peers)
+                scale, decay, rate, keep = _step_coefficients(step, self._momentum)
+                along = torch.where(rate > 0, dv[:k] - rate * back[:k], 0.0)
+                found = self._derivatives_at(step, x, along)
+                credit[step.peers] += (
+                    (scale * along * found.gradient).sum(dim=1).numpy()
+                )
+                back[:k] += scale * found.product + decay * along
+                dv[:k] = torch.where(rate > 0, keep * along, dv[:k])
+            local[at] = back + beside
+            if velocity:
+                velocity["momentum"][at] = dv
+        if velocity:
+            self._replay.zero_crashed(t, velocity["momentum"])
+        return Change(params=local, slots=velocity)
+
+    def _starting_points(
+        self, steps: list[LocalStep], before: PeerState, at: Tensor
+    ) -> list[Tensor]:
+        """Return the starting point of each local step of some peers."""
+        x, v = _params_and_momentum(before, at, self._momentum)
+        points = [x.clone()]
+        for step, following in pairwise(steps):
+            k = len(step.peers)
+            found = self._derivatives_at(step, x[:k], torch.zeros_like(x[:k]))
+            _take_step(step, found.gradient, x, v, self._momentum)
+            points.append(x[: len(following.peers)].clone())
+        return points
+
+    def _derivatives_at(
+        self, step: LocalStep, x: Tensor, direction: Tensor
+    ) -> BatchDerivatives:
+        return _derivatives(self._loss, self._chosen, step, x, direction)
+
+
+class DSgdRound:
+    """Derivative of one round of D-SGD, in ``atc`` or ``cta`` form."""
+
+    def __init__(self, replay: Replay, chosen: TracedSamples | None) -> None:
+        """Prepare the round; see ``LocalDerivative``."""
+        self._replay = replay
+        self._local = LocalDerivative(replay, chosen)
+        self._atc = replay.config.trainer.form == "atc"
+
+    def start(self, state: PeerState) -> Change:
+        """Return the tangent of the initial state, which is zero."""
+        return self._local.start(state)
+
+    def forward(
+        self, t: int, before: PeerState, after: PeerState, change: Change
+    ) -> Change:
+        """Propagate a tangent through round t."""
+        local = self._local.forward(t, before, change)
+        if self._atc:
+            return replace(local, params=self._replay.mix(t, local.params))
+        mixed = self._replay.mix(t, change.params)
+        return replace(local, params=mixed + (local.params - change.params))
+
+    def backward(
+        self,
+        t: int,
+        before: PeerState,
+        after: PeerState,
+        change: Change,
+        credit: NDArray[np.float64],
+    ) -> Change:
+        """Backpropagate an adjoint through round t."""
+        mixed = self._replay.mix(t, change.params, back=True)
+        if self._atc:
+            return self._local.backward(
+                t, before, replace(change, params=mixed), credit
+            )
+        local = self._local.backward(t, before, change, credit)
+        return replace(local, params=mixed + (local.params - change.params))
+
+    def finish(
+        self, state: PeerState, change: Change, credit: NDArray[np.float64]
+    ) -> None:
+        """Do nothing: the initial state does not depend on the data."""
+
+
+class GradientTrackingRound:
+    r"""Derivative of one round of gradient tracking.
+
+    With :math:`G^t` the gradients at :math:`X^t` on the batches of round t,
+    :math:`X^+ = W(X - \eta Q)` and :math:`Q^+ = WQ + G^+ - G` give
+    :math:`S^+ = W(S - \eta R)` and :math:`R^+ = WR + \dot G^+ - \dot G`,
+    :math:`R^0 = \dot G^0`.
+    """
+
+    def __init__(self, replay: Replay, chosen: TracedSamples | None) -> None:
+        """Prepare the round; see ``LocalDerivative``."""
+        self._replay = replay
+        self._chosen = chosen
+        self._loss = BatchLoss(replay.run.model, replay.run.data.store)
+
+    def start(self, state: PeerState) -> Change:
+        """Return the tangent of the initial state: that of the first gradients."""
+        zeros = torch.zeros(state.params.shape, dtype=torch.float64)
+        if self._chosen is None:
+            return Change(
+                params=zeros,
+                slots={"tracker": zeros.clone(), "gradient": zeros.clone()},
+            )
+        rise = self._gradient_tangent(0, state, zeros)
+        return Change(params=zeros, slots={"tracker": rise, "gradient": rise})
+
+    def forward(
+        self, t: int, before: PeerState, after: PeerState, change: Change
+    ) -> Change:
+        """Propagate a tangent through round t."""
+        old = change.slots
+        works = torch.from_numpy(self._replay.works(t))[:, None]
+        step = self._replay.rates[t] * old["tracker"]
+        moved = change.params - torch.where(works, step, 0.0)
+        params = self._replay.mix(t, moved)
+        rise = self._gradient_tangent(t + 1, after, params)
+        rise = torch.where(works, rise, old["gradient"])
+        tracker = self._replay.mix(t, old["tracker"]) + rise - old["gradient"]
+        return Change(params=params, slots={"tracker": tracker, "gradient": rise})
+
+    def backward(
+        self,
+        t: int,
+        before: PeerState,
+        after: PeerState,
+        change: Change,
+        credit: NDArray[np.float64],
+    ) -> Change:
+        """Backpropagate an adjoint through round t."""
+        tracker = change.slots["tracker"]
+        works = torch.from_numpy(self._replay.works(t))[:, None]
+        along = tracker + change.slots["gradient"]
+        idle = torch.where(works, 0.0, along)
+        fall = self._gradient_adjoint(t + 1, after, along - idle, credit)
+        params = self._replay.mix(t, change.params + fall, back=True)
+        back = self._replay.mix(t, tracker, back=True)
+        return Change(
+            params=params,
+            slots={
+                "tracker": back
+                - torch.where(works, self._replay.rates[t] * params, 0.0),
+                "gradient": idle - tracker,
+            },
+        )
+
+    def finish(
+        self, state: PeerState, change: Change, credit: NDArray[np.float64]
+    ) -> None:
+        """Add the contribution of the first gradients to ``credit``."""
+        self._gradient_adjoint(
+            0, state, change.slots["tracker"] + change.slots["gradient"], credit
+        )
+
+    def _gradient_tangent(self, t: int, state: PeerState, change: Tensor) -> Tensor:
+        """Return the tangent of the gradients of round t at a state."""
+        assert self._chosen is not None
+        total = torch.zeros_like(change)
+        active = Change(params=change).reached
+        active[list(self._chosen.owners)] = True
+        for step, at in self._first_steps(t, active):
+            found = self._derivatives_at(step, state.params[at].double(), change[at])
+            scale, decay, rate, _ = _step_coefficients(step, 0.0)
+            rise = scale * (found.product + found.chosen) + decay * change[at]
+            total[at] = torch.where(rate > 0, rise, 0.0)
+        return total
+
+    def _gradient_adjoint(
+        self, t: int, state: PeerState, along: Tensor, credit: NDArray[np.float64]
+    ) -> Tensor:
+        """Return Hessian-vector products and accumulate into ``credit``."""
+        total = torch.zeros_like(along)
+        for step, at in self._first_steps(t, Change(params=along).reached):
+            found = self._derivatives_at(step, state.params[at].double(), along[at])
+            scale, decay, rate, _ = _step_coefficients(step, 0.0)
+            moving = torch.where(rate > 0, along[at], 0.0)
+            credit[step.peers] += (scale * moving * found.gradient).sum(dim=1).numpy()
+            product = torch.where(rate > 0, scale * found.product, 0.0)
+            total[at] = product + decay * moving
+        return total
+
+    def _first_steps(
+        self, t: int, active: NDArray[np.bool_]
+    ) -> Iterator[tuple[LocalStep, Tensor]]:
+        for steps in self._replay.local_steps(t, active):
+            yield steps[0], torch.from_numpy(steps[0].peers)
+
+    def _derivatives_at(
+        self, step: LocalStep, x: Tensor, direction: Tensor
+    ) -> BatchDerivatives:
+        return _derivatives(self._loss, self._chosen, step, x, direction)
+
+
+def _derivatives(
+    loss: BatchLoss,
+    chosen: TracedSamples | None,
+    step: LocalStep,
+    x: Tensor,
+    direction: Tensor,
+) -> BatchDerivatives:
+    batch = step.batch
+    weights = np.zeros_like(batch.weights) if chosen is None else chosen.weights(batch)
+    return loss.at(x, direction, batch.index, batch.weights, weights)
+
+
+def _params_and_momentum(
+    state: PeerState, at: Tensor, momentum: float
+) -> tuple[Tensor, Tensor]:
+    """Return copies of some peers' parameters and momentum, float64."""
+    x = state.params[at].double()
+    if momentum and "momentum" in state.slots:
+        return x, state.slots["momentum"][at].double()
+    return x, torch.zeros_like(x)
+
+
+def _step_coefficients(
+    step: LocalStep, momentum: float
+) -> tuple[Tensor, Tensor, Tensor, float]:
+    """Return scale, decay and rate as columns, and the momentum factor."""
+    scale, decay, rate = (
+        torch.from_numpy(values)[:, None]
+        for values in (step.scale, step.decay, step.rates)
+    )
+    return scale, decay, rate, momentum
+
+
+def _take_step(
+    step: LocalStep, gradient: Tensor, x: Tensor, v: Tensor, momentum: float
+) -> None:
+    """Take the primal step, in place."""
+    k = len(step.peers)
+    scale, decay, rate, keep = _step_coefficients(step, momentum)
+    rise = scale * gradient + decay * x[:k]
+    v[:k] = torch.where(rate > 0, keep * v[:k] + rise, v[:k])
+    x[:k] -= rate * v[:k]

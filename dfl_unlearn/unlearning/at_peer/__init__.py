@@ -1,1 +1,0 @@
-"""The ``at-peer`` protocol: run a single-model method at the data's owners."""

@@ -1,0 +1,117 @@
+"""Identity of an unlearning attempt, as a digest of public information.
+
+Two releases that share their noise are not private: an observer of both can subtract
+them. The key of an attempt's noise therefore covers everything that its releases depend
+on, except the data itself: topology, configuration, dataset sizes, earlier requests,
+the request, and the protocol with its hyperparameters. Repeating an attempt reproduces
+its release. Datasets that differ only in the forget set get the same noise, so that
+their results can be compared.
+"""
+
+import json
+from dataclasses import replace
+from hashlib import sha256
+from typing import Any
+
+import numpy as np
+
+from dfl_unlearn._core.arrays import raw_bytes
+from dfl_unlearn.accounting.ledger.entries import Attempt
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.models.linearized_model import LinearizedModel
+from dfl_unlearn.simulation.folder.serialization import config_to_dict
+from dfl_unlearn.topology.time_varying.explicit_sequence import to_listed_schedule
+from dfl_unlearn.unlearning.contracts import UnlearningProtocol
+from dfl_unlearn.unlearning.protocol_json import form_of
+from dfl_unlearn.unlearning.protocols.newton.variant import UNNOISED
+
+
+def identify_attempt(
+    run: TrainedRun, request: ForgetRequest, protocol: UnlearningProtocol
+) -> Attempt:
+    """Return the identity shared by all releases of an attempt.
+
+    Args:
+        run: The trained run, with its ledger as it was before the attempt.
+        request: The resolved request, with its id.
+        protocol: The protocol.
+
+    Returns:
+        The attempt. Its key starts with a digest of the request alone, which
+        distinguishes two requests with the same id. If peers hold unreleased state that
+        depends on earlier forget sets, their privacy budget is spent again.
+    """
+    asked: list[object] = [
+        request.kind,
+        request.peers,
+        request.items,
+        request.normalization,
+    ]
+    asked += [request.departure] if request.leaves else []
+    carried = tuple(past.request_id for past in run.carried_out)
+    return Attempt(
+        key=_digest(asked)[:8]
+        + _digest(_public_provenance(run), asked, protocol_settings_json(protocol))[
+            :16
+        ],
+        carried=carried,
+        again=tuple(
+            (f"peer:{owner}", past.request_id)
+            for past in run.carried_out
+            for owner in past.rows
+        )
+        if _uses_secret_state(run, protocol)
+        else (),
+    )
+
+
+def protocol_settings_json(protocol: UnlearningProtocol) -> str:
+    """Return a protocol's name and hyperparameters as a JSON string."""
+    return json.dumps(form_of(protocol), sort_keys=True, default=repr)
+
+
+def _public_provenance(run: TrainedRun) -> list[Any]:
+    """Return the public information on how the run's state was produced."""
+    data, model, schedule = run.data, run.model, run.config.schedule
+    return [
+        config_to_dict(replace(run.config, schedule=None)),
+        None if schedule is None else repr(to_listed_schedule(schedule)),
+        run.topology.fingerprint(),
+        [data.name, data.num_classes, list(data.store.inputs.shape[1:])],
+        data.offsets.tolist(),
+        np.flatnonzero(~data.keep).tolist(),
+        np.flatnonzero(data.counted).size,
+        [model.loss_name, model.l2, list(model.segments.items())],
+        run.state.round,
+        [(past.request_id, past.round, past.attempt) for past in run.carried_out],
+        run.ledger.head,
+        *_input_transforms(run),
+    ]
+
+
+def _input_transforms(run: TrainedRun) -> list[Any]:
+    """Describe the fixed input transformations: features and linearization."""
+    data, model, found = run.data, run.model, list[Any]()
+    if options := (data.recipe or {}).get("features"):
+        found.append({name: options[name] for name in options if name != "cache"})
+    if data.feature_map is not None:
+        found.append(data.feature_map)
+    if isinstance(model, LinearizedModel):
+        found.append([model.recipe, sha256(raw_bytes(model.point)).hexdigest()])
+    return found
+
+
+def _uses_secret_state(run: TrainedRun, protocol: UnlearningProtocol) -> bool:
+    """Return whether an attempt may start from state that was never released."""
+    policy = getattr(protocol, "state_policy", "secret_state")
+    return (
+        bool(run.personal)
+        or run.record is not None  # a commit may keep pre-request states
+        or (UNNOISED in run.state.slots and policy == "secret_state")
+    )
+
+
+def _digest(*parts: object) -> str:
+    text = json.dumps(parts, sort_keys=True, default=repr)
+    return sha256(text.encode()).hexdigest()

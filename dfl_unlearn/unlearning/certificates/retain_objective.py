@@ -1,0 +1,56 @@
+"""The global objective on the retain set and its exact minimizer."""
+
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.rounds.objective import network_objective as objective_of
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.models.curvature.newton import NewtonPath, newton_minimize
+from dfl_unlearn.models.curvature.operators import Objective
+
+
+def network_objective(run: TrainedRun, data: PeerData | None = None) -> Objective:
+    """Return the global objective F = sum_i p_i f_i over the retained samples.
+
+    Args:
+        run: Provides the model and the peer weighting.
+        data: The peers' data; None uses the run's. A peer without samples has p_i = 0.
+
+    Returns:
+        The objective, in which each sample of peer i has weight ``p_i / n_i``; n_i is
+        the divisor of the peer's mean (see ``PeerData.counted``).
+    """
+    data = run.data if data is None else data
+    return objective_of(run.model, data, run.config.peer_weighting)
+
+
+def exact_minimizer(
+    run: TrainedRun, data: PeerData | None = None, *, gradient_norm: float = 1e-10
+) -> NewtonPath:
+    """Return the minimizer of the global objective, computed in float64.
+
+    Args:
+        run: Provides the model, the peer weighting and the starting point.
+        data: The peers' data; None uses the run's.
+        gradient_norm: Stop once the gradient norm is at most this value.
+
+    Returns:
+        The Newton path. ``theta`` has gradient norm ``residuals[-1]``, which may exceed
+        ``gradient_norm`` if float64 precision is insufficient.
+
+    Raises:
+        UnsupportedRequestError: If the objective is not strongly convex.
+    """
+    if not (run.model.convex and run.model.l2 > 0):
+        raise UnsupportedRequestError(
+            "exact_minimizer: needs a strongly convex objective (a linear or logistic "
+            f"model with l2 > 0), got convex={run.model.convex}, l2={run.model.l2}; "
+            "compare with retraining instead"
+        )
+    with limited_threads(run.config.threads):
+        return newton_minimize(
+            network_objective(run, data),
+            run.state.mean(),
+            target=gradient_norm,
+            most_steps=50,
+        )

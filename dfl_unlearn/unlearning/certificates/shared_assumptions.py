@@ -1,0 +1,238 @@
+"""Shared parts of certificates: owners, observers, prior exposure and convexity."""
+
+from collections.abc import Iterable, Sequence
+
+import numpy as np
+
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.accounting.ledger.entries import EVERYONE, Scope
+from dfl_unlearn.accounting.mechanisms import Mechanism
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.messages.training_exposure import training_messages_by_owner
+from dfl_unlearn.engine.messages.transport import Dissemination, broadcast_multiples
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_gaps
+from dfl_unlearn.errors import TopologyError
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.tracing.light_cone import one_hop_a_round
+
+
+def owners_of(request: ForgetRequest) -> tuple[str, ...]:
+    """Return the ledger names of the peers that own the forget set."""
+    return tuple(f"peer:{i}" for i in request.peers)
+
+
+def observers_of(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
+    """Return the recipients of a release: all non-owner peers and the public."""
+    others = (i for i in range(run.topology.n) if i not in request.peers)
+    return (*(f"peer:{i}" for i in others), "public")
+
+
+def check_budget(
+    run: TrainedRun,
+    request: ForgetRequest,
+    mechanisms: Iterable[Mechanism],
+    scope: Scope,
+) -> None:
+    """Raise if the releases would exceed the privacy budget; spends nothing."""
+    trial = run.ledger.fork()
+    for mechanism in mechanisms:
+        trial.charge_owners(
+            request.request_id,
+            owners_of(request),
+            observers_of(run, request),
+            mechanism,
+            scope=scope,
+        )
+
+
+def covered_observers(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
+    """Return the observers of later messages who hold nothing from before.
+
+    These are the peers that the owners' data never influenced, and the public, i.e.
+    anyone who starts listening at the request. A peer that holds a pre-request model
+    is never included.
+    """
+    rounds = training_rounds(run)
+    if rounds == 0:
+        return ("public",)
+    held = {*request.peers, *_influenced_peers(run, request.peers, rounds)}
+    others = (i for i in range(run.topology.n) if i not in held)
+    return (*(f"peer:{i}" for i in others), "public")
+
+
+def exposure_of(run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
+    """Return a certificate's ``exposure``: pre-request information it cannot cover.
+
+    The lines state who received how many of the owners' training messages, and who
+    can compare a pre-request model with a later one.
+    """
+    rounds = training_rounds(run)
+    if rounds == 0:
+        return (
+            "messages sent before the request are unknown: the models were trained "
+            "elsewhere",
+        )
+    known = training_messages_by_owner(
+        run.topology, run.config, owners_of(request), rounds
+    )
+    parts = []
+    if known is None:
+        parts.append("the owners sent asynchronously; run.messages() lists them")
+        known = {}
+    if run.topology.server:
+        # A custom strategy may select only some peers.
+        sent = f"up to {rounds}" if "trainer" in theory_gaps(run.config) else rounds
+        parts.append(
+            f"every owner sent {sent} to the server, and all peers received the "
+            "averages"
+        )
+        known = {}
+    if len(known) > 3:
+        most = max(max(counts.values(), default=0) for counts in known.values())
+        parts.append(f"{len(known)} owners sent up to {most} to each neighbour")
+        known = {}
+    for owner, counts in known.items():
+        most = max(counts.values(), default=0)
+        each = f"{most} to each" if len(set(counts.values())) <= 1 else f"up to {most}"
+        if counts:
+            parts.append(f"{owner} sent {each} of {format_peers(sorted(counts))}")
+    none = "none, there is one peer" if run.topology.n == 1 else "none by the owners"
+    lines = [
+        f"messages of {rounds} training rounds, sent before the request: "
+        + ("; ".join(parts) or none)
+        + (
+            " (differentially private for each sample: account * of the ledger)"
+            if any(entry.owner == EVERYONE for entry in run.ledger.entries)
+            else " (they have no privacy guarantee)"
+        )
+    ]
+    if run.topology.server:
+        lines.append(
+            "the server has observed every peer's individual updates and observes "
+            "all messages after the request: it is trusted to delete them, and the "
+            "guarantee does not hold against it"
+        )
+    if run.topology.left:
+        lines.append(
+            f"{format_peers(run.topology.left)} left the network earlier, with "
+            "everything received until then; those messages are not counted above"
+        )
+    known_to = {
+        entry.release_id: entry.request_id
+        for entry in run.ledger.entries
+        if entry.owner != EVERYONE
+        and entry.noise_drawn
+        and entry.request_id != request.request_id
+    }
+    if known_to:
+        ids = list(dict.fromkeys(known_to.values()))
+        named = ", ".join(ids if len(ids) < 5 else [*ids[:2], "…", ids[-1]])
+        releases = "release" if len(known_to) == 1 else "releases"
+        requests = "request" if len(ids) == 1 else "requests"
+        lines.append(
+            f"{len(known_to)} earlier noised {releases}, for {requests} {named}: "
+            "computed from data that still contained the forget set, and not covered "
+            "by this certificate"
+        )
+    if run.carried_out:
+        lines.append(
+            "messages of earlier requests depend on this forget set and may not be "
+            "noised; anyone who stored them can compare them with later ones"
+        )
+    reached = _influenced_peers(run, request.peers, rounds)
+    if reached:
+        lines.append(
+            f"before/after exposure: model released at round {rounds} to "
+            f"{format_peers(reached)}; anyone who stored it can compare it with later "
+            "models"
+        )
+    return tuple(lines)
+
+
+def _influenced_peers(run: TrainedRun, owners: Sequence[int], rounds: int) -> list[int]:
+    """Return the peers that received a model influenced by another owner's data."""
+    n = run.topology.n
+    # An earlier request may have sent a function of these samples to every peer.
+    changed = run.topology.left or run.carried_out
+    if rounds >= n - 1 or changed or not one_hop_a_round(run.config):
+        return [i for i in range(n) if len(owners) > 1 or i not in owners]
+    found = np.zeros(n, dtype=np.bool_)
+    for owner in owners:
+        near = run.topology.hops(owner) <= rounds
+        near[owner] = False
+        found |= near
+        if found.all():
+            break
+    return [int(i) for i in np.flatnonzero(found)]
+
+
+def training_rounds(run: TrainedRun) -> int:
+    """Return the number of training rounds, excluding those after requests."""
+    return min(run.state.round, run.config.rounds)
+
+
+def format_peers(peers: Sequence[int]) -> str:
+    """Format a list of peers, abbreviating a long one."""
+    if len(peers) == 1:
+        return f"peer {peers[0]}"
+    if len(peers) <= 6:
+        return f"peers {', '.join(map(str, peers))}"
+    return f"peers {peers[0]}, {peers[1]}, … {peers[-1]} ({len(peers)})"
+
+
+def convexity_assumptions(model: FlatModel) -> list[Assumption]:
+    """Return the two assumptions of a strongly convex objective, held or not."""
+    return [
+        Assumption(
+            name="convex loss",
+            value=model.loss_label if model.convex else "not convex",
+            source="proven",
+            state="held" if model.convex else "violated",
+            note="known from the model's registered type",
+        ),
+        Assumption(
+            name="strong convexity (lambda)",
+            value=model.l2,
+            source="proven",
+            state="held" if model.convex and model.l2 > 0 else "violated",
+            note="the model's l2 term; part of every peer's objective",
+        ),
+    ]
+
+
+def stacked_convexity_assumption(run: TrainedRun) -> Assumption:
+    """Return the assumption that bounds the distance to D-SGD's fixed point."""
+    return Assumption(
+        name="strong convexity (lambda)",
+        value=run.model.l2 + run.config.local.weight_decay,
+        source="proven",
+        note="l2 and weight decay of every peer that takes steps; with a symmetric "
+        "mixing matrix the Jacobian I - W + rate H is bounded below by its smallest "
+        "eigenvalue with H at this value",
+    )
+
+
+def gossip_average_notes(
+    run: TrainedRun, source: int, how: Dissemination, what: str
+) -> tuple[str, ...]:
+    """Return the certificate note for peers that receive multiples of a broadcast."""
+    if how != "gossip_average":
+        return ()
+    held = broadcast_multiples(run.topology, source, how)
+    return (
+        f"after {run.topology.mixing_rounds()} rounds of averaging, peer i holds N "
+        f"[W^J]_iu times {what}, between {held.min():.6g} and {held.max():.6g}; these "
+        "factors depend only on the topology, so this is post-processing, also of "
+        "the reference release",
+    )
+
+
+def check_multiple_peers(topology: Topology, protocol: str) -> None:
+    """Reject a network with a single peer."""
+    if topology.n < 2:
+        raise TopologyError(
+            f"{protocol}: needs a network of at least 2 peers, got 1; use retrain or "
+            "fine-tune on a single model"
+        )

@@ -1,0 +1,59 @@
+"""Outcome of an empty request list: the run's own state, at no cost."""
+
+from dataclasses import replace
+
+from dfl_unlearn.accounting.certificate import Assumption, certify
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.messages.transport import MessageLog
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.unlearning.contracts import Cost, Outcome, UnlearningProtocol
+
+
+def empty_request_outcome(
+    run: TrainedRun,
+    protocol: UnlearningProtocol,
+    name: str,
+    reference: bool | TrainedRun,
+) -> Outcome:
+    """Return the exact outcome of an empty request list, without cost or messages.
+
+    Returns:
+        The outcome. With ``reference=True`` its reference is the run itself, which
+        retraining on the same data would reproduce.
+    """
+    request = replace(ForgetRequest.nothing(), request_id=f"r{run.requests}")
+    certificate = certify(
+        method=name,
+        request_id=request.request_id,
+        group_size=None,
+        scope="joint",
+        epsilon=0.0,
+        delta=0.0,
+        sensitivity=0.0,
+        bound="none",
+        noise_std=0.0,
+        accountant="none",
+        assumptions=(
+            Assumption(
+                name="forgotten rows",
+                value="none requested",
+                source="proven",
+                note="the state is unchanged; earlier requests keep the guarantees of "
+                "their own certificates",
+            ),
+        ),
+        observers=(),
+        exact=True,
+    )
+    given = reference if isinstance(reference, TrainedRun) else None
+    return Outcome(
+        run=run,
+        request=request,
+        protocol=protocol,
+        state=run.state,
+        certificate=certificate,
+        cost=Cost(),
+        ledger=run.ledger.fork(),
+        messages=MessageLog(),
+        reference=run if reference is True else given,
+    )

@@ -1,0 +1,173 @@
+"""DualOptim: separate optimizers for the forget and retain objectives of a method.
+
+Zhong, Luo and Liu (2025), DualOptim: Enhancing efficacy and stability in machine
+unlearning with dual optimizers, NeurIPS, arXiv 2504.15827, Algorithm 1. The base method
+defines the forget and retain losses and the order of steps; its optimizer is not used.
+Forget steps use AdamW with weight decay 0.05 (the paper calls it Adam). Retain steps
+use the training optimizer, here SGD with momentum 0.9 and weight decay 5e-4 [code:
+CityU-MLO/DualOptim]. The two weight decays add up.
+
+The paper reports a lower variance across forget sets when the forget learning rate is
+tuned per method. This concerns optimization, not privacy. On digits with SFRon, if the
+ascent is strong enough to unlearn, two optimizers give a low variance over a wide range
+of learning rates, and one optimizer only over a narrow range of ``alpha``. In the
+transition between keeping and losing a class, the spread of the forget accuracy falls
+to a third. A learning rate tuned for one base method or setting does not transfer:
+1e-3, for example, is wrong for random labels.
+"""
+
+import difflib
+from dataclasses import dataclass, field, replace
+from typing import get_args
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.data.forget import ForgetKind, RowKind
+from dfl_unlearn.errors import InvalidHyperparameterError, UnknownNameError
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.methods.dual_optimizer import (
+    DecoupledAdam,
+    DualOptimizer,
+    StateType,
+    check_adams,
+)
+from dfl_unlearn.unlearning.single_model.interface import (
+    LocalOutcome,
+    LocalTask,
+    TaskPart,
+    UnlearningMethod,
+    methods,
+    unchanged,
+    uses_of,
+)
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.two_objectives import (
+    StepOptimizers,
+    TwoObjectiveMethod,
+    run_alternating_steps,
+)
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
+
+ROUNDING = 17
+
+
+def _adamw() -> LocalOptimizer:
+    return LocalOptimizer(kind="adamw", learning_rate=1e-3, weight_decay=0.05)
+
+
+def _sgd() -> LocalOptimizer:
+    return LocalOptimizer(learning_rate=0.01, momentum=0.9, weight_decay=5e-4)
+
+
+@methods.register("dual-optim")
+@dataclass(frozen=True, kw_only=True)
+class DualOptim:
+    """Give each objective of a method its own optimizer; adds no guarantee.
+
+    Example:
+        >>> method = DualOptim(base="salun")
+        >>> method == DualOptim(base=methods.build("salun"))
+        True
+
+    Attributes:
+        base: A two-objective method or its name; its ``optimizer`` and
+            ``forget_learning_rate`` are ignored. The two terms of a joint step become
+            separate steps.
+        forget_optimizer: Optimizer of forget steps; tune its learning rate.
+        retain_optimizer: Optimizer of retain steps. The two weight decays add up.
+        decouple_m: False shares Adam's first moment between two Adams (ablation).
+        decouple_v: False shares the second moment.
+        state_dtype: Dtype of the moments of two Adams; ``params`` is that of the
+            parameters.
+    """
+
+    base: UnlearningMethod[TensorBatch] | str = "sfron"
+    forget_optimizer: LocalOptimizer = field(default_factory=_adamw)
+    retain_optimizer: LocalOptimizer = field(default_factory=_sgd)
+    decouple_m: bool = True
+    decouple_v: bool = True
+    state_dtype: StateType = "params"
+
+    def __post_init__(self) -> None:
+        """Validate the hyperparameters, and build ``base`` if it is a name."""
+        able = [n for n in methods if hasattr(methods.get(n), "objectives")]
+        if isinstance(self.base, str):
+            if self.base not in methods:
+                near = difflib.get_close_matches(self.base, able, n=1)
+                hint = f"did you mean {near[0]!r}? " if near else ""
+                raise UnknownNameError(
+                    f"base: {validate.show(self.base)} is not registered; {hint}"
+                    f"methods with two objectives: {', '.join(able)}"
+                )
+            object.__setattr__(self, "base", methods.build(self.base))
+        if not isinstance(self.base, TwoObjectiveMethod):
+            raise InvalidHyperparameterError(
+                f"base: must be a method with two objectives ({', '.join(able)}), got "
+                f"{methods.name_of(self.base)!r}; choose one of them"
+            )
+        validate.of_type(
+            LocalOptimizer,
+            forget_optimizer=self.forget_optimizer,
+            retain_optimizer=self.retain_optimizer,
+        )
+        validate.of_type(bool, decouple_m=self.decouple_m, decouple_v=self.decouple_v)
+        validate.one_of(get_args(StateType), state_dtype=self.state_dtype)
+        if self._needs_decoupled_adam:
+            check_adams(
+                self.forget_optimizer,
+                self.retain_optimizer,
+                decouple_m=self.decouple_m,
+                decouple_v=self.decouple_v,
+            )
+
+    @property
+    def uses(self) -> frozenset[TaskPart]:
+        """The parts of the task that the base method uses."""
+        return uses_of(self.base)
+
+    @property
+    def kinds(self) -> frozenset[ForgetKind]:
+        """The request kinds that the base method supports."""
+        every: frozenset[ForgetKind] = frozenset(get_args(RowKind))
+        served: frozenset[ForgetKind] = getattr(self.base, "kinds", every)
+        return served
+
+    def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
+        """Return the parameters after the base's steps."""
+        same = unchanged(self, task)
+        if same is not None:
+            return same
+        assert isinstance(self.base, TwoObjectiveMethod)
+        work = LocalWork(task, rng)
+        aims = replace(self.base.objectives(work), joint=False)
+        dual = self._optimizer(work)
+        steppers = StepOptimizers(
+            forget=dual.forget,
+            retain=dual.retain,
+            forget_rate=self.forget_optimizer.learning_rate,
+            retain_rate=self.retain_optimizer.learning_rate,
+        )
+        return run_alternating_steps(work, aims, steppers)
+
+    @property
+    def _needs_decoupled_adam(self) -> bool:
+        own = self.decouple_m and self.decouple_v
+        return not own or self.state_dtype != "params"
+
+    def _optimizer(self, work: LocalWork) -> DualOptimizer:
+        forget, retain = self.forget_optimizer, self.retain_optimizer
+        if not self._needs_decoupled_adam:
+            return DualOptimizer(
+                [work.flat], work.optimizer(forget), work.optimizer(retain)
+            )
+        decoupled = DecoupledAdam(
+            [work.flat],
+            forget,
+            retain,
+            decouple_m=self.decouple_m,
+            decouple_v=self.decouple_v,
+            state_dtype=self.state_dtype,
+            generator=work.generator(draw=ROUNDING),
+        )
+        work.optimizer_floats += decoupled.optimizer_floats
+        return decoupled

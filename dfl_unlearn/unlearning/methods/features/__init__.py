@@ -1,1 +1,0 @@
-"""Methods that move representations or decision boundaries."""

@@ -1,0 +1,366 @@
+"""ManiF-SMC: move forget samples to the representation of their retained neighbours.
+
+Wang, Tian, Zhang, Chen and Yu (2026), Approximate machine unlearning through manifold
+representation forgetting guided by self mode connectivity, KDD, arXiv 2605.22871. A
+model retrained without a sample represents it like similar samples. So a triplet loss
+moves each forget sample's representation towards that of its k nearest retained samples
+and away from its original one. The margin comes from a model on a curve between the
+current and the original model ("self mode connectivity"). Labels of the forget set are
+not used.
+
+This implementation is based on the abstract, the authors' code and two of their replies
+to reviewers, not on the body of the paper. The abstract and the code disagree, so there
+are two variants:
+
+* ``reference`` [code: wwq5-code/ManiF]:
+  ``max(0, d(z(p_u), c_u) - d(z(x_u), c_u) + alpha_u)``, which keeps a neighbour p_u at
+  the centroid c_u of the neighbours and pushes the forget sample x_u *away* from it.
+* ``pull`` (default), a reconstruction of the abstract:
+  ``max(0, d(z(x_u), c_u) - d(z(x_u), o_u) + alpha_u)`` plus ``preservation`` times the
+  mean of ``d(z(p), z_o(p))`` over the neighbours p.
+
+Symbols: z representation, d squared distance, S_k(u) ``neighbours``, c_u mean of their
+original representations, o_u ``own_centroid``, alpha_u margin, w control point of
+``mode_connectivity.bezier``, lambda_pres ``preservation``.
+
+Deviations from the code: representations and centroids are in the same space (the code
+compares raw with normalized ones); squared distances are sums over dimensions and the
+loss is divided by their number (the code uses means); the hinge is per sample (the code
+applies it to the batch mean); margins are at least 0; there is no term with forget
+labels and no variational encoder. The code fits no curve: it uses the midpoint to a
+random network (``margin="midpoint_random"``). A reply to reviewers says that the
+control point is fitted on the neighbours; the loss and the optimizer for that are our
+choice.
+
+On digits, ``reference`` moves away from the retrained model. On correctly labelled
+samples, neither variant does better than doing nothing.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Literal
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.errors import InvalidHyperparameterError
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.methods.manifold import (
+    l2_normalize,
+    nearest_neighbours,
+    squared_distance,
+    triplet_gap,
+    triplet_loss,
+)
+from dfl_unlearn.unlearning.methods.mode_connectivity import bezier, fit_control
+from dfl_unlearn.unlearning.single_model.interface import (
+    LocalOutcome,
+    LocalTask,
+    TaskPart,
+    methods,
+    unchanged,
+    untrained_params,
+)
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
+
+_CHUNK_ROWS = 1024  # samples per forward pass without gradients
+_POSITIVES = 16  # random stream of p_u; smaller numbers are batch orders
+
+Embed = Callable[[Tensor], Tensor]
+
+
+@methods.register("manif-smc")
+@dataclass(frozen=True, kw_only=True)
+class ManifSmc:
+    """Represent forget samples like their nearest retained ones; no guarantee.
+
+    ``variant="pull"`` is reconstructed from the paper's abstract. The authors' code
+    minimizes ``variant="reference"``, which pushes the other way. With mislabelled
+    samples or class unlearning (on digits), the first moves toward the retrained model
+    and the second away from it. Correctly labelled samples have neighbours of the same
+    class, so pulling is no better than doing nothing. One epoch, as published, is short
+    for a small model; three unlearn more.
+
+    Attributes:
+        variant: ``pull`` or ``reference``.
+        margin: Source of the margin. ``smc``: a model on a curve fitted to the batch's
+            neighbours. ``midpoint_random``: the midpoint of the current and a random
+            model, one margin per batch. ``fixed``: ``fixed_margin``.
+        own_centroid: The point that ``pull`` moves away from: the sample's original
+            representation (``sample``), or the mean over all samples with the same
+            class predicted by the original model (``class``; no label is read).
+        neighbours: Number k of nearest retained samples.
+        positive: p_u of ``reference``: a neighbour redrawn in each epoch (``random``),
+            or the most similar one (``nearest``).
+        normalize: Whether representations are divided by their norm.
+        preservation: Weight >= 0 of the term that preserves the neighbours'
+            representations; ``pull`` only.
+        margin_scale: Factor > 0 on the entire loss, per dimension as in the code. It
+            matters only to optimizers that are sensitive to the gradient scale, unlike
+            Adam.
+        fixed_margin: The margin for ``fixed``, a squared distance >= 0.
+        margin_max: Upper limit of a margin, or None.
+        t: Position on the curve, in (0, 1); 0 is the current and 1 the original model.
+        w_loss: Target for fitting the control point: the retained labels (``labels``),
+            or the original representations (``representation``), which needs no labels.
+        w_steps: Steps of that fit per batch. They count as sample gradients but not as
+            steps, since they do not update the model.
+        w_learning_rate: Adam's learning rate in that fit.
+        optimizer: The optimizer.
+        batch_size: Forget samples per step; None is the full batch.
+        epochs: Number of epochs over the forget set.
+    """
+
+    variant: Literal["pull", "reference"] = "pull"
+    margin: Literal["smc", "fixed", "midpoint_random"] = "smc"
+    own_centroid: Literal["sample", "class"] = "sample"
+    neighbours: int = 5
+    positive: Literal["random", "nearest"] = "random"
+    normalize: bool = True
+    preservation: float = 1.0
+    margin_scale: float = 0.1
+    fixed_margin: float = 0.001
+    margin_max: float | None = None
+    t: float = 0.5
+    w_loss: Literal["labels", "representation"] = "labels"
+    w_steps: int = 20
+    w_learning_rate: float = 5e-3
+    optimizer: LocalOptimizer = field(
+        default_factory=lambda: LocalOptimizer(kind="adam", learning_rate=5e-4)
+    )
+    batch_size: int | None = 16
+    epochs: int = 1
+
+    def __post_init__(self) -> None:
+        """Validate the hyperparameters."""
+        wrong = InvalidHyperparameterError
+        validate.one_of(("pull", "reference"), variant=self.variant)
+        validate.one_of(("smc", "fixed", "midpoint_random"), margin=self.margin)
+        validate.one_of(("sample", "class"), own_centroid=self.own_centroid)
+        validate.one_of(("random", "nearest"), positive=self.positive)
+        validate.one_of(("labels", "representation"), w_loss=self.w_loss)
+        validate.of_type(bool, normalize=self.normalize)
+        validate.of_type(LocalOptimizer, optimizer=self.optimizer)
+        for name in ("neighbours", "w_steps", "epochs"):
+            validate.integer(at_least=1, error=wrong, **{name: getattr(self, name)})
+        for name in ("preservation", "fixed_margin"):
+            validate.number(at_least=0, error=wrong, **{name: getattr(self, name)})
+        validate.number(
+            margin_scale=self.margin_scale,
+            w_learning_rate=self.w_learning_rate,
+            above=0,
+            error=wrong,
+        )
+        validate.number(t=self.t, above=0, below=1, error=wrong)
+        if self.margin_max is not None:
+            validate.number(margin_max=self.margin_max, at_least=0, error=wrong)
+        if self.batch_size is not None:
+            validate.integer(batch_size=self.batch_size, at_least=1, error=wrong)
+
+    @property
+    def uses(self) -> frozenset[TaskPart]:
+        """Inputs and features; other parts depend on the hyperparameters."""
+        parts: set[TaskPart] = {"forget_inputs", "retain_inputs", "features"}
+        if self.margin == "smc" and self.w_loss == "labels":
+            parts.add("retain_labels")
+        if self.margin != "fixed":
+            parts.add("fresh_start")
+        if self.variant == "pull" and self.own_centroid == "class":
+            parts.add("class_count")
+        return frozenset(parts)
+
+    def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
+        """Return the parameters after the epochs over the forget set."""
+        same = unchanged(self, task)
+        if same is not None:
+            return same
+        work = LocalWork(task, rng)
+        if work.spent():
+            return work.outcome()
+        return _ManifSmcRun(self, task, rng, work).outcome()
+
+
+class _ManifSmcRun:
+    """State of one ManiF-SMC call: neighbours, centroids and the training loop."""
+
+    def __init__(
+        self,
+        method: ManifSmc,
+        task: LocalTask[TensorBatch],
+        rng: RngTree,
+        work: LocalWork,
+    ) -> None:
+        """Find neighbours and centroids under the original parameters."""
+        assert task.forget is not None
+        assert task.retain is not None
+        self.method = method
+        self.task = task
+        self.rng = rng
+        self.work = work
+        self.fitting = LocalOptimizer(kind="adam", learning_rate=method.w_learning_rate)
+        self.gone = task.forget.inputs
+        self.kept = task.retain
+        before = self.embed(task.params)
+        gone = _apply_in_chunks(before, self.gone)
+        self.kept_before = _apply_in_chunks(before, self.kept.inputs)
+        self.near = nearest_neighbours(gone, self.kept_before, method.neighbours)
+        self.centre = self.kept_before[self.near].mean(1)
+        self.own = gone if method.own_centroid == "sample" else self.class_means(gone)
+        self.chosen = self.near[:, 0]
+        self.losses: list[float] = []
+        self.margins: list[float] = []
+        self.active: list[float] = []
+        self.margin_gradients = 0
+
+    def embed(self, params: Tensor | None = None) -> Embed:
+        """Return the representation, of the current parameters if none are given."""
+        model, work = self.task.model, self.work
+
+        def embed(inputs: Tensor) -> Tensor:
+            z = (
+                work.features(inputs)
+                if params is None
+                else model.features(params, inputs)
+            )
+            return l2_normalize(z) if self.method.normalize else z
+
+        return embed
+
+    def class_means(self, gone: Tensor) -> Tensor:
+        """Return the mean embedding of each forget sample's predicted class: (m, d)."""
+        # Forget samples count too, since an unlearned class has no retained ones.
+
+        def classes(inputs: Tensor) -> Tensor:
+            logits = self.task.model.predict(self.task.params, inputs)
+            return F.one_hot(logits.argmax(-1), self.task.num_classes).to(gone)
+
+        mine = _apply_in_chunks(classes, self.gone)
+        others = _apply_in_chunks(classes, self.kept.inputs)
+        sums = mine.T @ gone + others.T @ self.kept_before
+        counts = mine.sum(0) + others.sum(0)
+        return mine @ (sums / counts.clamp(min=1)[:, None])
+
+    def outcome(self) -> LocalOutcome:
+        """Run the training loop and return the outcome."""
+        method, work = self.method, self.work
+        optimizer = work.optimizer(method.optimizer)
+        if method.margin == "smc":
+            work.holds(self.fitting.state_floats(work.model.size))
+        # Batches carry sample indices in place of labels; no forget label is read.
+        places = TensorBatch(self.gone, torch.arange(len(self.gone)))
+        for epoch in work.epochs(method.epochs):
+            if method.positive == "random":
+                self.chosen = self.draw_positives(epoch)
+            batches = work.batches(places, method.batch_size, epoch=epoch)
+            for number, batch in enumerate(batches):
+                margin = self.margin(batch.labels, f"{epoch}/{number}")
+                if work.spent():
+                    break
+                loss, count = self.loss(batch.labels, margin)
+                work.step(optimizer, work.gradient(loss, count), "forget")
+                self.losses.append(float(loss.detach()))
+                self.margins.append(float(margin.mean()))
+        found = self.near.shape[1]
+        notes = []
+        if method.variant == "pull":
+            notes.append(
+                "variant pull is a reconstruction of the paper's abstract; the "
+                "authors' code minimizes variant reference"
+            )
+        if found < method.neighbours:
+            notes.append(f"only {found} samples are retained, fewer than neighbours")
+        return work.outcome(
+            trace={"loss": self.losses, "margin": self.margins, "active": self.active},
+            info={
+                "neighbours": float(found),
+                "margin_sample_gradients": float(self.margin_gradients),
+            },
+            notes=notes,
+        )
+
+    def draw_positives(self, epoch: int) -> Tensor:
+        """Draw one neighbour per forget sample, with replacement: ``(m,)``."""
+        count, k = self.near.shape
+        generator = self.work.generator(round=epoch, draw=_POSITIVES)
+        which = torch.randint(k, (count, 1), generator=generator)
+        return self.near.gather(1, which)[:, 0]
+
+    def triplet(self, embed: Embed, rows: Tensor) -> tuple[Tensor, Tensor, Tensor]:
+        """Return anchor, positive and negative of some forget samples: ``(B, d)``."""
+        z = embed(self.gone[rows])
+        if self.method.variant == "pull":
+            return z, self.centre[rows], self.own[rows]
+        return self.centre[rows], embed(self.kept.inputs[self.chosen[rows]]), z
+
+    def loss(self, rows: Tensor, margin: Tensor) -> tuple[Tensor, int]:
+        """Return the loss of a step and the number of samples that it uses."""
+        method, embed = self.method, self.embed()
+        misses = triplet_loss(*self.triplet(embed, rows), margin)
+        self.active.append(float((misses > 0).double().mean()))
+        scale = method.margin_scale / self.centre.shape[1]
+        if method.variant == "reference":
+            return scale * misses.mean(), 2 * len(rows)
+        if not method.preservation:
+            return scale * misses.mean(), len(rows)
+        near, places = self.near[rows].unique(return_inverse=True)
+        moved = squared_distance(embed(self.kept.inputs[near]), self.kept_before[near])
+        loss = misses.mean() + method.preservation * moved[places].mean()
+        return scale * loss, len(rows) + len(near)
+
+    def margin(self, rows: Tensor, label: str) -> Tensor:
+        """Return the triplet margin: per sample ``(B,)``, or a scalar."""
+        method = self.method
+        if method.margin == "fixed":
+            found = self.centre.new_tensor(method.fixed_margin)
+        else:
+            params = self.connected(rows, self.fresh(label))
+            with torch.no_grad():
+                found = triplet_gap(*self.triplet(self.embed(params), rows))
+            if method.margin == "midpoint_random":
+                found = found.mean()
+        return found.clamp(min=0, max=method.margin_max)
+
+    def fresh(self, label: str) -> Tensor:
+        """Return random parameters that differ from every peer's initial ones."""
+        request = self.task.request.request_id
+        where = f"manif-smc/{request}/{self.task.peer}/{label}"
+        return untrained_params(self.task, self.rng.child(where))
+
+    def connected(self, rows: Tensor, fresh: Tensor) -> Tensor:
+        """Return the parameters of the model that sets the margin, shape ``(P,)``."""
+        method, current = self.method, self.work.params
+        if method.margin == "midpoint_random":
+            return (current + fresh) / 2
+        near = self.near[rows].unique()
+        batch = TensorBatch(self.kept.inputs[near], self.kept.labels[near])
+
+        def loss(params: Tensor) -> Tensor:
+            if method.w_loss == "labels":
+                return self.task.model.sample_losses(params, batch).mean()
+            z = self.embed(params)(batch.inputs)
+            return squared_distance(z, self.kept_before[near]).mean()
+
+        before = self.work.sample_gradients
+        control = fit_control(
+            self.work,
+            loss,
+            len(near),
+            start=current,
+            control=fresh,
+            end=self.task.params,
+            t=method.t,
+            optimizer=self.fitting,
+            steps=method.w_steps,
+        )
+        self.margin_gradients += self.work.sample_gradients - before
+        return bezier(current, control, self.task.params, method.t)
+
+
+@torch.no_grad()
+def _apply_in_chunks(function: Embed, inputs: Tensor) -> Tensor:
+    """Apply a function to the inputs in chunks, without gradients."""
+    return torch.cat([function(rows) for rows in inputs.split(_CHUNK_ROWS)])

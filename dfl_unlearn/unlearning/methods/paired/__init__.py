@@ -1,1 +1,0 @@
-"""Methods that alternate between a forget objective and a retain objective."""

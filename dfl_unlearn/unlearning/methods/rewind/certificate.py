@@ -1,0 +1,348 @@
+"""Conditions, release and certificate of rewind-to-delete.
+
+The trajectory bound and its assumptions are evaluated before the release, so that the
+ledger entry can list them.
+"""
+
+import math
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from dfl_unlearn.accounting.bounds.trajectory import Regime, trajectory_sensitivity
+from dfl_unlearn.accounting.certificate import (
+    Assumption,
+    Certificate,
+    certify,
+    status_of,
+)
+from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
+from dfl_unlearn.accounting.noise.release import GaussianRelease
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.engine.record.local_history import LocalHistory
+from dfl_unlearn.errors import (
+    InvalidHyperparameterError,
+    NumericalError,
+    SensitivityUnprovenError,
+)
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.methods.rewind.hyperparameters import R2dHyperparameters
+from dfl_unlearn.unlearning.methods.rewind.loss_constants import LossConstants
+from dfl_unlearn.unlearning.methods.rewind.restart_state import RewindCheckpoint
+from dfl_unlearn.unlearning.methods.rewind.rounding import rounding_of_training
+from dfl_unlearn.unlearning.single_model.interface import (
+    LocalTask,
+    exact_certificate,
+    methods,
+)
+
+
+def trajectory_conditions(
+    history: LocalHistory, start: RewindCheckpoint
+) -> list[Assumption]:
+    """Return the trajectory bound's conditions on training and the checkpoint."""
+    full = history.batch_size is None or history.batch_size >= history.samples
+    asked = [
+        ("batches", full, "all samples", f"{history.batch_size} random samples"),
+        (
+            "learning rate",
+            history.lr_schedule == "constant",
+            "constant",
+            f"{history.lr_schedule}; the bound uses the largest rate",
+        ),
+        (
+            "momentum",
+            history.momentum == 0,
+            "none",
+            f"{history.momentum:g}, reset at the checkpoint",
+        ),
+        (
+            "trajectory",
+            not history.gossip,
+            "gradient descent on the peer's local data",
+            "mixed with neighbours' models",
+        ),
+        (
+            "training noise",
+            not history.private,
+            "none",
+            "in the original steps, but not in the repeated ones",
+        ),
+    ]
+    if history.uncovered:
+        asked.append(("iteration", False, "", f"{history.uncovered} in training"))
+    if history.optimizer != "sgd":
+        asked.append(("optimizer", False, "", f"{history.optimizer} in training"))
+    return [
+        *(
+            Assumption(
+                name=name,
+                value=good if held else bad,
+                source="proven",
+                state="held" if held else "violated",
+                note="known from the training record",
+            )
+            for name, held, good, bad in asked
+        ),
+        start.source,
+    ]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Claim:
+    """The guarantee of a release, evaluated before any budget is spent.
+
+    Attributes:
+        sensitivity: Delta; NaN where no bound follows.
+        noise_std: 0 where no noise is added.
+        epsilon: The epsilon that the noise achieves, or None.
+        regime: The convexity regime assumed for the loss.
+        assumptions: Every constant and condition.
+    """
+
+    sensitivity: float
+    noise_std: float
+    epsilon: float | None
+    regime: Regime
+    assumptions: list[Assumption]
+
+    @property
+    def numbers(self) -> dict[str, float]:
+        """The values reported in the outcome's ``info``."""
+        assert self.epsilon is not None
+        return {
+            "sensitivity": self.sensitivity,
+            "noise_std": self.noise_std,
+            "epsilon": self.epsilon,
+        }
+
+
+def calibrate_claim(
+    method: R2dHyperparameters,
+    task: LocalTask[TensorBatch],
+    constants: LossConstants,
+    start: RewindCheckpoint,
+) -> Claim:
+    """Return the sensitivity, noise and epsilon of a rewound model.
+
+    ``method`` must have an epsilon or a noise. Without known constants the result has
+    no sensitivity, noise or epsilon.
+    """
+    history = task.history
+    assert history is not None
+    rate = float(history.rates.max())
+    regime = constants.regime(method, rate)
+    assumptions = [
+        *constants.assumptions(regime),
+        *trajectory_conditions(history, start),
+        *task.conditions,
+    ]
+    smooth, slope = constants.smoothness, constants.gradient_bound
+    if smooth is None or slope is None:
+        if method.noise_std is not None:
+            raise SensitivityUnprovenError(
+                f"noise_std: must come with bounds on smoothness and gradients, got "
+                f"{method.noise_std:g} and none for this model; give smoothness and "
+                "gradient_bound, or safety to have them estimated"
+            )
+        return Claim(
+            sensitivity=math.nan,
+            noise_std=0.0,
+            epsilon=None,
+            regime=regime,
+            assumptions=assumptions,
+        )
+    mu = constants.strong_convexity
+    if regime == "strongly_convex" and (mu is None or float(mu.value) == 0):
+        raise InvalidHyperparameterError(
+            "strong_convexity: must be above 0 for regime='strongly_convex', got "
+            f"{None if mu is None else mu.value}; give it, or use regime='auto'"
+        )
+    sensitivity = trajectory_sensitivity(
+        rewind_steps=history.steps - start.step,
+        steps=history.steps,
+        learning_rate=rate,
+        smoothness=float(smooth.value),
+        gradient_bound=float(slope.value),
+        forget=history.samples - task.retain_size,
+        samples=history.samples,
+        regime=regime,
+        strong_convexity=0.0 if regime != "strongly_convex" else _value(mu),
+        bound=method.bound,
+        start_error=start.error,
+    )
+    rounding = rounding_of_training(
+        model=task.model,
+        dtype=task.params.dtype,
+        start_norm=_start_norm(history, start),
+        steps=history.steps,
+        learning_rate=rate,
+        smoothness=_value(smooth),
+        gradient_bound=_value(slope),
+        rows=history.samples,
+        decay=task.model.l2 + history.weight_decay,
+        clipped=history.clip_norm is not None,
+        regime=regime,
+        strong_convexity=0.0 if regime != "strongly_convex" else _value(mu),
+    )
+    sensitivity, rounded = rounding.add_to_sensitivity(sensitivity)
+    noise_std, epsilon = _noise_and_epsilon(
+        method, history, sensitivity, _value(smooth), rate
+    )
+    assumptions += [*rounded, *rounding.noise_floor_assumptions(noise_std)]
+    return Claim(
+        sensitivity=sensitivity,
+        noise_std=noise_std,
+        epsilon=epsilon,
+        regime=regime,
+        assumptions=assumptions,
+    )
+
+
+def _start_norm(history: LocalHistory, start: RewindCheckpoint) -> float:
+    """Return the norm of the initial parameters, or of the earliest checkpoint."""
+    if history.start_norm is not None:
+        return history.start_norm
+    first = history.checkpoints.get(0, start.params)
+    return float(first.double().norm())
+
+
+def _value(constant: Assumption | None) -> float:
+    assert constant is not None
+    return float(constant.value)
+
+
+def _noise_and_epsilon(
+    method: R2dHyperparameters,
+    history: LocalHistory,
+    sensitivity: float,
+    smoothness: float,
+    rate: float,
+) -> tuple[float, float]:
+    """Return the noise and the epsilon for a sensitivity."""
+    std, epsilon = math.inf, method.epsilon
+    if math.isfinite(sensitivity):
+        if method.noise_std is not None:
+            std = method.noise_std
+            epsilon = gaussian_epsilon(sensitivity / std, method.delta)
+        else:
+            assert epsilon is not None
+            std = gaussian_noise_std(
+                epsilon, method.delta, sensitivity, method.calibration
+            )
+    assert epsilon is not None
+    if not math.isfinite(std) or not math.isfinite(epsilon):
+        raise NumericalError(
+            f"sensitivity: must be finite, got {sensitivity:g} for eta L T = "
+            f"{rate * smoothness * history.steps:.4g}; rewind all of training "
+            "(rewind=1), or use epsilon=None for no noise and no certificate"
+        )
+    return std, epsilon
+
+
+def release_noised_params(
+    task: LocalTask[TensorBatch], claim: Claim, params: Tensor, rng: RngTree
+) -> Tensor:
+    """Add the calibrated noise to ``params`` and commit the release to the ledger."""
+    request = task.request
+    noised = GaussianRelease(sensitivity=claim.sensitivity, noise_std=claim.noise_std)(
+        params,
+        ledger=task.ledger,
+        request_id=request.request_id,
+        owner=f"peer:{task.peer}",
+        observers=("public",),
+        rng=rng,
+        group_size=task.forget_size,
+        scope="release",
+        status=status_of(claim.assumptions, adaptive=request.adaptive),
+        assumptions=tuple(each.name for each in claim.assumptions),
+    )
+    task.ledger.commit(request.request_id)
+    return noised
+
+
+def build_certificate(
+    method: R2dHyperparameters,
+    task: LocalTask[TensorBatch],
+    claim: Claim,
+    start: RewindCheckpoint,
+) -> Certificate:
+    """Return the certificate once the release is in the ledger.
+
+    It is ``certified`` if every constant is proven or clipped and every condition
+    holds. Without constants it is ``heuristic`` and has no nominal epsilon.
+    """
+    known = claim.epsilon is not None
+    return certify(
+        method=methods.name_of(method),
+        request_id=task.request.request_id,
+        group_size=task.forget_size,
+        scope="release",
+        epsilon=claim.epsilon,
+        delta=method.delta if known else None,
+        sensitivity=claim.sensitivity if known else 0.0,
+        bound="trajectory" if known else "none",
+        noise_std=claim.noise_std,
+        accountant="exact_gaussian" if known else "none",
+        assumptions=claim.assumptions,
+        observers=("public",),
+        exposure=_exposure(start),
+        notes=(
+            "the reference is retraining on the retain set from the same initial "
+            "parameters, for the same number of steps and with the same noise",
+            "the numbers of original and of forgotten samples, to which the noise is "
+            "calibrated, are treated as public",
+        ),
+        adaptive=task.request.adaptive,
+    )
+
+
+def repeated_training_certificate(
+    method: R2dHyperparameters, task: LocalTask[TensorBatch], start: RewindCheckpoint
+) -> Certificate:
+    """Return the certificate of training that was repeated from scratch."""
+    history = task.history
+    assert history is not None
+    broken = [
+        each
+        for each in trajectory_conditions(history, start)
+        if each.name in _NOT_REPEATED
+    ]
+    return exact_certificate(
+        methods.name_of(method),
+        task,
+        Assumption(
+            name="training data",
+            value="retain set only",
+            source="proven",
+            note="all steps are repeated from the initial parameters, with the "
+            "original batches; the forgotten samples' positions stay empty",
+        ),
+        *(each for each in broken if each.state == "violated"),
+    )
+
+
+_NOT_REPEATED = ("trajectory", "training noise")
+
+
+def _exposure(start: RewindCheckpoint) -> tuple[str, ...]:
+    """Return the ``exposure`` lines that are specific to rewinding."""
+    kept = (
+        f"the checkpoint after {start.step} training steps depends on the forget set "
+        "and remains at the peer as secret state, for later requests"
+    )
+    simulator = (
+        "the info of an outcome whose checkpoint was reconstructed, and whether its "
+        "error bound was met, depend on the forget set and are not noised: they are "
+        "for the simulator, not for release"
+    )
+    return (
+        *([kept] if start.step else []),
+        *([simulator] if start.info else []),
+        "an observer who holds the model released before the request has both "
+        "models; no bound covers the two together",
+        "several requests: each certificate applies separately, relative to "
+        "retraining on the retain set at its time",
+        "the number of training steps is assumed to be fixed in advance: choosing it "
+        "from data that includes the forget set is not covered",
+    )

@@ -1,0 +1,236 @@
+r"""Rewind-to-delete (R2D): return to a checkpoint and repeat the last training steps.
+
+Mu and Klabjan (2025), *Rewind-to-delete: certified machine unlearning for nonconvex
+functions*. Starting from the state after T - K training steps, which is stored or
+reconstructed, the last K steps are repeated on the retain set. Gaussian noise covers
+the distance between the result and retraining without the forget set;
+``accounting.bounds.trajectory`` has that bound.
+
+=========================  =====================================================
+symbol                     name here
+=========================  =====================================================
+K / T, K                   ``rewind``, ``steps``
+L, G, mu                   ``smoothness``, ``gradient_bound``, ``strong_convexity``
+sigma                      ``noise_std``
+theorem 3.1, its h(K)      ``bound="published"``
+algorithm 3                ``start="proximal"``
+=========================  =====================================================
+
+Deviations from the paper: the default bound is the tight one, which is never larger and
+exploits convexity; noise is calibrated by the exact Gaussian mechanism at every
+epsilon; momentum, decay, clipping and minibatches of the recorded training are repeated
+too, but anything that the theorem does not cover makes the certificate ``heuristic``.
+The constants of the published code, from random directions at the last state and from
+minibatch gradients, are not bounds. Here constants are proven, clipped, user-supplied,
+or estimated and labelled as such. Constants read from the data, for lack of a public
+``norm_bound`` or ``feature_bound``, make the certificate ``certified_conditional``.
+
+What to expect:
+
+* Without convexity the bound grows like :math:`e^{\eta L T}`, to 1e51 at
+  :math:`\eta L T = 150`: only convex losses, or :math:`\eta L T` of order 1, leave a
+  usable model. The published sigma of 0.01 on a neural network means an epsilon
+  between 1e3 and 1e8 (``experiments/certified_rewind.py``).
+* In float32 with many samples and small steps, and in float64 with deep rewinds of
+  long, strongly convex runs, rounding exceeds 1 % of the sensitivity and the result is
+  ``heuristic``. Train in float64, rewind less, or use ``rewind=1``, which is exact.
+* What was learned early persists: rewound by 75 %, a digits model still has a backdoor
+  attack success rate of 97 %.
+* The checkpoint is stored as secret personal state of the peer. It depends on the
+  forget set: never release it. ``start="proximal"`` needs the forget set and the final
+  state without noise, so undo the steps before the samples are deleted.
+* An audit applies to the run's own initial parameters. It detects too small a
+  sensitivity only if the bound is nearly tight; on breast cancer the bound is 62 times
+  the true distance.
+"""
+
+import math
+from dataclasses import dataclass
+from typing import ClassVar, Literal
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.engine.record.local_history import LocalHistory
+from dfl_unlearn.engine.record.plan import RecordPart
+from dfl_unlearn.errors import (
+    InvalidHyperparameterError,
+)
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.methods.rewind.certificate import (
+    build_certificate,
+    calibrate_claim,
+    release_noised_params,
+    repeated_training_certificate,
+)
+from dfl_unlearn.unlearning.methods.rewind.hyperparameters import R2dHyperparameters
+from dfl_unlearn.unlearning.methods.rewind.loss_constants import gather_constants
+from dfl_unlearn.unlearning.methods.rewind.restart_state import (
+    PLACE,
+    STATE,
+    find_checkpoint,
+)
+from dfl_unlearn.unlearning.single_model.interface import (
+    LocalOutcome,
+    LocalTask,
+    TaskPart,
+    methods,
+    unchanged,
+)
+from dfl_unlearn.unlearning.single_model.training import repeat_training
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
+
+_UNKNOWN = (
+    "no noise was added: no bound on smoothness and gradients is known for this model; "
+    "give smoothness and gradient_bound, or safety to have them estimated"
+)
+
+
+@methods.register("r2d")
+@dataclass(frozen=True, kw_only=True)
+class R2d(R2dHyperparameters):
+    """Rewind-to-delete: repeat the last steps on the retain set and add noise.
+
+    Attributes:
+        rewind: Fraction K/T of training to repeat, in [0, 1]; 1 is exact retraining
+            without noise.
+        steps: K itself; None derives it from ``rewind``. The nearest earlier checkpoint
+            is used.
+        start: ``checkpoint``, or ``proximal`` to undo the last K steps. That needs the
+            forget set, so it must precede deletion, as well as a state without noise
+            and training without momentum or clipping.
+        epsilon: Privacy loss of the release. None adds no noise and gives no
+            certificate, unless ``noise_std`` is set.
+        delta: Failure probability of the guarantee.
+        noise_std: Fixes the noise instead; the resulting epsilon is reported.
+        bound: ``tight``, or ``published`` for comparison.
+        regime: Convexity that the bound assumes; ``auto`` is the tightest regime that
+            the model's type proves.
+        calibration: Noise calibration; ``classic`` needs epsilon < 1.
+        smoothness: L, including l2 and weight decay; None uses the model's constant, if
+            it has one.
+        gradient_bound: G, the bound on per-sample gradient norms; None as above.
+        strong_convexity: mu; None as above. 0 states that the loss is convex.
+        safety: Factor >= 1 on estimates of unknown constants; estimating makes the
+            certificate ``heuristic``. None estimates nothing.
+        start_error: Public bound on the error of a reconstructed checkpoint; the noise
+            covers it.
+
+    Example:
+        >>> from dfl_unlearn import AtPeer, R2d
+        >>> AtPeer(method=R2d(rewind=0.5), reentry="rewind_network").label
+        'at-peer.r2d.rewind_network'
+    """
+
+    claim: ClassVar[Literal["certified"]] = "certified"
+    keeps: ClassVar[frozenset[str]] = frozenset({STATE, PLACE})
+
+    @property
+    def uses(self) -> frozenset[TaskPart]:
+        """The retain set and the history; for ``proximal`` also the forget set."""
+        parts: set[TaskPart] = {"retain_inputs", "retain_labels", "history"}
+        if self.start == "proximal":
+            parts |= {"forget_inputs", "forget_labels"}
+        return frozenset(parts)
+
+    @property
+    def needs(self) -> frozenset[RecordPart]:
+        """Training checkpoints, unless they are reconstructed."""
+        if self.start == "proximal":
+            return frozenset()
+        return frozenset({"initial_state", "checkpoints"})
+
+    @property
+    def claims(self) -> bool:
+        """Whether a certificate is requested."""
+        return self.epsilon is not None or self.noise_std is not None
+
+    def rewind_steps(self, steps: int) -> int:
+        """Return K, rounded up, for T = ``steps``; raise if K exceeds T."""
+        if self.steps is None:
+            # 0.3 * 10 is 3 steps, regardless of the product's rounding error.
+            return min(steps, math.ceil(self.rewind * steps * (1 - 1e-12)))
+        if self.steps > steps:
+            raise InvalidHyperparameterError(
+                f"steps: must be at most the {steps} steps of training, got "
+                f"{self.steps}; use rewind=1 to retrain"
+            )
+        return self.steps
+
+    def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
+        """Return the parameters after repeating the last steps.
+
+        Args:
+            task: The task. If this method executed an earlier request, its personal
+                state is passed as ``companions``, so that training always resumes from
+                the same checkpoint.
+            rng: Keys the noise.
+
+        Returns:
+            The outcome. Its certificate is ``certified`` if every constant is proven or
+            clipped and training meets the bound's conditions, ``exact`` if all of
+            training was repeated, and None without epsilon and noise or if the compute
+            budget ran out. ``personal`` holds the checkpoint for later requests.
+        """
+        same = unchanged(self, task)
+        if same is not None:
+            return same
+        history = task.history
+        assert history is not None
+        wanted = history.steps - self.rewind_steps(history.steps)
+        work = LocalWork(task, rng)
+        if work.spent():
+            return work.outcome(notes=(_budget_stop_note(0, wanted, history),))
+        start = find_checkpoint(self, task, work, rng, wanted)
+        if start is None:
+            return work.outcome(notes=(_budget_stop_note(0, wanted, history),))
+        exact = start.step == 0 and start.error == 0
+        if self.claims or exact:
+            validate.identifier(request_id=task.request.request_id)
+        claim = None
+        if self.claims and not exact:
+            constants = gather_constants(self, task, work, rng)
+            if constants is None:
+                return work.outcome(notes=(_budget_stop_note(0, wanted, history),))
+            claim = calibrate_claim(self, task, constants, start)
+        work.set(start.params)
+        done = repeat_training(work, history, history.batch_rows, first=start.step)
+        info = {"rewind_steps": float(history.steps - start.step), **start.info}
+        notes = (
+            []
+            if start.step == wanted
+            else [_earlier_checkpoint_note(start.step, wanted, history)]
+        )
+        certificate, params = None, work.params
+        if not done:
+            notes.append(_budget_stop_note(work.steps, start.step, history))
+        elif exact:
+            certificate = repeated_training_certificate(self, task, start)
+        elif claim is not None:
+            info["regime"] = claim.regime
+            if claim.epsilon is None:
+                notes.append(_UNKNOWN)
+            else:
+                params = release_noised_params(task, claim, params, rng)
+                info |= claim.numbers
+            certificate = build_certificate(self, task, claim, start)
+        return work.outcome(
+            certificate,
+            params=params,
+            personal=start.personal,
+            info=info,
+            notes=notes,
+        )
+
+
+def _earlier_checkpoint_note(step: int, wanted: int, history: LocalHistory) -> str:
+    return (
+        f"rewound to the state after {step} steps, the nearest checkpoint before step "
+        f"{wanted}: {history.steps - step} steps were repeated"
+    )
+
+
+def _budget_stop_note(taken: int, first: int, history: LocalHistory) -> str:
+    return (
+        f"stopped by the budget after {taken} of {history.steps - first} steps: no "
+        "noise was added and there is no certificate"
+    )

@@ -1,0 +1,134 @@
+"""SalUn: random labels, applied to the weights most salient for the forget set.
+
+Fan, Liu, Zhang, Wong, Wei and Liu (2024), SalUn: Empowering machine unlearning via
+gradient-based weight saliency [code: OPTML-Group/Unlearn-Saliency
+``generate_mask.py``]. Before the first step, the fraction ``ratio`` of all weights with
+the largest forget-loss gradient is selected; the others are frozen.
+
+Deviations: weights outside the mask stay bitwise identical. Only zeroing their gradient
+would let momentum and weight decay move them (a known bug of the reference code, its
+issue 32). Gradients are means over a set, so that ``score="difference"``, ``|g_f| -
+|g_r|`` [code: CityU-MLO/DualOptim], does not depend on the set sizes. Ties go to the
+earlier weight.
+"""
+
+from dataclasses import dataclass, field, replace
+from typing import ClassVar, Literal, get_args
+
+import torch
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.errors import InvalidHyperparameterError
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.methods.random_label import RandomLabel
+from dfl_unlearn.unlearning.single_model.interface import (
+    LocalOutcome,
+    LocalTask,
+    TaskPart,
+    methods,
+)
+from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
+from dfl_unlearn.unlearning.single_model.two_objectives import (
+    LrSchedule,
+    Objectives,
+    run_with_shared_optimizer,
+)
+from dfl_unlearn.unlearning.single_model.workspace import LocalWork
+
+Score = Literal["forget", "difference"]
+
+
+@methods.register("salun")
+@dataclass(frozen=True, kw_only=True)
+class SalUn:
+    """Random labels on the most salient weights, the others frozen; no guarantee.
+
+    Attributes:
+        ratio: Fraction of all weights that may change, in (0, 1].
+        score: Saliency score. ``forget``: magnitude of the mean gradient on the forget
+            set. ``difference``: that minus its magnitude on the retain set.
+        epochs: Number of epochs over each of the two sets.
+        batch_size: Retain samples per step; None is the full batch.
+        forget_batch_size: Forget samples per step; None is the full batch.
+        optimizer: The optimizer of both forget and retain steps.
+        forget_learning_rate: Learning rate of forget steps; None uses the optimizer's.
+        lr_schedule: ``constant``, or ``cosine`` for both learning rates.
+    """
+
+    ratio: float = 0.5
+    score: Score = "forget"
+    epochs: int = 10
+    batch_size: int | None = 128
+    forget_batch_size: int | None = 128
+    optimizer: LocalOptimizer = field(
+        default_factory=lambda: LocalOptimizer(
+            learning_rate=0.05, momentum=0.9, weight_decay=5e-4
+        )
+    )
+    forget_learning_rate: float | None = None
+    lr_schedule: LrSchedule = "constant"
+
+    uses: ClassVar[frozenset[TaskPart]] = RandomLabel.uses | {"forget_labels"}
+
+    def __post_init__(self) -> None:
+        """Validate the hyperparameters."""
+        wrong = InvalidHyperparameterError
+        validate.number(
+            ratio=self.ratio,
+            above=0,
+            at_most=1,
+            error=wrong,
+            why="give the fraction of the weights that may change, e.g. 0.5",
+        )
+        validate.one_of(get_args(Score), score=self.score)
+        self._random_label_method()
+
+    def _random_label_method(self) -> RandomLabel:
+        """Return the unmasked method, which also validates the shared settings."""
+        return RandomLabel(
+            epochs=self.epochs,
+            batch_size=self.batch_size,
+            forget_batch_size=self.forget_batch_size,
+            optimizer=self.optimizer,
+            forget_learning_rate=self.forget_learning_rate,
+            lr_schedule=self.lr_schedule,
+        )
+
+    def objectives(self, work: LocalWork) -> Objectives:
+        """Set the saliency mask, and return the random-label objectives."""
+        task = work.task
+        assert task.forget is not None
+        assert task.retain is not None
+        score = _mean_gradient(work, task.forget, self.forget_batch_size).abs()
+        if self.score == "difference":
+            score -= _mean_gradient(work, task.retain, self.batch_size).abs()
+        work.mask = top_fraction_mask(score, self.ratio)
+        kept = float(work.mask.sum()) / len(work.mask)
+        return replace(
+            self._random_label_method().objectives(work), info={"kept_weights": kept}
+        )
+
+    def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
+        """Return the parameters after the epochs."""
+        return run_with_shared_optimizer(self, task, rng)
+
+
+def top_fraction_mask(score: Tensor, ratio: float) -> Tensor:
+    """Return a mask of the largest ``ratio`` of the scores, at least one."""
+    count = max(1, round(ratio * len(score)))
+    mask = torch.zeros_like(score, dtype=torch.bool)
+    mask[score.argsort(descending=True, stable=True)[:count]] = True
+    return mask
+
+
+def _mean_gradient(work: LocalWork, data: TensorBatch, size: int | None) -> Tensor:
+    """Return the gradient of the mean data term over a set, ``(P,)``, batch by batch.
+
+    The sum is incomplete if the budget runs out first.
+    """
+    total = torch.zeros_like(work.task.params)
+    for batch in work.batches(data, size):
+        total += work.gradient(work.losses(batch).sum(), len(batch))
+    return total / len(data)

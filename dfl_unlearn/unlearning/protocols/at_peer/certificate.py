@@ -1,0 +1,82 @@
+"""Certificate of a single-model method that is run within a network of peers."""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.accounting.certificate import Certificate, certify
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.unlearning.certificates.shared_assumptions import (
+    exposure_of,
+    observers_of,
+)
+
+GOSSIP = "trajectory was gossip, not local gradient descent"
+
+
+def certificate_in_network(
+    run: TrainedRun,
+    request: ForgetRequest,
+    certificates: Sequence[Certificate | None],
+    violates: Sequence[tuple[str, str]],
+    told: tuple[str, ...],
+) -> Certificate | None:
+    """Return the method's certificate for one peer, or ``heuristic`` for several.
+
+    Return None unless every owner has a certificate.
+    """
+    claims = [claim for claim in certificates if claim is not None]
+    if len(claims) < len(certificates):
+        return None
+    claim = claims[0]
+    broken = []
+    if run.topology.n > 1:
+        broken.append((GOSSIP, f"{run.topology.n} peers"))
+    broken += violates
+    if not broken:
+        return replace(claim, method="at-peer")
+    # With several owners, report the weakest guarantee; all values are nominal.
+    violated = [
+        Assumption(
+            name=name,
+            value=value,
+            source="proven",
+            state="violated",
+            note="the method's proof assumes a single model trained on local data",
+        )
+        for name, value in broken
+    ]
+    return certify(
+        method="at-peer",
+        request_id=request.request_id,
+        group_size=claim.group_size,
+        scope=claim.scope,
+        epsilon=_max_if_all_known(
+            _proven_or_nominal(c.epsilon, c.nominal_epsilon) for c in claims
+        ),
+        delta=_max_if_all_known(
+            _proven_or_nominal(c.delta, c.nominal_delta) for c in claims
+        ),
+        sensitivity=claim.sensitivity,
+        bound=claim.bound,
+        noise_std=claim.noise_std,
+        accountant=claim.accountant,
+        assumptions=(*claim.assumptions, *violated),
+        observers=observers_of(run, request),
+        exposure=(*claim.exposure, *exposure_of(run, request), *told),
+        covers=claim.covers,
+        notes=claim.notes,
+        adaptive=request.adaptive,
+    )
+
+
+def _proven_or_nominal(known: float | None, nominal: float | None) -> float | None:
+    return nominal if known is None else known
+
+
+def _max_if_all_known(values: Iterable[float | None]) -> float | None:
+    """Return the maximum, or None if any value is None."""
+    found = list(values)
+    known = [value for value in found if value is not None]
+    return max(known) if len(known) == len(found) else None

@@ -1,0 +1,130 @@
+"""Hyperparameters of ``at-peer`` and the validation common to all variants."""
+
+from dataclasses import dataclass, field
+from typing import Literal, get_args
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.data.forget import ForgetKind
+from dfl_unlearn.engine.messages.transport import Dissemination
+from dfl_unlearn.errors import InvalidHyperparameterError, UnsupportedRequestError
+from dfl_unlearn.unlearning.certificates.influence_weights import InfluenceWeights
+from dfl_unlearn.unlearning.contracts import UnlearningProtocol
+from dfl_unlearn.unlearning.methods.fine_tune import FineTune
+from dfl_unlearn.unlearning.single_model.interface import (
+    Budget,
+    UnlearningMethod,
+    methods,
+    named,
+    takes_rows,
+    why_not,
+)
+
+Reentry = Literal[
+    "requester",
+    "scaled",
+    "delta",
+    "all",
+    "notify",
+    "pinned",
+    "maintain",
+    "rewind_network",
+]
+
+
+@dataclass(frozen=True, kw_only=True)
+class AtPeerFields(UnlearningProtocol):
+    """Hyperparameters shared by all variants; documented in ``AtPeer``."""
+
+    method: UnlearningMethod[TensorBatch] | str = field(default_factory=FineTune)
+    reentry: Reentry = "requester"
+    gossip_rounds: int = 0
+    gossip_after: Literal["mix", "train"] = "mix"
+    budget: Budget = field(default_factory=Budget)
+    counterpart: UnlearningMethod[TensorBatch] | str | None = None
+    influence_weights: InfluenceWeights = "uniform"
+    dissemination: Dissemination = "tree"
+    reach: int | None = None
+    share_forget: bool = False
+    maintain_steps: int = 0
+    maintain_threshold: float = 0.5
+    rewind_rounds: int | None = None
+    influence_threshold: float = 0.0
+
+    def __post_init__(self) -> None:
+        """Validate the hyperparameters and reject those that ``reentry`` ignores.
+
+        Raises:
+            InvalidHyperparameterError: If hyperparameters contradict each other.
+            UnsupportedRequestError: If a method is meant for graphs.
+        """
+        wrong = InvalidHyperparameterError
+        for name in ("method", "counterpart"):
+            object.__setattr__(self, name, named(getattr(self, name), name))
+            if not takes_rows(getattr(self, name)):
+                raise UnsupportedRequestError(
+                    f"{name}: must be a method for samples, got "
+                    f"{methods.name_of(getattr(self, name))}, which is for graphs; "
+                    "use dfl_unlearn.graph.forget"
+                )
+        methods.name_of(self.method)
+        validate.one_of(get_args(Reentry), reentry=self.reentry)
+        validate.integer(
+            gossip_rounds=self.gossip_rounds,
+            at_least=1 if self.reentry in ("scaled", "maintain") else 0,
+            at_most=MAX_ROUNDS,
+            error=wrong,
+            why=f"reentry={self.reentry!r} requires gossip rounds"
+            if self.reentry in ("scaled", "maintain")
+            else "",
+        )
+        validate.one_of(("mix", "train"), gossip_after=self.gossip_after)
+        validate.of_type(Budget, budget=self.budget)
+        validate.one_of(
+            get_args(InfluenceWeights), influence_weights=self.influence_weights
+        )
+        validate.one_of(get_args(Dissemination), dissemination=self.dissemination)
+        validate.of_type(bool, share_forget=self.share_forget)
+        for name in ("reach", "rewind_rounds"):
+            if getattr(self, name) is not None:
+                validate.integer(at_least=1, error=wrong, **{name: getattr(self, name)})
+        validate.integer(maintain_steps=self.maintain_steps, at_least=0, error=wrong)
+        for name in ("maintain_threshold", "influence_threshold"):
+            validate.number(
+                at_least=0, below=1, error=wrong, **{name: getattr(self, name)}
+            )
+        self._check_reentry()
+
+    def _check_reentry(self) -> None:
+        """Reject hyperparameters that belong to another ``reentry``."""
+        belongs = {
+            "counterpart": "all",
+            "reach": "notify",
+            "share_forget": "notify",
+            "maintain_steps": "maintain",
+            "rewind_rounds": "rewind_network",
+            "influence_threshold": "rewind_network",
+        }
+        for name, reentry in belongs.items():
+            if getattr(self, name) and self.reentry != reentry:
+                raise InvalidHyperparameterError(
+                    f"{name}: must be left out with reentry={self.reentry!r}, got "
+                    f"{getattr(self, name)!r}; use reentry={reentry!r}"
+                )
+
+    @property
+    def owners_method(self) -> UnlearningMethod[TensorBatch]:
+        """The method run by the owners: ``method``, resolved to an object."""
+        assert not isinstance(self.method, str)
+        return self.method
+
+    @property
+    def label(self) -> str:
+        """The name shown in tables."""
+        name = f"at-peer.{methods.name_of(self.method)}"
+        return name if self.reentry == "requester" else f"{name}.{self.reentry}"
+
+    def why_not(self, kind: ForgetKind) -> str:
+        """Explain why a request kind is unsupported and suggest an alternative."""
+        return why_not(self.method, kind)

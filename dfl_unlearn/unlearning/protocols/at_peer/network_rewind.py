@@ -1,0 +1,313 @@
+"""Rewind all peers by some rounds and retrain without the forget set.
+
+Rewinding to the start of training is retraining, and ``exact``. Rewinding to a later
+checkpoint is r2d for a network; ``unlearning.protocols.at_peer.rewind_certificate``
+derives the guarantee of noise on all final models. Batches and learning rates are those
+of the original training. Momentum and gradient trackers are reset, because they depend
+on the forget set.
+"""
+
+from collections.abc import Mapping
+from typing import Literal, get_args
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn.data.forget import ForgetKind, ForgetRequest, RowKind
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.engine.personal_state import Personal
+from dfl_unlearn.engine.record.plan import RecordPart
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_gaps
+from dfl_unlearn.errors import (
+    InvalidHyperparameterError,
+    MissingRecordError,
+    UnsupportedRequestError,
+)
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import continue_training, initial_state
+from dfl_unlearn.tracing.exact_influence import best_influence
+from dfl_unlearn.unlearning.contracts import Cost, Outcome
+from dfl_unlearn.unlearning.methods.original import Original
+from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
+from dfl_unlearn.unlearning.protocols.at_peer.base_variant import RequesterVariant
+from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import AtPeerFields
+from dfl_unlearn.unlearning.protocols.at_peer.rewind_certificate import (
+    exact_certificate,
+    network_bound,
+    release_noised_models,
+)
+from dfl_unlearn.unlearning.requests.dissemination import check_resumable, train_and_log
+from dfl_unlearn.unlearning.requests.training_messages import (
+    log_training,
+    setup_after_request,
+)
+from dfl_unlearn.unlearning.single_model.interface import methods
+
+START, ROUND = "network-start", "network-round"
+"""Personal tensors: the checkpoint for later requests, ``(P,)``, and its round."""
+
+_NOTICE = 16  # bytes: the request's number and the round to rewind to
+
+
+class RewindNetworkVariant(RequesterVariant):
+    """``reentry="rewind_network"``: the method only sets the depth and the noise."""
+
+    @property
+    def kinds(self) -> frozenset[ForgetKind]:
+        """All request kinds that remove samples."""
+        return frozenset(get_args(RowKind))
+
+    @property
+    def needs(self) -> frozenset[RecordPart]:
+        """Empty: without a record, the peers rewind to the initial parameters."""
+        return frozenset()
+
+    @property
+    def claim(self) -> Literal["exact"]:
+        """``exact``, since rewinding to the start is retraining."""
+        return "exact"
+
+    def check_fields(self) -> None:
+        """Reject contradictory hyperparameters."""
+        _check_fields(self.protocol)
+
+    def check_model(self, model: FlatModel, num_classes: int) -> None:
+        """Accept any model, since it is trained as before."""
+
+    def check_training(self, config: SimulationConfig) -> None:
+        """Reject training that cannot be resumed from an earlier round."""
+        check_resumable(config, "reentry='rewind_network'")
+        if why := theory_gaps(config).get("steps"):
+            raise UnsupportedRequestError(
+                f"reentry: must not be 'rewind_network' for a run trained with {why}; "
+                "its guarantees assume plain gradient steps"
+            )
+
+    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+        """Reject training that cannot be replayed without the forget set."""
+        _check_run(self.protocol, run, request)
+
+    def unlearn(
+        self,
+        run: TrainedRun,
+        request: ForgetRequest,
+        rng: RngTree,
+    ) -> Outcome:
+        """Rewind and retrain without the forget set.
+
+        The outcome is exact if all peers rewind to the start. Otherwise it has noise
+        and a certificate only if r2d asks for them.
+        """
+        protocol = self.protocol
+        rounds = run.config.rounds
+        start, params = _rewind_checkpoint(protocol, run)
+        stays = _unaffected_peers(protocol, run, request)
+        transport = run.transport()
+        transport.notify(request.requester, "notice", _NOTICE)
+        state, gradients = _retrain_from_checkpoint(
+            run, request, start, params, stays, transport
+        )
+        certificate = None
+        method = _noisy_method(protocol)
+        if start == 0 and not stays.any():
+            certificate = exact_certificate(run, request)
+        elif method is not None:
+            state, certificate = release_noised_models(
+                method, run, request, rng, state, rounds - start
+            )
+        if stays.any():
+            notes = [
+                f"{int((~stays).sum())} of {run.topology.n} peers rewound to round "
+                f"{start} of {rounds}; the others kept their models, which their "
+                "neighbours averaged with in the replayed rounds"
+            ]
+        else:
+            notes = [f"all peers rewound to round {start} of {rounds}"]
+        if rounds - start > (wanted := _requested_rewind_rounds(protocol, run)):
+            notes.append(
+                f"{wanted} rounds were requested; the nearest earlier checkpoint was "
+                "used"
+            )
+        if state.slots and start:
+            notes.append("momentum and trackers were reset at the checkpoint")
+        return Outcome(
+            run=run,
+            request=request,
+            protocol=protocol,
+            state=state,
+            certificate=certificate,
+            cost=Cost(
+                rounds=rounds - start,
+                sample_gradients=gradients,
+                record_bytes=params.nbytes if start else 0,
+                trainable_parameters=run.model.size,
+            ),
+            ledger=run.ledger,
+            messages=transport.log,
+            info={"rewind_rounds": float(rounds - start)},
+            notes=tuple(notes),
+            personal=_checkpoint_as_personal(params, start),
+        )
+
+
+def _check_fields(protocol: AtPeerFields) -> None:
+    method = protocol.method
+    if not isinstance(method, Original | R2d):
+        raise InvalidHyperparameterError(
+            "method: must be r2d, or original for no noise, with "
+            f"reentry='rewind_network', got {methods.name_of(method)}, which would not "
+            "run; use another reentry"
+        )
+    if isinstance(method, R2d) and (method.start, method.bound) != (
+        "checkpoint",
+        "tight",
+    ):
+        raise InvalidHyperparameterError(
+            "method: must have start='checkpoint' and bound='tight' with "
+            f"reentry='rewind_network', got {method.start!r} and {method.bound!r}; a "
+            "network has recorded states only, and no published bound"
+        )
+    if protocol.gossip_rounds:
+        raise InvalidHyperparameterError(
+            "gossip_rounds: must be 0 with reentry='rewind_network', got "
+            f"{protocol.gossip_rounds}; the replayed rounds are gossip already"
+        )
+    if protocol.influence_threshold and _noisy_method(protocol) is not None:
+        raise InvalidHyperparameterError(
+            "influence_threshold: must be 0 with an epsilon or noise_std, got "
+            f"{protocol.influence_threshold}; no bound is known if some peers do not "
+            "rewind: use epsilon=None"
+        )
+
+
+def _check_run(protocol: AtPeerFields, run: TrainedRun, request: ForgetRequest) -> None:
+    if request.normalization != "local_mean":
+        raise UnsupportedRequestError(
+            "normalization: must be 'local_mean' for reentry='rewind_network', got "
+            f"{request.normalization!r}; the bound assumes the mean over the retain "
+            "set"
+        )
+    if run.config.private is not None:
+        raise UnsupportedRequestError(
+            "reentry: must not be 'rewind_network' for a run that was trained "
+            "privately, got it; reusing the noise gives no privacy against an "
+            "observer of both runs: use retrain with coupled=False"
+        )
+    start, _ = _rewind_checkpoint(protocol, run)
+    asked = _noisy_method(protocol)
+    if start and asked is not None:
+        network_bound(asked, run, request, run.config.rounds - start)
+
+
+def _checkpoint_as_personal(params: Tensor, start: int) -> Personal:
+    """Return the personal state that lets later requests use the same checkpoint."""
+    if start == 0:  # the initial parameters are regenerated from the seed
+        return {}
+    place = torch.tensor([start])
+    return {peer: {START: row, ROUND: place} for peer, row in enumerate(params)}
+
+
+def _requested_rewind_rounds(protocol: AtPeerFields, run: TrainedRun) -> int:
+    """Return K, the number of rounds to rewind."""
+    rounds = run.config.rounds
+    if protocol.rewind_rounds is not None:
+        if protocol.rewind_rounds > rounds:
+            raise InvalidHyperparameterError(
+                f"rewind_rounds: must be at most the {rounds} rounds of training, got "
+                f"{protocol.rewind_rounds}; omit it to rewind to the start"
+            )
+        return protocol.rewind_rounds
+    if not isinstance(protocol.method, R2d):
+        return rounds
+    each = int(run.config.local.per_round(run.data.sizes).max())
+    return -(-protocol.method.rewind_steps(rounds * each) // each)
+
+
+def _rewind_checkpoint(protocol: AtPeerFields, run: TrainedRun) -> tuple[int, Tensor]:
+    """Return the latest checkpoint that is early enough, as round and models.
+
+    Raises:
+        MissingRecordError: If a checkpoint is needed and training recorded none.
+    """
+    last = run.config.rounds - _requested_rewind_rounds(protocol, run)
+    known = {} if run.record is None else dict(run.record.checkpoints)
+    if run.record is None and all(START in own for own in _personal_by_peer(run)):
+        rounds = {int(own[ROUND]) for own in _personal_by_peer(run)}
+        if len(rounds) == 1:
+            known[rounds.pop()] = torch.stack(
+                [own[START] for own in _personal_by_peer(run)]
+            )
+    elif last > 0 and run.record is None:
+        raise MissingRecordError(
+            "record: must hold checkpoints for reentry='rewind_network' with fewer "
+            f"than all {run.config.rounds} rounds, got nothing; "
+            + (
+                "the record was dropped by an earlier request: "
+                if run.requests
+                else "train here with record=RecordPlan(), or "
+            )
+            + f"use rewind_rounds={run.config.rounds}, which needs none"
+        )
+    early = [t for t in known if 0 < t <= last]
+    if early:
+        return max(early), known[max(early)].to(run.state.params)
+    return 0, initial_state(run.model, run.topology.n, run.config, run.rng).params
+
+
+def _personal_by_peer(run: TrainedRun) -> list[Mapping[str, Tensor]]:
+    return [run.personal.get(peer, {}) for peer in range(run.topology.n)]
+
+
+def _unaffected_peers(
+    protocol: AtPeerFields, run: TrainedRun, request: ForgetRequest
+) -> NDArray[np.bool_]:
+    """Return a mask of peers that the owners' data barely influenced, ``(N,)``."""
+    if protocol.influence_threshold == 0:
+        return np.zeros(run.topology.n, dtype=np.bool_)
+    shares = [best_influence(run, owner).shares()[-1] for owner in request.peers]
+    stays: NDArray[np.bool_] = np.max(shares, axis=0) <= protocol.influence_threshold
+    stays[list(request.peers)] = False
+    return stays
+
+
+def _retrain_from_checkpoint(
+    run: TrainedRun,
+    request: ForgetRequest,
+    start: int,
+    params: Tensor,
+    stays: NDArray[np.bool_],
+    transport: Transport,
+) -> tuple[PeerState, int]:
+    """Retrain from a checkpoint while the peers in ``stays`` keep their models.
+
+    Returns:
+        The state, and the number of per-sample gradients of the peers that trained.
+    """
+    data, rounds = run.data.without(request), run.config.rounds - start
+    begun = PeerState(params=params, round=start)
+    if not stays.any():
+        return train_and_log(run, data, begun, rounds, transport)
+    setup = setup_after_request(run, data)
+    gradients = log_training(setup, begun, rounds, transport, working=~stays)
+    held = torch.from_numpy(stays)[:, None]
+
+    def fixed(state: PeerState) -> PeerState:
+        rows = torch.where(held, run.state.params, state.params)
+        return PeerState(params=rows, slots=state.slots, round=state.round)
+
+    state = fixed(begun)
+    for _ in range(rounds):
+        state = fixed(continue_training(run, data, state, 1)[0])
+    return state, gradients
+
+
+def _noisy_method(protocol: AtPeerFields) -> R2d | None:
+    """Return the method if it adds noise, else None."""
+    method = protocol.method
+    return method if isinstance(method, R2d) and method.claims else None

@@ -1,0 +1,170 @@
+"""Run a single-model method at the owners of the forget set, then resume gossip.
+
+A method may access only its peer's samples, past states and model; see
+``unlearning.single_model.tasks``. For the effect of gossip on a local correction, see
+``unlearning.requests.dilution``. ``reentry`` selects how the correction reaches the
+other peers:
+
+==================  ================================================================
+``requester``       only the owners' models change
+``scaled``          the owners' change is scaled by N, so that the mean moves by it
+``delta``           the change is broadcast; peer j adds a_j times it
+``all``             every other peer runs a counterpart on its local retain set
+``notify``          the request is flooded; every peer in reach runs the method too
+``pinned``          the owner stores the change separately and never mixes it
+``maintain``        the owner repeats steps while its forget accuracy is high
+``rewind_network``  all peers rewind and retrain without the forget set (``r2d``)
+==================  ================================================================
+
+With more than one peer, a method's own certificate always becomes ``heuristic``: its
+proof assumes one model trained on local data, whereas the trajectory came from gossip,
+and mixing reintroduces the influence of the forget set. ``rewind_network`` has its own
+proof (``unlearning.protocols.at_peer.rewind_certificate``).
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Literal
+
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.record.plan import RecordPart
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.contracts import Outcome, protocols
+from dfl_unlearn.unlearning.protocols.at_peer.base_variant import RequesterVariant
+from dfl_unlearn.unlearning.protocols.at_peer.certificate import GOSSIP
+from dfl_unlearn.unlearning.protocols.at_peer.hyperparameters import (
+    AtPeerFields,
+    Reentry,
+)
+from dfl_unlearn.unlearning.protocols.at_peer.neighbour_variants import (
+    AllPeersVariant,
+    NotifyVariant,
+    without_noise,
+)
+from dfl_unlearn.unlearning.protocols.at_peer.network_rewind import RewindNetworkVariant
+from dfl_unlearn.unlearning.protocols.at_peer.owner_variants import (
+    DeltaVariant,
+    MaintainVariant,
+    PinnedVariant,
+    ScaledVariant,
+)
+from dfl_unlearn.unlearning.single_model.interface import UnlearningMethod
+
+__all__ = ["GOSSIP", "AtPeer", "without_noise"]
+_VARIANTS: Mapping[Reentry, type[RequesterVariant]] = {
+    "requester": RequesterVariant,
+    "scaled": ScaledVariant,
+    "delta": DeltaVariant,
+    "all": AllPeersVariant,
+    "notify": NotifyVariant,
+    "pinned": PinnedVariant,
+    "maintain": MaintainVariant,
+    "rewind_network": RewindNetworkVariant,
+}
+
+
+@protocols.register("at-peer")
+@dataclass(frozen=True, kw_only=True)
+class AtPeer(AtPeerFields):
+    """Run a single-model method at the owners of the forget set, then gossip.
+
+    Attributes:
+        method: The method, or its registered name.
+        reentry: How the result reaches the other peers; see the module docstring.
+            ``delta`` sends a function of the forget set without noise. A ``pinned``
+            change is lost if another protocol follows.
+        gossip_rounds: Number of gossip rounds afterwards.
+        gossip_after: ``mix`` only averages in those rounds; ``train`` trains on the
+            retain set.
+        budget: Compute limits of the method at each peer.
+        counterpart: Method that the other peers run with ``all``. None selects
+            ``method`` without noise if it needs only the retain set and the training
+            history, and fine-tuning otherwise.
+        influence_weights: a_j of ``delta``; see
+            ``unlearning.certificates.influence_weights``.
+        dissemination: How ``delta`` sends the change.
+        reach: Number of hops over which ``notify`` forwards the request; None reaches
+            all peers.
+        share_forget: Whether ``notify`` also sends the forgotten samples, which
+            discloses them. Required for neighbours to run a method that uses them.
+        maintain_steps: Optimizer steps that ``maintain`` repeats after a round.
+        maintain_threshold: Forget accuracy above which an owner repeats steps with
+            ``maintain``.
+        rewind_rounds: K of ``rewind_network``; None uses the method's value, or all
+            rounds.
+        influence_threshold: Fraction of the owners' influence above which a peer
+            rewinds with ``rewind_network``. At 0 all peers rewind; only then is there a
+            certificate.
+
+    Example:
+        >>> from dfl_unlearn import AtPeer, ForgetRequest, PeerData, simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> request = ForgetRequest.samples(1, [0])
+        >>> outcome = unlearn(run, request, AtPeer(method="fine-tune"))
+        >>> outcome.label
+        'at-peer.fine-tune'
+    """
+
+    def __post_init__(self) -> None:
+        """Validate the hyperparameters, including those specific to ``reentry``."""
+        super().__post_init__()
+        choose_variant(self).check_fields()
+
+    @property
+    def neighbours_method(self) -> UnlearningMethod[TensorBatch]:
+        """The method run by peers other than the owners, if they run one."""
+        return choose_variant(self).neighbours_method
+
+    @property
+    def kinds(self) -> frozenset[ForgetKind]:
+        """Supported request kinds; ``peer`` only if no retain set is needed."""
+        return choose_variant(self).kinds
+
+    @property
+    def needs(self) -> frozenset[RecordPart]:
+        """Parts of the training record that the owners and neighbours need."""
+        return choose_variant(self).needs
+
+    def held(self, run: TrainedRun, request: ForgetRequest) -> frozenset[RecordPart]:
+        """Return the record parts that the owners saved during an earlier request.
+
+        Args:
+            run: The trained run.
+            request: The resolved request.
+
+        Returns:
+            All of ``needs`` if every owner holds the method's saved state and no other
+            peer rewinds; otherwise the empty set.
+        """
+        return choose_variant(self).held(run, request)
+
+    @property
+    def claim(self) -> Literal["exact", "certified"] | None:
+        """The strongest possible certificate status, for any number of peers."""
+        return choose_variant(self).claim
+
+    def check_model(self, model: FlatModel, num_classes: int) -> None:
+        """Reject, before training, a model that the method or variant cannot use."""
+        choose_variant(self).check_model(model, num_classes)
+
+    def check_training(self, config: SimulationConfig) -> None:
+        """Reject training that cannot be resumed, if ``reentry`` requires it."""
+        choose_variant(self).check_training(config)
+
+    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+        """Raise if a participating peer lacks something that its method needs."""
+        choose_variant(self).check(run, request)
+
+    def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
+        """Return the state after the method and the subsequent gossip rounds."""
+        return choose_variant(self).unlearn(run, request, rng)
+
+
+def choose_variant(protocol: AtPeerFields) -> RequesterVariant:
+    """Return the variant selected by the hyperparameters."""
+    return _VARIANTS[protocol.reentry](protocol)

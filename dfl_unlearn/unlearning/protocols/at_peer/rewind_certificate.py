@@ -1,0 +1,401 @@
+r"""Certificate of a rewound network: the r2d bound applied to all models jointly.
+
+One round of D-SGD, :math:`X^+ = W(X - \eta G(X))` (atc) or :math:`X^+ = WX - \eta G(X)`
+(cta) with doubly stochastic W, expands the distance between two stacks of all peers'
+models by at most :math:`1 + \eta L`, since :math:`\|W\| \le 1`. Forgetting :math:`m_u`
+of the :math:`n_u` samples of peer u moves the stack by at most :math:`2\eta m_u G/n_u`
+(Frobenius norm); several owners combine as the root of the sum of squares. The
+single-model bound (``accounting.bounds.trajectory``) therefore holds for the stack with
+n_u in place of n, and noise of that scale on every peer's model certifies their
+**joint** release (``docs/derivations.md`` D19). A round with s local steps counts as s
+steps: for cta its local update is :math:`((1+\eta L)^s - 1)`-Lipschitz.
+
+A convex loss gives c = 1 for atc with :math:`\eta \le 2/L`, since both the gradient
+step and W are non-expansive. For cta this requires one local step and :math:`\eta L \le
+1 + \lambda_{min}(W)`, so that :math:`W - \eta H` has no eigenvalue below -1. Strong
+convexity is used only for atc.
+
+Floating-point rounding also moves the stack, in every local step and every mixing; the
+noise covers it as for a single model (``r2d_rounding``).
+
+Messages are not covered: neither those before the request nor those of the replayed
+rounds are noised. With K = T the result is retraining, ``exact`` and noiseless.
+"""
+
+import math
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from dfl_unlearn.accounting.bounds.trajectory import Regime, trajectory_sensitivity
+from dfl_unlearn.accounting.certificate import (
+    Assumption,
+    Certificate,
+    certify,
+    status_of,
+)
+from dfl_unlearn.accounting.gaussian import gaussian_epsilon, gaussian_noise_std
+from dfl_unlearn.accounting.noise.release import GaussianRelease
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trainers.d_sgd import DSgd
+from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_violation
+from dfl_unlearn.engine.training.loop import initial_state
+from dfl_unlearn.errors import SensitivityUnprovenError
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.tracing.local_history import known_constants
+from dfl_unlearn.unlearning.certificates.exact import certify_exact
+from dfl_unlearn.unlearning.certificates.shared_assumptions import (
+    exposure_of,
+    observers_of,
+    owners_of,
+)
+from dfl_unlearn.unlearning.methods.rewind.loss_constants import (
+    LossConstants,
+    nonconvex_by_type,
+    user_stated_constant,
+)
+from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
+from dfl_unlearn.unlearning.methods.rewind.rounding import (
+    RoundingBound,
+    rounding_of_training,
+)
+
+_DENSE = 2000
+_SLACK = 1e-12
+_FIELDS = ("smoothness", "gradient_bound", "strong_convexity")
+
+
+def network_sensitivity(
+    *,
+    topology: Topology,
+    form: str,
+    local_steps: int,
+    rewind_rounds: int,
+    rounds: int,
+    learning_rate: float,
+    smoothness: float,
+    gradient_bound: float,
+    forgotten: NDArray[np.float64],
+    regime: Regime = "nonconvex",
+    strong_convexity: float = 0.0,
+) -> float:
+    """Bound the distance between the rewound and the retrained models."""
+    if regime != "nonconvex" and form == "cta":
+        least = smallest_eigenvalue(topology)
+        fits = local_steps == 1 and learning_rate * smoothness <= 1 + least
+        if regime == "strongly_convex" or not fits:
+            raise SensitivityUnprovenError(
+                f"regime: must be 'nonconvex' for cta with {local_steps} local steps, "
+                f"learning_rate * L = {learning_rate * smoothness:.6g} and "
+                f"1 + lambda_min(W) = {1 + least:.6g}, got {regime!r}; train with "
+                "form='atc', or with one step and a smaller rate for 'convex'"
+            )
+    # The bound is linear, so 2 eta (m/n) G equals m = 1 of n = 2 with twice the scaled
+    # G.
+    push = math.nextafter(2 * gradient_bound * math.hypot(*forgotten), math.inf)
+    return trajectory_sensitivity(
+        rewind_steps=rewind_rounds * local_steps,
+        steps=rounds * local_steps,
+        learning_rate=learning_rate,
+        smoothness=smoothness,
+        gradient_bound=push,
+        forget=1,
+        samples=2,
+        regime=regime,
+        strong_convexity=strong_convexity,
+    )
+
+
+def smallest_eigenvalue(topology: Topology) -> float:
+    """Return a lower bound on the eigenvalues of a symmetric W.
+
+    Up to 2000 peers this is the smallest eigenvalue minus a rounding margin; beyond
+    that, Gershgorin's bound ``min_i 2 W_ii - 1``.
+    """
+    weights = topology.weights
+    if abs(weights - weights.T).max() > _SLACK:
+        raise SensitivityUnprovenError(
+            "topology: must have symmetric weights for a convex bound with cta, got "
+            "others; use form='atc' or regime='nonconvex'"
+        )
+    if topology.n > _DENSE:
+        return float(2 * weights.diagonal().min() - 1)
+    return float(np.linalg.eigvalsh(weights.toarray())[0]) - _SLACK * topology.n
+
+
+@dataclass(frozen=True, kw_only=True)
+class NetworkBound:
+    """Bound on the distance between the rewound and the retrained models.
+
+    Attributes:
+        sensitivity: Bound for the stack of all models, including rounding.
+        rounding: Effect of floating-point rounding on the stack.
+        assumptions: Every constant and condition.
+    """
+
+    sensitivity: float
+    rounding: RoundingBound
+    assumptions: tuple[Assumption, ...]
+
+
+def network_bound(
+    method: R2d, run: TrainedRun, request: ForgetRequest, rewind: int
+) -> NetworkBound:
+    """Compute the bound from hyperparameters, run and request, without training."""
+    constants = _constants(method, run, request)
+    smooth, slope = constants.smoothness, constants.gradient_bound
+    assert smooth is not None
+    assert slope is not None
+    convex = constants.strong_convexity
+    mu = None if convex is None else float(convex.value)
+    local, trainer = run.config.local, run.config.trainer
+    form = trainer.form if isinstance(trainer, DSgd) else "atc"
+    possible: dict[Regime, bool] = {
+        "nonconvex": True,
+        "convex": mu is not None,
+        "strongly_convex": mu is not None and mu > 0,
+    }
+    if constants.nonconvex and method.regime == "auto":
+        possible = {"nonconvex": True}
+    asked = [r for r in possible if method.regime in ("auto", r) and possible[r]]
+    found: dict[Regime, float] = {}
+    for regime in asked:
+        try:
+            found[regime] = network_sensitivity(
+                topology=run.topology,
+                form=form,
+                local_steps=int(local.per_round(run.data.sizes).max()),
+                rewind_rounds=rewind,
+                rounds=run.config.rounds,
+                learning_rate=local.learning_rate,
+                smoothness=float(smooth.value),
+                gradient_bound=float(slope.value),
+                forgotten=_forgotten_fractions(run, request),
+                regime=regime,
+                strong_convexity=mu or 0.0,
+            )
+        except SensitivityUnprovenError:
+            if method.regime != "auto":
+                raise
+    if not found or not math.isfinite(min(found.values())):
+        known = ", ".join(f"{name} {value:.3g}" for name, value in found.items())
+        raise SensitivityUnprovenError(
+            f"regime: must give a finite bound, got {method.regime!r} with "
+            f"{known or 'none for this model'}; rewind further, up to all "
+            f"{run.config.rounds} rounds, or use epsilon=None"
+        )
+    regime = min(found, key=lambda name: found[name])
+    rounding = _rounding_error(run, request, constants, regime)
+    sensitivity, rounded = rounding.add_to_sensitivity(found[regime])
+    return NetworkBound(
+        sensitivity=sensitivity,
+        rounding=rounding,
+        assumptions=(
+            *constants.assumptions(regime),
+            *_bound_conditions(run, request, form),
+            *rounded,
+            *run.conditions(request),
+        ),
+    )
+
+
+def _rounding_error(
+    run: TrainedRun, request: ForgetRequest, constants: LossConstants, regime: Regime
+) -> RoundingBound:
+    """Bound the rounding error of the rewound and the retrained stack."""
+    config, local = run.config, run.config.local
+    smooth, slope = constants.smoothness, constants.gradient_bound
+    assert smooth is not None
+    assert slope is not None
+    slopes = [float(slope.value)]  # other peers' states move too
+    for peer in range(run.topology.n):
+        known = known_constants(run, peer, request.mask(run.data))
+        if "gradient_bound" in known:
+            slopes.append(float(known["gradient_bound"].value))
+    convex = constants.strong_convexity
+    start = initial_state(run.model, run.topology.n, config, run.rng).params
+    return rounding_of_training(
+        model=run.model,
+        dtype=run.state.params.dtype,
+        start_norm=float(start.double().norm(dim=1).max()),
+        steps=config.rounds * int(local.per_round(run.data.sizes).max()),
+        learning_rate=local.learning_rate,
+        smoothness=float(smooth.value),
+        gradient_bound=max(slopes),
+        rows=int(run.data.sizes.max()),
+        decay=run.model.l2 + local.weight_decay,
+        clipped=config.clip_norm is not None,
+        regime=regime,
+        strong_convexity=0.0
+        if convex is None or regime != "strongly_convex"
+        else float(convex.value),
+        peers=run.topology.n,
+        mixed=int((run.topology.weights != 0).sum(axis=1).max()),
+    )
+
+
+def _forgotten_fractions(
+    run: TrainedRun, request: ForgetRequest
+) -> NDArray[np.float64]:
+    """Return the fraction of each peer's samples removed by all requests so far."""
+    kept = run.data.without(request).retained
+    shares: NDArray[np.float64] = 1 - kept / np.maximum(run.data.sizes, 1)
+    return shares
+
+
+def _constants(method: R2d, run: TrainedRun, request: ForgetRequest) -> LossConstants:
+    """Return L over all peers, G over those that lost samples, and mu if convex."""
+    gone = request.mask(run.data)
+    known = [known_constants(run, peer, gone) for peer in range(run.topology.n)]
+    lacking = np.flatnonzero(_forgotten_fractions(run, request) > 0)
+    everyone = range(run.topology.n)
+    found: dict[str, Assumption | None] = dict.fromkeys(_FIELDS)
+    for field in _FIELDS:
+        peers = lacking.tolist() if field == "gradient_bound" else everyone
+        given: float | None = getattr(method, field)
+        if given is not None:
+            decay = run.model.l2 + run.config.local.weight_decay
+            found[field] = user_stated_constant(field, given, run.model, decay)
+        elif all(field in known[peer] for peer in peers):
+            each = [known[peer][field] for peer in peers]
+            each.sort(key=lambda constant: float(constant.value))
+            found[field] = each[0 if field == "strong_convexity" else -1]
+        elif field != "strong_convexity":
+            raise SensitivityUnprovenError(
+                f"{field}: must be known to certify the network, got none for this "
+                f"model; pass {field} to r2d, train with clip_norm or on a linear "
+                "model, or use epsilon=None"
+            )
+    # Clipping per-sample gradients can make even a linear model non-convex.
+    unproven = any("strong_convexity" not in each for each in known)
+    return LossConstants(
+        **found,
+        nonconvex=nonconvex_by_type(run.model) or (run.model.convex and unproven),
+    )
+
+
+def _bound_conditions(
+    run: TrainedRun, request: ForgetRequest, form: str
+) -> list[Assumption]:
+    """Return the conditions of the bound, each held or violated."""
+    config, local = run.config, run.config.local
+    steps = local.per_round(run.data.sizes)
+    kept = run.data.without(request).retained
+    why = theory_violation(run, despite=("weights",))
+    checks = [
+        ("training iteration", not why, why or f"d-sgd, {form}"),
+        ("mixing", run.topology.stochastic == "doubly", f"{run.topology.stochastic}"),
+        ("network", config.schedule is None, "the same in every round"),
+        (
+            "batches",
+            local.batch_size is None or local.batch_size >= run.data.sizes.max(),
+            f"{'all' if local.batch_size is None else local.batch_size} samples",
+        ),
+        ("learning rate", local.rates == "constant", local.rates),
+        ("momentum", local.momentum == 0, f"{local.momentum:g}"),
+        ("local steps", steps.min() == steps.max(), f"at most {steps.max()} a round"),
+        ("weights of peers", config.peer_weighting == "uniform", config.peer_weighting),
+        ("rows left at owners", bool((kept > 0).all()), f"at least {kept.min()}"),
+    ]
+    if local.optimizer != "sgd":
+        checks.append(("optimizer", False, local.optimizer))
+    return [
+        Assumption(
+            name=name,
+            value=value,
+            source="proven",
+            state="held" if fits else "violated",
+            note="the bound assumes full-batch D-SGD with a constant learning rate",
+        )
+        for name, fits, value in checks
+    ]
+
+
+def exact_certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
+    """Return the certificate of models that were never trained on the forget set."""
+    return certify_exact(
+        run,
+        request,
+        method="at-peer",
+        assumptions=(
+            Assumption(
+                name="training data",
+                value="retain set only",
+                source="proven",
+                note="all peers restarted from the initial parameters; the forgotten "
+                "samples have weight 0 in every step",
+            ),
+            *run.conditions(request),
+        ),
+    )
+
+
+def release_noised_models(
+    method: R2d,
+    run: TrainedRun,
+    request: ForgetRequest,
+    rng: RngTree,
+    state: PeerState,
+    rewind: int,
+) -> tuple[PeerState, Certificate]:
+    """Spend budget, add noise to every peer's model and certify the joint release."""
+    bound = network_bound(method, run, request, rewind)
+    assumptions = [*bound.assumptions]
+    noise_std = method.noise_std
+    if noise_std is None:
+        assert method.epsilon is not None
+        noise_std = gaussian_noise_std(
+            method.epsilon, method.delta, bound.sensitivity, method.calibration
+        )
+        epsilon = method.epsilon
+    else:
+        epsilon = gaussian_epsilon(bound.sensitivity / noise_std, method.delta)
+    assumptions += bound.rounding.noise_floor_assumptions(noise_std)
+    size = request.size(run.data)
+    release = GaussianRelease(sensitivity=bound.sensitivity, noise_std=noise_std)
+    rows = release(
+        state.params.double(),
+        ledger=run.ledger,
+        request_id=request.request_id,
+        owner=owners_of(request),
+        observers=observers_of(run, request),
+        rng=rng,
+        group_size=size,
+        scope="joint",
+        status=status_of(assumptions, adaptive=request.adaptive),
+        assumptions=tuple(a.name for a in assumptions),
+    )
+    run.ledger.commit(request.request_id)
+    certificate = certify(
+        method="at-peer",
+        request_id=request.request_id,
+        group_size=size,
+        scope="joint",
+        epsilon=epsilon,
+        delta=method.delta,
+        sensitivity=bound.sensitivity,
+        bound="trajectory",
+        noise_std=noise_std,
+        accountant="exact_gaussian",
+        assumptions=assumptions,
+        observers=("public",),
+        exposure=(
+            *exposure_of(run, request),
+            f"the models that neighbours exchange in the {rewind} replayed rounds are "
+            "not noised: scope joint covers only the final models",
+            "the checkpoint that training resumed from depends on the forget set and "
+            "remains at every peer as secret state: every later release that starts "
+            "from it spends these samples' privacy budget again (see the ledger)",
+        ),
+        notes=(
+            "the reference is a network trained without the forget set, plus the "
+            "same noise; the number of forgotten samples is treated as public",
+        ),
+        adaptive=request.adaptive,
+    )
+    noised = PeerState(params=rows.to(state.params.dtype), round=state.round)
+    return noised, certificate

@@ -1,0 +1,269 @@
+r"""Certified removal: Newton steps on an objective perturbed with secret noise.
+
+The released model approximately minimizes :math:`F_-(\theta) + b^T \theta`, where
+:math:`F_-` is the global mean loss on the retain set and :math:`b \sim N(0, \sigma^2
+I)`. No noise is added to the model itself. See
+``unlearning.certificates.objective_perturbation`` and ``docs/derivations.md`` D26 for
+the guarantee and its condition.
+
+Deviations from the paper: b is sampled per request rather than during training, so any
+trained run is supported. Instead of one step with an error bound, steps continue until
+the gradient norm is below delta times the public bound. The paper's objective is a sum
+over n samples, so its sigma is n times ``noise_std``. With several peers, gradients and
+Hessian-vector products are all-reduced.
+
+References:
+    Guo, Goldstein, Hannun and van der Maaten (2020), Certified data removal from
+    machine learning models, theorem 3 [recalled].
+"""
+
+from dataclasses import dataclass, replace
+from typing import ClassVar, Literal
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.accounting.certificate import Certificate, certify, status_of
+from dfl_unlearn.accounting.evidence import Evidence
+from dfl_unlearn.accounting.noise.release import GaussianRelease, keyed_noise
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
+from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.errors import (
+    InvalidPrivacyParameterError,
+    NumericalError,
+    UnsupportedModelError,
+    UnsupportedRequestError,
+)
+from dfl_unlearn.models.curvature.newton import NewtonPath, newton_minimize
+from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.certificates.objective_perturbation import HiddenGradient
+from dfl_unlearn.unlearning.certificates.retain_objective import network_objective
+from dfl_unlearn.unlearning.certificates.shared_assumptions import (
+    check_budget,
+    convexity_assumptions,
+    exposure_of,
+    observers_of,
+    owners_of,
+)
+from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
+
+_NAME = "certified-removal"
+_NOISE_OVER_L2 = 0.01
+
+
+@baselines.register(_NAME)
+@dataclass(frozen=True, kw_only=True)
+class CertifiedRemoval(HiddenGradient):
+    """Newton steps with objective perturbation; gives a conditional certificate.
+
+    Attributes:
+        epsilon: Privacy loss of the released model, > 0.
+        delta: Failure probability of the guarantee, in (0, 1).
+        most_steps: Maximum number of Newton steps for reducing the residual gradient.
+        noise_std: Standard deviation of the noise in the mean objective, > 0. More
+            noise needs fewer steps but costs accuracy. None means l2 / 100, which moves
+            the parameters by at most 0.01 in root mean square.
+
+    Example:
+        >>> from dfl_unlearn import CertifiedRemoval, ForgetRequest, PeerData
+        >>> from dfl_unlearn import simulate, unlearn
+        >>> data = PeerData.load("gaussian-classes", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> outcome = unlearn(run, ForgetRequest.whole_peer(1), CertifiedRemoval())
+        >>> outcome.certificate.status
+        'certified_conditional'
+    """
+
+    delta: float = 1e-5
+    most_steps: int = 30
+    noise_std: float | None = None
+
+    claim: ClassVar[Literal["certified"]] = "certified"
+
+    def __post_init__(self) -> None:
+        """Validate the hyperparameters."""
+        super().__post_init__()
+        if self.noise_std is not None:
+            validate.number(
+                noise_std=self.noise_std, above=0, error=InvalidPrivacyParameterError
+            )
+
+    def check_model(self, model: FlatModel, num_classes: int) -> None:
+        """Reject an objective that may not have a unique minimum."""
+        if not (model.convex and model.l2 > 0):
+            got = f"l2={model.l2:g}" if model.convex else "a non-convex model"
+            raise UnsupportedModelError(
+                f"model: must be convex with l2 > 0 for {_NAME}, got {got}; train a "
+                "linear model or linearized(...) with l2, or use retrain"
+            )
+
+    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+        """Require a unique minimum and enough privacy budget for the release."""
+        self.check_model(run.model, run.data.num_classes)
+        if not run.averages_by_weights:
+            raise UnsupportedRequestError(
+                f"run: must average entire models for {_NAME}, got local layers or a "
+                "model with custom averaging; use retrain"
+            )
+        mechanism = self._release(run).mechanism(run.model.size)
+        check_budget(run, request, [mechanism], "joint")
+
+    def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
+        """Give every peer the approximate minimizer of the perturbed objective."""
+        release, transport = self._release(run), run.transport()
+        kept = network_objective(run, run.data.without(request))
+        tilted = _PerturbedObjective(
+            model=kept.model,
+            inputs=kept.inputs,
+            labels=kept.labels,
+            weights=kept.weights,
+            noise=_preview_noise(run, request, release, rng),
+        )
+        path = self._minimize(tilted, run.state.mean(), release.sensitivity)
+        _log_all_reduces(transport, run, request, path)
+        noise, *capped, free = self.assumptions(release.noise_std, path.residuals[-1])
+        assumptions = [
+            *convexity_assumptions(run.model),
+            replace(noise, name="noise in the objective"),
+            *capped,
+            replace(
+                free,
+                name="independence of leftover gradient and noise",
+                value="not shown",
+            ),
+            *run.conditions(request),
+        ]
+        # The model exactly minimizes the objective perturbed by the noise minus the
+        # residual gradient. That difference is what it reveals and what the ledger
+        # records.
+        left = tilted.gradient(path.theta)
+        told = release(
+            -left,
+            ledger=run.ledger,
+            request_id=request.request_id,
+            owner=owners_of(request),
+            observers=observers_of(run, request),
+            rng=rng,
+            status=status_of(assumptions, adaptive=request.adaptive),
+            assumptions=tuple(each.name for each in assumptions),
+        )
+        assert torch.equal(told, tilted.noise - left)
+        theta = path.theta.to(run.state.params)
+        transport.broadcast(request.requester, "model", theta.nbytes, "tree")
+        run.ledger.commit(request.request_id)
+        return Outcome(
+            run=run,
+            request=request,
+            protocol=self,
+            state=PeerState(params=theta.repeat(run.data.n, 1), round=run.state.round),
+            certificate=self._certificate(run, request, assumptions),
+            evidence=Evidence.of(_NAME, request.request_id, assumptions),
+            cost=Cost(
+                sample_gradients=path.gradients * kept.rows,
+                hvps=path.solver_iterations * kept.rows,
+                solver_iterations=path.solver_iterations,
+            ),
+            ledger=run.ledger,
+            messages=transport.log,
+            trace={"gradient_norm": np.array(path.residuals)},
+        )
+
+    def _release(self, run: TrainedRun) -> GaussianRelease:
+        noise_std = self.noise_std or _NOISE_OVER_L2 * run.model.l2
+        return GaussianRelease(sensitivity=self.cap(noise_std), noise_std=noise_std)
+
+    def _minimize(self, objective: Objective, start: Tensor, cap: float) -> NewtonPath:
+        """Minimize to well below the bound; errors reveal no measured value."""
+        allowed = self.left_over(cap)
+        try:
+            path = newton_minimize(
+                objective, start, target=allowed / 100, most_steps=self.most_steps
+            )
+        except NumericalError as error:
+            raise self.missed(allowed, str(error)) from None
+        if not (left := path.residuals[-1]) <= allowed:
+            raise self.missed(allowed, f"the residual gradient norm was {left:.3g}")
+        return path
+
+    def _certificate(
+        self, run: TrainedRun, request: ForgetRequest, assumptions: list[Assumption]
+    ) -> Certificate:
+        release = self._release(run)
+        sums = (
+            "the Newton iterates and the all-reduced sums at them are not protected: "
+            "scope joint covers only the final models"
+        )
+        return certify(
+            method=_NAME,
+            request_id=request.request_id,
+            group_size=None,
+            scope="joint",
+            epsilon=self.epsilon,
+            delta=self.delta,
+            sensitivity=release.sensitivity,
+            bound="capped",
+            noise_std=release.noise_std,
+            accountant="exact_gaussian",
+            assumptions=assumptions,
+            observers=("public",),
+            exposure=(*exposure_of(run, request), *([sums] if run.data.n > 1 else [])),
+            notes=(
+                "the reference is the exact minimizer on the retain set under noise "
+                "of the same scale, not a finite retraining run",
+                "sensitivity and noise refer to the gradient, not to the parameters",
+                "the number of samples at each peer and the indices of the forgotten "
+                "ones are treated as public",
+            ),
+            adaptive=request.adaptive,
+        )
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class _PerturbedObjective(Objective):
+    """An objective plus the inner product of the parameters and ``noise``, ``(P,)``."""
+
+    noise: Tensor
+
+    def value(self, theta: Tensor) -> float:
+        return super().value(theta) + float(self.noise @ theta.double())
+
+    def gradient(self, theta: Tensor) -> Tensor:
+        return super().gradient(theta) + self.noise
+
+
+def _preview_noise(
+    run: TrainedRun, request: ForgetRequest, release: GaussianRelease, rng: RngTree
+) -> Tensor:
+    """Return the next release's noise from a ledger fork, spending no budget."""
+    size = run.model.size
+    entries = run.ledger.fork().charge_owners(
+        request.request_id,
+        owners_of(request),
+        observers_of(run, request),
+        release.mechanism(size),
+    )
+    return release.noise_std * keyed_noise(entries[0], (size,), rng)
+
+
+def _log_all_reduces(
+    transport: Transport, run: TrainedRun, request: ForgetRequest, path: NewtonPath
+) -> None:
+    """Log an all-reduce for the mean model, each gradient and each Hessian product."""
+    data, payload = run.data.without(request), path.theta.nbytes
+    rows = split_work_over_peers(int(data.retained.sum()), data)
+    transport.all_reduce("mean model", payload, request.requester)
+    for kind, count, work in (
+        ("gradient", path.gradients, rows),
+        ("curvature product", path.solver_iterations, 2 * rows),
+    ):
+        for _ in range(count):
+            transport.work(work)
+            transport.all_reduce(kind, payload, request.requester)

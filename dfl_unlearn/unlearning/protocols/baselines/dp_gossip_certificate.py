@@ -1,0 +1,203 @@
+"""Group-privacy certificate for a forget set after differentially private training."""
+
+import numpy as np
+
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.accounting.certificate import Certificate, certify
+from dfl_unlearn.accounting.group_privacy import group_curve
+from dfl_unlearn.accounting.ledger.entries import EVERYONE
+from dfl_unlearn.accounting.mechanisms import SampledGaussianMechanism
+from dfl_unlearn.accounting.rdp import RdpCurve
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
+from dfl_unlearn.errors import (
+    GroupPrivacyError,
+    SensitivityUnprovenError,
+    UnsupportedRequestError,
+)
+
+
+def check_group_privacy_applies(run: TrainedRun, request: ForgetRequest) -> None:
+    """Reject a non-private run and a request for all samples of a peer."""
+    training_mechanisms(run)
+    left = run.data.without(request).retained
+    emptied = [i for i in request.peers if left[i] == 0]
+    if emptied:
+        raise UnsupportedRequestError(
+            "request: must leave every owner at least one sample for dp-gossip, got "
+            f"all samples of peer {emptied[0]}; the noise protects samples, not "
+            "entire peers: use retrain"
+        )
+
+
+def group_rdp_curve(run: TrainedRun, request: ForgetRequest) -> RdpCurve:
+    """Return the RDP curve of the forget set; peers add independent noise."""
+    total = RdpCurve.zero(adjacency="add_remove")
+    for size in forget_counts_by_owner(run, request).values():
+        for steps in training_mechanisms(run):
+            total = total + group_curve(steps, size)
+    return total.to_adjacency("unlearn")
+
+
+def finite_epsilon(
+    curve: RdpCurve, run: TrainedRun, request: ForgetRequest, delta: float
+) -> float:
+    """Return epsilon at ``delta``, or raise if it is not finite."""
+    epsilon = curve.to_epsilon(delta).epsilon
+    if not np.isfinite(epsilon):
+        raise GroupPrivacyError(
+            "request: must be small enough for the training noise, got "
+            f"{request.size(run.data)} samples, for which no finite epsilon is proven "
+            f"at delta={delta:g}; forget fewer, train with more noise or a smaller "
+            "sampling rate, or retrain"
+        )
+    return epsilon
+
+
+def group_certificate(
+    run: TrainedRun, request: ForgetRequest, delta: float
+) -> Certificate:
+    """Return the certificate for leaving the models unchanged."""
+    trainer = run.config.trainer
+    assert isinstance(trainer, DpGossip)
+    curve = group_rdp_curve(run, request)
+    epsilon = finite_epsilon(curve, run, request, delta)
+    finite = [v < np.inf for v in curve.values]
+    curve = curve.restrict(
+        [o for o, fits in zip(curve.orders, finite, strict=True) if fits]
+    )
+    sizes = forget_counts_by_owner(run, request)
+    rounds = sum(steps.steps for steps in training_mechanisms(run))
+    return certify(
+        method="dp-gossip",
+        request_id=request.request_id,
+        group_size=sum(sizes.values()),
+        scope="view_joint",
+        epsilon=epsilon,
+        delta=delta,
+        sensitivity=max(sizes.values()) * trainer.clip_norm,
+        bound="a_priori",
+        noise_std=trainer.noise_multiplier * trainer.clip_norm,
+        accountant="rdp",
+        assumptions=[
+            *private_assumptions(trainer, rounds),
+            _group_size_assumption(sizes),
+            *run.conditions(request, steps=False),
+        ],
+        observers=("public",),
+        curve=curve,
+        exposure=(
+            "losses, gradient norms and accuracies logged by the simulator are not "
+            "noised; no peer observes them",
+        ),
+        notes=(
+            "the reference is the same training on the retain set, with every peer "
+            "dividing by its sampling rate times the number of samples it stored",
+            "all training messages are covered, because they contain the noise",
+            "epsilon is for an observer of all messages; a single peer h hops away "
+            "has observed all of the owner's rounds except the last "
+            + ("h - 1" if trainer.form == "atc" else "h"),
+            "epsilon reveals the size of the forget set: group_size is not hidden",
+        ),
+        adaptive=request.adaptive,
+    )
+
+
+def forget_counts_by_owner(run: TrainedRun, request: ForgetRequest) -> dict[int, int]:
+    """Return the number of forgotten samples of each owner."""
+    gone = request.mask(run.data)
+    return {i: int(gone[run.data.rows(i)].sum()) for i in request.peers}
+
+
+def training_mechanisms(run: TrainedRun) -> list[SampledGaussianMechanism]:
+    """Return the mechanisms that the ledger records for the training rounds.
+
+    Raises:
+        SensitivityUnprovenError: If the state is not the result of private rounds only.
+    """
+    trainer, record = run.config.trainer, run.record
+    if type(trainer) is not DpGossip:
+        raise SensitivityUnprovenError(
+            f"run: must be trained by dp-gossip, got {type(trainer).__name__}; batch "
+            "means without noise give no privacy: train with trainer=DpGossip() or "
+            "use another protocol"
+        )
+    if record is None or run.carried_out:  # a commit may keep the record
+        raise SensitivityUnprovenError(
+            "run: must be unchanged since training, got a state that was imported or "
+            "changed by an earlier request; forget all samples in one request on the "
+            "trained run"
+        )
+    found = [
+        entry.mechanism
+        for entry in run.ledger.entries
+        if entry.owner == EVERYONE
+        and isinstance(entry.mechanism, SampledGaussianMechanism)
+        and entry.noise_purpose == "train-noise"
+        and entry.noise_drawn
+    ]
+    same = [
+        steps.steps
+        for steps in found
+        if (steps.rate, steps.noise_multiplier)
+        == (trainer.rate, trainer.noise_multiplier)
+    ]
+    if len(found) != len(run.ledger.entries) or sum(same) < record.rounds:
+        raise SensitivityUnprovenError(
+            f"ledger: must hold the run's {record.rounds} private rounds and nothing "
+            f"else, got {sum(same)} of them in {len(run.ledger.entries)} entries; it "
+            "belongs to another run or to other releases"
+        )
+    return found
+
+
+def private_assumptions(trainer: DpGossip, rounds: int) -> list[Assumption]:
+    """Return the assumptions that private training enforces."""
+    return [
+        Assumption(
+            name="clipping norm (C)",
+            value=trainer.clip_norm,
+            source="clipped",
+            note="applied to each per-sample gradient in every step",
+        ),
+        Assumption(
+            name="noise multiplier",
+            value=trainer.noise_multiplier,
+            source="proven",
+            note="Gaussian noise of this multiple of C is added to every peer's "
+            "gradient sum in every round, including empty batches",
+        ),
+        Assumption(
+            name="sampling rate",
+            value=trainer.rate,
+            source="proven",
+            note="Poisson subsampling: each stored sample is included independently "
+            "in every round; the selection is never sent",
+        ),
+        Assumption(
+            name="divisor",
+            value="rate times stored samples",
+            source="proven",
+            note="public and equal on both neighbouring datasets; never the actual "
+            "batch size",
+        ),
+        Assumption(
+            name="private rounds",
+            value=rounds,
+            source="proven",
+            note="all rounds that produced the models; recorded in the ledger under "
+            "owner '*'",
+        ),
+    ]
+
+
+def _group_size_assumption(sizes: dict[int, int]) -> Assumption:
+    return Assumption(
+        name="records per owner",
+        value=max(sizes.values()),
+        source="proven",
+        note=f"the maximum over {len(sizes)} owners; the group's privacy loss is "
+        "derived directly, not as m times that of one sample. add_remove of "
+        "these samples equals unlearn with the identity algorithm",
+    )

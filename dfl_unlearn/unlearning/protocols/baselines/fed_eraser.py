@@ -1,0 +1,165 @@
+r"""FedEraser: fast retraining with updates rescaled to the norms of stored updates.
+
+The peers' updates :math:`U_i` are stored every ``every`` rounds. The first are applied
+unchanged. For each later one, the remaining peers take a fraction of their local steps
+from the new model, which gives :math:`\hat U_i`, and average, per parameter tensor,
+
+.. math:: \|U_i\| \, \hat U_i / \|\hat U_i\|.
+
+Deviation from the paper: updates are averaged over the run's topology, by a server or
+by gossip. The norms come from models trained on the forget set, so there is no
+guarantee.
+
+References:
+    Liu, Ma, Yang, Wang and Liu (2021), FedEraser: enabling efficient client-level data
+    removal from federated learning models [recalled].
+"""
+
+from dataclasses import dataclass, replace
+from typing import ClassVar
+
+import torch
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
+from dfl_unlearn.engine.config import LocalSteps, SimulationConfig
+from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
+from dfl_unlearn.engine.record.plan import RecordPart
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.errors import InvalidHyperparameterError
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import samples_per_round
+from dfl_unlearn.tracing.replay import Replay
+from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
+from dfl_unlearn.unlearning.protocols.baselines.update_history import (
+    LocalRounds,
+    check_config_replayable,
+    check_updates_replayable,
+    mix_local_models,
+    peer_weight_ratios,
+    stored_updates,
+)
+from dfl_unlearn.unlearning.requests.departure import without_departing_peer
+from dfl_unlearn.unlearning.requests.dissemination import run_recovery_rounds
+from dfl_unlearn.unlearning.requests.learning_rates import restart_lr_schedule
+
+
+@baselines.register("fed-eraser")
+@dataclass(frozen=True, kw_only=True)
+class FedEraser:
+    """Retrain without a peer, using calibrated stored updates; no certificate.
+
+    Attributes:
+        every: Rounds between stored updates, >= 1. The other rounds are skipped, so the
+            result makes about 1 / ``every`` of the progress of training.
+        calibration: Fraction of a round's local steps to take, in (0, 1]. At least one
+            step is taken, and all of them if an external app runs the steps.
+        recovery_rounds: Training rounds afterwards; a learning-rate schedule restarts.
+
+    Example:
+        >>> from dfl_unlearn import FedEraser, ForgetRequest, PeerData
+        >>> from dfl_unlearn import simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> outcome = unlearn(run, ForgetRequest.whole_peer(1), FedEraser(every=1))
+        >>> outcome.cost.rounds, outcome.certificate
+        (2, None)
+    """
+
+    every: int = 2
+    calibration: float = 0.5
+    recovery_rounds: int = 0
+
+    kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"peer"})
+    needs: ClassVar[frozenset[RecordPart]] = frozenset({"initial_state"})
+    without_requester: ClassVar[bool] = True
+
+    def __post_init__(self) -> None:
+        """Validate the hyperparameters."""
+        wrong = InvalidHyperparameterError
+        validate.integer(every=self.every, at_least=1, at_most=MAX_ROUNDS, error=wrong)
+        validate.number(calibration=self.calibration, above=0, at_most=1, error=wrong)
+        validate.integer(
+            recovery_rounds=self.recovery_rounds,
+            at_least=0,
+            at_most=MAX_ROUNDS,
+            error=wrong,
+        )
+
+    def check_training(self, config: SimulationConfig) -> None:
+        """Reject training that does not consist of averaged updates."""
+        check_config_replayable(config, "fed-eraser")
+
+    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+        """Reject a run whose updates cannot be recomputed."""
+        check_updates_replayable(run, "fed-eraser")
+
+    def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
+        """Return the state after the calibrated updates."""
+        closed, data = without_departing_peer(run, request), run.data.without(request)
+        config = replace(run.config, local=self._calibration_steps(run.config.local))
+        short = replace(closed, data=data, config=config)
+        params, transport = Replay(run).initial.params, closed.transport()
+        steps, share = LocalRounds(short), peer_weight_ratios(run, short).to(params)
+        with limited_threads(config.blas_threads):
+            for t, stored in enumerate(stored_updates(run)):
+                if t % self.every:
+                    continue
+                update = share * stored
+                if t > 0:
+                    update = _rescale_to_norms(
+                        run.model, steps(t, params) - params, update
+                    )
+                    transport.work(sample_gradients_per_round(data, config))
+                # Use consecutive topologies of the schedule: every second one alone may
+                # not connect the peers.
+                params = mix_local_models(
+                    short, t // self.every, params, params + update
+                )
+                network = short.schedule.at(t // self.every)
+                transport.exchange("calibration", params[0].nbytes, network=network)
+        state, gradients = run_recovery_rounds(
+            restart_lr_schedule(closed, self.recovery_rounds),
+            data,
+            params,
+            self.recovery_rounds,
+            transport,
+        )
+        calibrated = (run.state.round - 1) // self.every
+        lengths = calibrated * data.n * len(run.model.segments)
+        return Outcome(
+            run=run,
+            request=request,
+            protocol=self,
+            state=state,
+            certificate=None,
+            cost=Cost(
+                rounds=1 + calibrated + self.recovery_rounds,
+                sample_gradients=gradients
+                + calibrated * samples_per_round(data, config),
+                record_bytes=params.nbytes + lengths * config.item_size,
+            ),
+            ledger=run.ledger,
+            messages=transport.log,
+        )
+
+    def _calibration_steps(self, local: LocalSteps) -> LocalSteps:
+        if not local.known:
+            return local
+        if local.epochs is not None:
+            return replace(local, epochs=self.calibration * local.epochs)
+        return replace(local, steps=max(1, round(self.calibration * local.steps)))
+
+
+def _rescale_to_norms(model: FlatModel, updates: Tensor, like: Tensor) -> Tensor:
+    """Rescale each peer's parameter tensors to their norms in ``like``; 0 stays 0."""
+    found = torch.zeros_like(updates)
+    for array in model.segments.values():
+        part = slice(array.offset, array.offset + array.size)
+        own, wanted = (x[:, part].norm(dim=1, keepdim=True) for x in (updates, like))
+        found[:, part] = updates[:, part] * torch.where(own > 0, wanted / own, 0.0)
+    return found

@@ -1,0 +1,118 @@
+r"""FedRecovery: subtract a peer's gradient residuals, then continue training.
+
+The residual of a round is the peers' update :math:`U_i` minus their update at the same
+models without the forgotten peer: :math:`R_i = (1 - r_i) U_i`, where :math:`r_i` is the
+ratio of peer i's weight after the request to its weight before, and 0 for the forgotten
+peer. Residuals are averaged like the models, :math:`C \leftarrow W (C + R)`, and C is
+subtracted. A server needs only the sum of each peer's updates. Without a server every
+peer stores its own updates, and computing C takes as many communication rounds as
+training.
+
+The sum ignores that later steps have undone much of an early residual. It therefore
+overshoots after long training on non-IID data, which the recovery rounds must repair.
+
+Deviations from the paper: all rounds have equal weight instead of being weighted by
+their gradient norms, and the noise is omitted, and with it the guarantee.
+
+References:
+    Zhang et al. (2023), FedRecovery: differentially private machine unlearning for
+    federated learning frameworks [recalled].
+"""
+
+from dataclasses import dataclass, replace
+from typing import ClassVar
+
+import torch
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.record.plan import RecordPart
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.threads import limited_threads
+from dfl_unlearn.errors import InvalidHyperparameterError
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
+from dfl_unlearn.unlearning.protocols.baselines.update_history import (
+    check_config_replayable,
+    check_updates_replayable,
+    mix_local_models,
+    peer_weight_ratios,
+    stored_updates,
+)
+from dfl_unlearn.unlearning.requests.dissemination import run_recovery_rounds
+from dfl_unlearn.unlearning.requests.learning_rates import restart_lr_schedule
+
+
+@baselines.register("fed-recovery")
+@dataclass(frozen=True, kw_only=True)
+class FedRecovery:
+    """Subtract a peer's stored residuals and continue training; no certificate.
+
+    Attributes:
+        recovery_rounds: Training rounds afterwards; a learning-rate schedule restarts.
+
+    Example:
+        >>> from dfl_unlearn import FedRecovery, ForgetRequest, PeerData
+        >>> from dfl_unlearn import simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> outcome = unlearn(run, ForgetRequest.whole_peer(1), FedRecovery())
+        >>> outcome.cost.rounds, outcome.certificate
+        (5, None)
+    """
+
+    recovery_rounds: int = 5
+
+    kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"peer"})
+    needs: ClassVar[frozenset[RecordPart]] = frozenset({"initial_state"})
+
+    def __post_init__(self) -> None:
+        """Validate the hyperparameters."""
+        validate.integer(
+            recovery_rounds=self.recovery_rounds,
+            at_least=0,
+            at_most=MAX_ROUNDS,
+            error=InvalidHyperparameterError,
+        )
+
+    def check_training(self, config: SimulationConfig) -> None:
+        """Reject training that does not consist of averaged updates."""
+        check_config_replayable(config, "fed-recovery")
+
+    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+        """Reject a run whose updates cannot be recomputed."""
+        check_updates_replayable(run, "fed-recovery")
+
+    def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
+        """Return the state after subtracting the residuals and recovering."""
+        data, params = run.data.without(request), run.state.params
+        excess = 1 - peer_weight_ratios(run, replace(run, data=data))
+        carried = torch.zeros_like(params, dtype=torch.float64)
+        with limited_threads(run.config.blas_threads):
+            for t, stored in enumerate(stored_updates(run)):
+                carried = mix_local_models(run, t, carried, carried + excess * stored)
+        transport, kept = run.transport(), params.nbytes
+        if run.topology.server:
+            transport.from_server("model", params[0].nbytes)
+        else:
+            kept *= run.state.round
+            for t in range(run.state.round):
+                network = run.schedule.at(t)
+                transport.exchange("residual", params[0].nbytes, network=network)
+        rounds = self.recovery_rounds
+        state, gradients = run_recovery_rounds(
+            restart_lr_schedule(run, rounds), data, params - carried, rounds, transport
+        )
+        return Outcome(
+            run=run,
+            request=request,
+            protocol=self,
+            state=state,
+            certificate=None,
+            cost=Cost(rounds=rounds, sample_gradients=gradients, record_bytes=kept),
+            ledger=run.ledger,
+            messages=transport.log,
+            info={"correction_norm": float(carried.norm()) / data.n**0.5},
+        )

@@ -1,0 +1,336 @@
+r"""Langevin unlearning: continued private training on the retain set lowers epsilon.
+
+With full batches, the stacked models of all peers follow :math:`X \leftarrow W (X -
+\eta \nabla F(X) + \text{noise})`. For a convex model this map contracts, so later noise
+masks the influence of the forget set on earlier rounds, but only for an observer of the
+final models (``docs/derivations.md`` D24). ``langevin`` runs as many rounds as a target
+epsilon requires; ``dp-gossip`` with ``rounds`` reports the epsilon of a fixed number.
+
+References:
+    Chien, Wang, Chen and Li (2024), Langevin unlearning [abstract] (the idea, for one
+    model; the bound here is derived on its own).
+"""
+
+import math
+from bisect import bisect_left
+from dataclasses import dataclass
+from typing import ClassVar, Literal
+
+import numpy as np
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn.accounting.bounds.langevin import langevin_shift
+from dfl_unlearn.accounting.certificate import Certificate, certify
+from dfl_unlearn.accounting.gaussian import gaussian_epsilon
+from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
+from dfl_unlearn.engine.messages.simulated_time import sample_gradients_per_round
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.trainers.dp_gossip import DpGossip
+from dfl_unlearn.engine.trainers.dsgd_assumptions import theory_violation
+from dfl_unlearn.errors import (
+    GroupPrivacyError,
+    InvalidHyperparameterError,
+    InvalidPrivacyParameterError,
+    SensitivityUnprovenError,
+)
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.simulation.simulator import continue_training
+from dfl_unlearn.unlearning.contracts import (
+    Cost,
+    Outcome,
+    UnlearningProtocol,
+    baselines,
+    label_of,
+)
+from dfl_unlearn.unlearning.protocols.baselines.dp_gossip_certificate import (
+    check_group_privacy_applies,
+    forget_counts_by_owner,
+    group_rdp_curve,
+    private_assumptions,
+)
+
+_LEAST_EPSILON = 1e-6  # 0 would be mistaken for exact retraining
+
+
+@baselines.register("langevin")
+@dataclass(frozen=True, kw_only=True)
+class Langevin:
+    """Continue noisy training on the retain set until a target epsilon is reached.
+
+    The run must be a convex model trained by ``DpGossip(rate=1)`` with a small enough
+    constant learning rate. The number of rounds, at least 1, follows from public
+    constants and the size of the forget set.
+
+    Attributes:
+        epsilon: Maximum privacy loss of all peers' final models, at least 1e-6.
+        delta: Failure probability of the guarantee, in (0, 1).
+        most_rounds: Maximum number of rounds; a request that needs more is rejected.
+
+    Example:
+        >>> from dfl_unlearn import Langevin
+        >>> protocol = Langevin(epsilon=0.5)  # pass it to unlearn or compare
+        >>> protocol.claim
+        'certified'
+    """
+
+    epsilon: float = 1.0
+    delta: float = 1e-5
+    most_rounds: int = 10_000
+
+    kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"samples", "class"})
+    claim: ClassVar[Literal["certified"]] = "certified"
+    needs_private: ClassVar[bool] = True
+
+    def __post_init__(self) -> None:
+        """Validate the hyperparameters."""
+        wrong = InvalidPrivacyParameterError
+        validate.number(epsilon=self.epsilon, at_least=_LEAST_EPSILON, error=wrong)
+        validate.number(delta=self.delta, above=0, below=1, error=wrong)
+        validate.integer(
+            most_rounds=self.most_rounds,
+            at_least=1,
+            at_most=MAX_ROUNDS,
+            error=InvalidHyperparameterError,
+        )
+
+    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+        """Reject training that is not private or contracts too slowly."""
+        self.rounds_for(run, request)
+
+    def rounds_for(self, run: TrainedRun, request: ForgetRequest) -> int:
+        """Return the fewest rounds that reach epsilon for a resolved request."""
+        check_group_privacy_applies(run, request)
+
+        def after(rounds: int) -> float:
+            return LangevinBound.of(run, request, rounds).epsilon(self.delta)
+
+        if (least := after(self.most_rounds)) > self.epsilon:
+            raise GroupPrivacyError(
+                f"most_rounds: must be enough for epsilon={self.epsilon:g}, got "
+                f"{self.most_rounds}, which reach {1.001 * least:.4g}; raise either, "
+                "or train with more noise or a larger l2"
+            )
+        fewer = range(1, self.most_rounds)
+        return 1 + bisect_left(fewer, True, key=lambda k: after(k) <= self.epsilon)
+
+    def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
+        """Return the state after the required rounds, with its certificate."""
+        rounds = self.rounds_for(run, request)
+        return run_langevin_rounds(self, run, request, rounds=rounds, delta=self.delta)
+
+
+@dataclass(frozen=True, kw_only=True)
+class LangevinBound:
+    """The public constants of the Langevin guarantee.
+
+    Attributes:
+        smoothness: Smoothness of every peer's objective, including l2.
+        contraction: Lipschitz constant of one round on the retain set.
+        noise_std: Smallest noise that any peer adds to a parameter in one round.
+        contracted: Sensitivity that this noise must cover, derived by contraction.
+        composed: Sensitivity derived by composing all training rounds. It can be
+            smaller if the owners store fewer samples than other peers and so add more
+            noise.
+    """
+
+    smoothness: Assumption
+    contraction: float
+    noise_std: float
+    contracted: float
+    composed: float
+
+    @classmethod
+    def of(
+        cls, run: TrainedRun, request: ForgetRequest, rounds: int
+    ) -> "LangevinBound":
+        """Return the constants of a private run; raise if it may not contract."""
+        trainer, local = run.config.trainer, run.config.local
+        assert isinstance(trainer, DpGossip)
+        _check_rounds(run, trainer)
+        smoothness, rate = _smoothness(run, trainer), local.learning_rate
+        decay = run.model.l2 + local.weight_decay
+        largest = 2 / (float(smoothness.value) + local.weight_decay + decay)
+        if rate > largest:
+            raise _contraction_error(
+                f"learning_rate={rate:g}",
+                f"a learning rate of at most {0.999 * largest:.4g}",
+            )
+        contraction = math.nextafter(1 - rate * decay, 1.0)
+        stored, gone = run.data.sizes, forget_counts_by_owner(run, request)
+        step, trained = rate * trainer.clip_norm, run.state.round
+        push = step * math.hypot(*(m / stored[i] for i, m in gone.items()))
+        least = step / int(stored.max())
+        return cls(
+            smoothness=smoothness,
+            contraction=contraction,
+            noise_std=least * trainer.noise_multiplier,
+            contracted=langevin_shift(
+                contraction=contraction, push=push, trained=trained, further=rounds
+            ),
+            composed=least * math.hypot(*gone.values()) * trained**0.5 * (1 + 1e-12),
+        )
+
+    @property
+    def shift(self) -> float:
+        """The smaller of the two sensitivities."""
+        return min(self.contracted, self.composed)
+
+    def epsilon(self, delta: float) -> float:
+        """Return the epsilon of the final models at ``delta``."""
+        mu = self.shift / self.noise_std * (1 + 1e-9)
+        return max(gaussian_epsilon(mu, delta), _LEAST_EPSILON)
+
+
+def run_langevin_rounds(
+    protocol: UnlearningProtocol,
+    run: TrainedRun,
+    request: ForgetRequest,
+    *,
+    rounds: int,
+    delta: float,
+) -> Outcome:
+    """Run further private rounds and record them in the ledger."""
+    certificate = _certificate(label_of(protocol), run, request, rounds, delta)
+    data, transport = run.data.without(request), run.transport()
+    # As for every release, the noise is keyed by the request id and the attempt's key.
+    draws = run.rng.child(request.request_id) if run.ledger.attempt else run.rng
+    drawing = run.replaced(rng=draws)
+    state, gradients = continue_training(drawing, data, run.state, rounds)
+    each = sample_gradients_per_round(data, run.config)
+    for _ in range(rounds):
+        transport.work(each)
+        transport.exchange("training", run.model.size * state.params.element_size())
+    return Outcome(
+        run=run,
+        request=request,
+        protocol=protocol,
+        state=state,
+        certificate=certificate,
+        cost=Cost(rounds=rounds, sample_gradients=gradients),
+        ledger=run.ledger,
+        messages=transport.log,
+    )
+
+
+def _certificate(
+    name: str, run: TrainedRun, request: ForgetRequest, rounds: int, delta: float
+) -> Certificate:
+    trainer, bound = run.config.trainer, LangevinBound.of(run, request, rounds)
+    assert isinstance(trainer, DpGossip)
+    gone = forget_counts_by_owner(run, request)
+    of_messages = group_rdp_curve(run, request).to_epsilon(delta).epsilon
+    inside = "the peers and the server do" if run.topology.server else "every peer does"
+    return certify(
+        method=name,
+        request_id=request.request_id,
+        group_size=sum(gone.values()),
+        scope="joint",
+        epsilon=bound.epsilon(delta),
+        delta=delta,
+        sensitivity=bound.shift,
+        bound="trajectory",
+        noise_std=bound.noise_std,
+        accountant="exact_gaussian",
+        assumptions=[
+            *private_assumptions(trainer, run.state.round + rounds),
+            bound.smoothness,
+            Assumption(
+                name="contraction of a round (c)",
+                value=bound.contraction,
+                source="proven",
+                note="1 - rate * lambda; requires full batches, a loss that stays "
+                "convex when clipped, a learning rate of at most 2 / (beta + "
+                "lambda), and doubly stochastic mixing after the noise",
+            ),
+            Assumption(
+                name="rounds without the rows (K)",
+                value=rounds,
+                source="set",
+                note="fixed in advance, with the same noise level as training",
+            ),
+            *run.conditions(request),
+        ],
+        observers=("public",),
+        exposure=(
+            f"an observer who sees messages or earlier models, as {inside}, or the "
+            "result of another attempt on the same samples, is covered only by the "
+            f"guarantee of training: epsilon {1.001 * of_messages:.4g} at this delta",
+            "attempts to forget other samples continue training on these samples and "
+            "are not covered",
+            "losses, gradient norms and accuracies logged by the simulator are not "
+            "noised; no peer observes them",
+        ),
+        notes=(
+            f"the reference is {run.state.round + rounds} rounds of the same training "
+            "on the retain set, with every peer dividing by the number of samples it "
+            "stored",
+            "the further rounds spend privacy budget of the retain set: account * of "
+            "the ledger",
+            "epsilon reveals the size of the forget set: group_size is not hidden",
+        ),
+        adaptive=request.adaptive,
+    )
+
+
+def _check_rounds(run: TrainedRun, trainer: DpGossip) -> None:
+    """Require that every round applies the same map, with noise at every peer."""
+    config, weights = run.config, run.topology.weights
+    if not run.keyed:
+        raise SensitivityUnprovenError(
+            "run: must give every attempt independent noise for Langevin rounds, got "
+            "a run from version 0.1.0; train it again, or use dp-gossip with rounds=0"
+        )
+    sums = np.concatenate([abs(weights).sum(axis=axis) for axis in (0, 1)])
+    other = theory_violation(run, despite=("noise",))
+    for wrong, got, needed in (
+        (not run.model.convex, "a model that is not convex", "linearized(...)"),
+        (trainer.rate != 1, f"trainer.rate={trainer.rate:g}", "rate=1"),
+        (trainer.form != "atc", f"trainer.form={trainer.form!r}", "form='atc'"),
+        (
+            config.local.rates != "constant",
+            "a changing learning rate",
+            "a constant one",
+        ),
+        (config.schedule is not None, "a time-varying topology", "a fixed one"),
+        (bool(config.faults), "faults", "none"),
+        (not run.averages_by_weights, "local layers", "none"),
+        (
+            not run.data.retained.all(),
+            "a peer without samples",
+            "samples at every peer",
+        ),
+        (sums.max() > 1 + 1e-12, "weights that may expand", "doubly stochastic ones"),
+        (bool(other), other, "dp-gossip alone"),
+    ):
+        if wrong:
+            raise _contraction_error(got, needed)
+
+
+def _smoothness(run: TrainedRun, trainer: DpGossip) -> Assumption:
+    """Return the smoothness of the convex loss that the clipped gradients belong to."""
+    model = run.model
+    bias = any(name.endswith("bias") for name in model.segments)
+    radius, public = run.data.input_radius(bias=bias)
+    if model.jacobian_bound is not None:
+        radius = model.jacobian_bound
+    elif not public:
+        raise _contraction_error(
+            "inputs without a public norm bound", "norm_bound for the data"
+        )
+    found = model.constants(radius, trainer.clip_norm).get("smoothness")
+    if found is None:
+        needed = float(model.constants(radius)["gradient_bound"].value)
+        raise _contraction_error(
+            f"clip_norm={trainer.clip_norm:g}, which can clip softmax gradients",
+            f"a clip_norm of at least {1.001 * needed:.4g}",
+        )
+    return found
+
+
+def _contraction_error(got: str, needed: str) -> SensitivityUnprovenError:
+    return SensitivityUnprovenError(
+        f"run: must be proven to contract for Langevin rounds, got one with "
+        f"{got}; train with {needed}, or use dp-gossip with rounds=0"
+    )

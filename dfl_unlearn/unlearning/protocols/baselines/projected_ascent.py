@@ -1,0 +1,180 @@
+"""Projected gradient ascent on the forgotten peer's loss, near the others' model.
+
+The ascent starts at the mean of the other peers' local models and is projected onto a
+ball around it. The radius is a third of the mean distance from that centre to ten
+randomly initialized models. The result replaces every peer's model.
+
+Deviations from the paper: the other peers' local models come from one extra round,
+since none are stored. The ascent stops at the chance-level loss, so there is no
+threshold to tune.
+
+References:
+    Halimi, Kadhe, Rawat and Baracaldo (2022), Federated unlearning: how to efficiently
+    erase a client in FL? [recalled]
+"""
+
+import math
+from dataclasses import dataclass
+from typing import ClassVar
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn.accounting.noise.release import project_ball_
+from dfl_unlearn.data.forget import ForgetKind, ForgetRequest
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.errors import (
+    InvalidHyperparameterError,
+    UnsupportedModelError,
+    UnsupportedRequestError,
+)
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.contracts import Cost, Outcome, baselines
+from dfl_unlearn.unlearning.requests.dissemination import (
+    run_recovery_rounds,
+    train_and_log,
+)
+from dfl_unlearn.unlearning.requests.learning_rates import restart_lr_schedule
+
+_UNTRAINED = 10
+
+
+@baselines.register("projected-ascent")
+@dataclass(frozen=True, kw_only=True)
+class ProjectedAscent:
+    """Maximize a peer's loss within a ball around the others' model; no certificate.
+
+    Attributes:
+        learning_rate: Learning rate of the ascent, > 0.
+        steps: Maximum number of steps; stops once a batch's mean loss exceeds ``ln C``.
+        batch_size: Samples per step.
+        recovery_rounds: Training rounds afterwards; a learning-rate schedule restarts.
+            They restore accuracy, but also part of what was forgotten.
+
+    Example:
+        >>> from dfl_unlearn import ForgetRequest, PeerData, ProjectedAscent
+        >>> from dfl_unlearn import simulate, unlearn
+        >>> data = PeerData.load("digits", peers=4)
+        >>> run = simulate("ring", data, "logistic", rounds=2)
+        >>> request = ForgetRequest.whole_peer(1)
+        >>> outcome = unlearn(run, request, ProjectedAscent(steps=5))
+        >>> outcome.certificate is None
+        True
+    """
+
+    learning_rate: float = 0.01
+    steps: int = 200
+    batch_size: int = 64
+    recovery_rounds: int = 1
+
+    kinds: ClassVar[frozenset[ForgetKind]] = frozenset({"peer"})
+
+    def __post_init__(self) -> None:
+        """Validate the hyperparameters."""
+        wrong = InvalidHyperparameterError
+        validate.number(learning_rate=self.learning_rate, above=0, error=wrong)
+        validate.integer(steps=self.steps, at_least=1, at_most=MAX_ROUNDS, error=wrong)
+        validate.integer(batch_size=self.batch_size, at_least=1, error=wrong)
+        validate.integer(
+            recovery_rounds=self.recovery_rounds,
+            at_least=0,
+            at_most=MAX_ROUNDS,
+            error=wrong,
+        )
+
+    def check_model(self, model: FlatModel, num_classes: int) -> None:
+        """Reject a regression model, which has no chance-level loss."""
+        if not num_classes:
+            raise UnsupportedModelError(
+                "model: must classify for projected-ascent, which stops at the "
+                f"chance-level loss, got the loss {model.loss_name!r}; use fed-eraser "
+                "or retrain"
+            )
+
+    def check_training(self, config: SimulationConfig) -> None:
+        """Reject a trainer that cannot run an extra round."""
+        if not getattr(config.trainer, "goes_on", True):
+            raise UnsupportedRequestError(
+                "trainer: must be able to resume from a state for projected-ascent, "
+                f"got {type(config.trainer).__name__}"
+            )
+
+    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+        """Reject regression, and peers that cannot all adopt the same model."""
+        self.check_model(run.model, run.data.num_classes)
+        if not run.averages_by_weights:
+            raise UnsupportedRequestError(
+                "run: must average entire models for projected-ascent, got local "
+                "layers or a model with custom averaging; use retrain"
+            )
+
+    def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
+        """Return the state after the ascent and the recovery rounds."""
+        data, transport = run.data.without(request), run.transport()
+        others, before = train_and_log(run, data, run.state, 1, transport)
+        centre, owner = others.mean().to(others.params), request.requester
+        if not run.topology.server:
+            transport.all_reduce("mean model", centre.nbytes, owner)
+        radius = _projection_radius(run.model, centre, rng)
+        theta, losses, rows = self._ascent(run, request, centre, radius, rng)
+        transport.work(np.array([float(rows)]), np.array([owner]))
+        transport.broadcast(owner, "model", centre.nbytes, "tree")
+        state, after = run_recovery_rounds(
+            restart_lr_schedule(run.replaced(state=others), self.recovery_rounds),
+            data,
+            theta.expand(data.n, -1),
+            self.recovery_rounds,
+            transport,
+        )
+        return Outcome(
+            run=run,
+            request=request,
+            protocol=self,
+            state=state,
+            certificate=None,
+            cost=Cost(
+                rounds=1 + self.recovery_rounds,
+                sample_gradients=before + rows + after,
+                steps_forget=len(losses),
+            ),
+            ledger=run.ledger,
+            messages=transport.log,
+            trace={"forget_loss": np.array(losses)},
+            info={"radius": radius, "correction_norm": float((theta - centre).norm())},
+        )
+
+    def _ascent(
+        self,
+        run: TrainedRun,
+        request: ForgetRequest,
+        centre: Tensor,
+        radius: float,
+        rng: RngTree,
+    ) -> tuple[Tensor, list[float], int]:
+        """Return the final point, the loss before each step and the gradient count."""
+        store, gone = run.data.store, np.flatnonzero(request.mask(run.data))
+        draws = rng.numpy("method", who=request.requester, request=request.request_id)
+        theta, size = centre, min(self.batch_size, len(gone))
+        losses: list[float] = []
+        for _ in range(self.steps):
+            rows = torch.from_numpy(draws.choice(gone, size, replace=False))
+            batch = store.inputs[rows], store.labels[rows]
+            leaf = theta.detach().requires_grad_()
+            loss = run.model.sample_losses(leaf, batch).mean()
+            if loss.item() > math.log(run.data.num_classes):
+                break
+            losses.append(loss.item())
+            theta = theta + self.learning_rate * torch.autograd.grad(loss, leaf)[0]
+            project_ball_(theta, radius, centre)
+        return theta, losses, size * len(losses)
+
+
+def _projection_radius(model: FlatModel, centre: Tensor, rng: RngTree) -> float:
+    untrained = model.starting_from(None)
+    drawn = (untrained.init(rng.child(f"ball/{k}")) for k in range(_UNTRAINED))
+    return sum(float((row - centre).norm()) for row in drawn) / _UNTRAINED / 3

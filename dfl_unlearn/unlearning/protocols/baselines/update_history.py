@@ -1,0 +1,112 @@
+"""Per-round local updates of every peer: the history that a server would store.
+
+Training does not store them. The rounds are replayed with local steps and averaging
+separated, and must end in the run's final state. The replay is simulator overhead: a
+baseline's cost counts the bytes that would have been stored, but none of these
+gradients.
+"""
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+import numpy as np
+import scipy.sparse as sp
+import torch
+from torch import Tensor
+
+from dfl_unlearn.engine.config import SimulationConfig
+from dfl_unlearn.engine.rounds.gossip import as_csr, mix
+from dfl_unlearn.engine.rounds.local_training import LocalData, LocalWork, peer_scale
+from dfl_unlearn.engine.rounds.shard import Shard, split_mixing_matrix
+from dfl_unlearn.engine.run import TrainedRun, continuation_config
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.trainers.d_sgd import DSgd
+from dfl_unlearn.engine.trainers.dsgd_assumptions import (
+    Gap,
+    theory_gaps,
+    theory_violation,
+)
+from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.tracing.replay import Replay
+
+_HARMLESS: tuple[Gap, ...] = ("steps", "updates")
+
+
+class LocalRounds:
+    """Run the peers' local steps without averaging; optimizer state is preserved."""
+
+    def __init__(self, run: TrainedRun) -> None:
+        """Prepare batches and kernel."""
+        config, n = replace(continuation_config(run), trainer=DSgd()), run.data.n
+        data = LocalData.of(run.data, config, run.schedule)
+        self._shard = Shard(LocalWork(data, run.model, config, run.rng), config)
+        (self._alone,) = split_mixing_matrix(
+            sp.eye_array(n, format="csr"), [np.arange(n)]
+        )
+        self._slots: dict[str, Tensor] = {}
+
+    def __call__(self, t: int, params: Tensor) -> Tensor:
+        """Return the models after the local steps of round t, shape ``(N, P)``."""
+        self._shard.load(self._alone, params, self._slots, t)
+        self._shard.begin(t)
+        self._shard.finish(t, {})
+        self._slots = self._shard.rows()
+        return self._slots.pop("params")
+
+
+def mix_local_models(run: TrainedRun, t: int, params: Tensor, local: Tensor) -> Tensor:
+    """Return the models after round t, given ``params`` and their ``local`` result."""
+    weights = as_csr(run.schedule.at(t).weights, params.dtype)
+    if run.config.trainer.form == "cta":
+        return mix(params, weights) + (local - params)
+    return mix(local, weights)
+
+
+def stored_updates(run: TrainedRun) -> Iterator[Tensor]:
+    """Yield the local update of each round, shape ``(N, P)``."""
+    replay, steps = Replay(run), LocalRounds(run)
+    params = replay.initial.params
+    for t in range(run.state.round):
+        local = steps(t, params)
+        yield local - params
+        params = mix_local_models(run, t, params, local)
+    replay.check_final_state(PeerState(params=params, round=run.state.round))
+
+
+def peer_weight_ratios(before: TrainedRun, after: TrainedRun) -> Tensor:
+    """Return each peer's ratio of weight after a request to before, ``(N, 1)``.
+
+    The ratio is 0 for a peer without samples, whose weight goes to the others.
+    """
+    old, new = (
+        peer_scale(run.data, run.config.peer_weighting, run.schedule)
+        for run in (before, after)
+    )
+    return torch.from_numpy(new / np.where(old > 0, old, 1.0))[:, None]
+
+
+def check_config_replayable(config: SimulationConfig, name: str) -> None:
+    """Apply the part of ``check_updates_replayable`` that needs only the config."""
+    for gap, why in theory_gaps(config).items():
+        if gap not in _HARMLESS:
+            raise UnsupportedRequestError(
+                f"training: must be d-sgd for {name}, which replays its updates, got "
+                f"{why}"
+            )
+
+
+def check_updates_replayable(run: TrainedRun, name: str) -> None:
+    """Require a state that equals the initial parameters plus averaged updates."""
+    why = theory_violation(run, despite=_HARMLESS)
+    if run.config.device != "cpu":
+        why = f"device={run.config.device!r}"
+    if why:
+        raise UnsupportedRequestError(
+            f"run: must be trained by d-sgd on a CPU for {name}, which replays its "
+            f"updates, got one trained with {why}; use retrain or fine-tune"
+        )
+    if run.carried_out:
+        raise UnsupportedRequestError(
+            f"run: must be unchanged since training for {name}, got one that request "
+            f"{run.carried_out[-1].request_id} has changed; use retrain or fine-tune"
+        )

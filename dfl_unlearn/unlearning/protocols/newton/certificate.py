@@ -1,0 +1,210 @@
+"""Assumptions and certificate of the Newton/Fisher correction.
+
+The assumptions are collected before the release, so that its ledger entry can list
+them. The certificate is built once the release is in the ledger.
+"""
+
+import math
+
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.accounting.certificate import Bound, Certificate, certify
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.rejected_attempts import HINDSIGHT
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.errors import ResidualExceedsCapError
+from dfl_unlearn.unlearning.certificates.adaptive_requests import (
+    adaptive_request_assumptions,
+    is_uncovered_adaptive,
+    total_privacy_loss,
+)
+from dfl_unlearn.unlearning.certificates.noise_modes import NOT_REPEATABLE
+from dfl_unlearn.unlearning.certificates.rounding_margin import (
+    ROUNDING_SHARE,
+    rounding_assumption,
+)
+from dfl_unlearn.unlearning.certificates.shared_assumptions import exposure_of
+from dfl_unlearn.unlearning.protocols.newton.error_bounds import PriorBound
+from dfl_unlearn.unlearning.protocols.newton.noise import ReleasePlan
+from dfl_unlearn.unlearning.protocols.newton.variant import Correction, NewtonVariant
+from dfl_unlearn.unlearning.requests.participants import fault_notes
+
+
+def check_distance_within_cap(
+    variant: NewtonVariant, run: TrainedRun, correction: Correction
+) -> Bound:
+    """Return the kind of bound that the distance supports; raise above the cap.
+
+    ``capped``: the distance is within ``residual_cap``, to which the noise is
+    calibrated. ``a_posteriori``: the noise is calibrated to the distance itself.
+    ``none``: there is no bound or, with ``assume_stationary``, it exceeds the cap.
+    Nothing has been spent or released yet.
+    """
+    protocol, rounding = variant.protocol, variant.rounding(run, correction)
+    slack = ROUNDING_SHARE * protocol.residual_cap
+    near = correction.distance <= protocol.residual_cap
+    if near and rounding <= slack:
+        return "a_posteriori" if protocol.calibration == "oracle_residual" else "capped"
+    if correction.distance == math.inf or protocol.assume_stationary:
+        return "none"
+    if not near:
+        raise variant.cap_exceeded_error(correction)
+    raise ResidualExceedsCapError(
+        "residual_cap: must be at least 100 times the error of rounding the released "
+        f"model to {run.state.params.dtype}, got {protocol.residual_cap:g}; nothing "
+        "was sent. Train in float64, or choose a larger cap for all requests in "
+        f"advance; {HINDSIGHT}",
+        evidence=f"rounding may move the model by {rounding:.3g}, but only "
+        f"{slack:.3g} is reserved",
+    )
+
+
+def list_assumptions(
+    variant: NewtonVariant,
+    run: TrainedRun,
+    request: ForgetRequest,
+    correction: Correction,
+    bound: Bound,
+) -> list[Assumption]:
+    """Return all assumptions of the guarantee; called before the release."""
+    protocol = variant.protocol
+    assumptions = [
+        *variant.model_assumptions(run),
+        Assumption(
+            name="residual cap (Delta_max)",
+            value=protocol.residual_cap,
+            source="set",
+            note="public; the noise is calibrated to this bound only"
+            if protocol.calibration != "oracle_residual"
+            else "public; the noise is calibrated to the measured distance instead",
+        ),
+    ]
+    distance = f"distance to the exact {variant.target}"
+    if bound != "none":
+        assumptions += [
+            Assumption(
+                name=distance,
+                value=correction.distance,
+                source="measured",
+                note=variant.distance_note(request),
+            ),
+            rounding_assumption(variant.rounding(run, correction)),
+        ]
+    else:
+        above = correction.distance < math.inf
+        assumptions.append(
+            Assumption(
+                name=distance,
+                value="missed" if above else "no bound",
+                source="estimated",
+                note="it is above the cap, or rounding takes more than 1 % of it"
+                if above
+                else "assumed within the cap; "
+                + (
+                    "training is assumed to have converged"
+                    if protocol.assume_stationary
+                    else "no bound is known for this model"
+                ),
+            )
+        )
+    assumptions += variant.curvature_assumptions(bounded=bound != "none")
+    if bound == "a_posteriori":
+        assumptions.append(
+            Assumption(
+                name="noise from a public number",
+                value="from the measured distance",
+                source="measured",
+                state="violated",
+                note="the noise scale depends on the forget set and leaks information "
+                "about it; for experiments only",
+            )
+        )
+    assumptions += [
+        *variant.release_assumptions(run),
+        *run.conditions(request, start=False),
+        *(run.config.trusted if protocol.recovery_rounds else ()),
+    ]
+    return assumptions + adaptive_request_assumptions(
+        run,
+        request,
+        epsilon=protocol.epsilon,
+        delta=protocol.delta,
+        disclosed=protocol.disclose_m,
+    )
+
+
+def build_certificate(
+    variant: NewtonVariant,
+    run: TrainedRun,
+    request: ForgetRequest,
+    assumptions: list[Assumption],
+    plan: ReleasePlan,
+    *,
+    bound: Bound,
+) -> Certificate:
+    """Return the certificate of this request's releases, already in the ledger."""
+    protocol, curve = variant.protocol, plan.curve
+    secure = protocol.noise_mode == "secure"
+    epsilon, delta = total_privacy_loss(protocol.epsilon, protocol.delta, assumptions)
+    return certify(
+        method=variant.method,
+        request_id=request.request_id,
+        group_size=request.size(run.data) if protocol.disclose_m else None,
+        scope=protocol.scope,
+        epsilon=epsilon,
+        delta=delta,
+        sensitivity=plan.sensitivity,
+        bound=bound,
+        noise_std=plan.release.noise_std,
+        noise_mode=protocol.noise_mode,
+        accountant="exact_gaussian" if curve is None else "rdp",
+        curve=curve,
+        assumptions=assumptions,
+        observers=variant.covered(run, request) if protocol.views else ("public",),
+        exposure=(
+            *exposure_of(run, request),
+            *variant.exposure(),
+            *(
+                [
+                    "the corrected models before noise remain at the peers as secret "
+                    "state (and in a stored outcome): an observer of them is not "
+                    "covered, and every later release that starts from them spends "
+                    "these samples' privacy budget again (see the ledger)"
+                ]
+                if protocol.state_policy == "secret_state"
+                else []
+            ),
+        ),
+        notes=(
+            f"the reference is the exact {variant.target_in_full} plus the same noise "
+            "and recovery rounds, not a finite retraining run",
+            "the number of samples at each peer and the indices of the forgotten "
+            "ones (their positions in recovery batches stay empty) are treated as "
+            "public",
+            *variant.notes(run, request),
+            *fault_notes(run),
+            *([NOT_REPEATABLE] if secure else []),
+        ),
+        covers=("head",) if protocol.convex_head else ("all",),
+        adaptive=is_uncovered_adaptive(request, assumptions),
+    )
+
+
+def evidence_sentences(
+    prior: PriorBound, correction: Correction, run: TrainedRun, *, missed: bool
+) -> tuple[str, ...]:
+    """Return the evidence notes on the bounds before and after the correction."""
+    told = [prior.sentence]
+    if missed and correction.distance < math.inf:
+        told.append(
+            "bound on the distance after the correction, above the cap: "
+            f"{correction.distance:.6g}"
+        )
+    if correction.move is None or not correction.summed:
+        return tuple(told)
+    first, last = correction.residuals[0], correction.residuals[-1]
+    return (
+        *told,
+        f"|grad F-| / lambda was {first / run.model.l2:.7g} at the mean model before "
+        f"the correction and {last / run.model.l2:.6g} after it, both measured by "
+        "all-reduce",
+    )

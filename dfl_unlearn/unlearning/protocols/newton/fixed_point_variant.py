@@ -1,0 +1,158 @@
+"""Variant that moves all peers' models towards the fixed point of D-SGD.
+
+Models are sent only to neighbours; one scalar is all-reduced per evaluation to decide
+when to stop. ``residual_cap`` bounds the Frobenius distance of all models jointly, so
+they form one release.
+"""
+
+import numpy as np
+from torch import Tensor
+
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
+from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.certificates.fixed_point import (
+    FixedPointEquation,
+    stacked_newton,
+)
+from dfl_unlearn.unlearning.certificates.shared_assumptions import (
+    convexity_assumptions,
+    stacked_convexity_assumption,
+)
+from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
+    PriorBound,
+    no_bound,
+    why_no_bound,
+)
+from dfl_unlearn.unlearning.protocols.newton.noise import (
+    ReleasePlan,
+    calibrate,
+    per_peer_ledger_notes,
+)
+from dfl_unlearn.unlearning.protocols.newton.variant import (
+    FLOAT_BYTES,
+    Correction,
+    NewtonVariant,
+    Release,
+)
+
+
+class FixedPointVariant(NewtonVariant):
+    """``target="dsgd_fixed_point"``: every peer has its own target."""
+
+    target = "fixed point"
+    target_in_full = "fixed point of D-SGD on the retain set"
+
+    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+        """Reject training whose fixed point is unknown."""
+        FixedPointEquation(run, run.data.without(request))
+
+    def correct(
+        self,
+        run: TrainedRun,
+        kept: Objective,
+        request: ForgetRequest,
+        rng: RngTree,
+        transport: Transport,
+    ) -> Correction:
+        """Take Newton steps on the residual of D-SGD."""
+        protocol, data = self.protocol, run.data.without(request)
+        equation = FixedPointEquation(run, data)
+        path = stacked_newton(
+            equation,
+            self.starting_models(run),
+            target=protocol.residual_cap * equation.contraction,
+            least_steps=protocol.newton_steps,
+            most_steps=protocol.newton_steps_max,
+        )
+        payload = FLOAT_BYTES * run.model.size
+        share = split_work_over_peers(equation.rows, data)
+        for _ in range(path.evaluations):
+            transport.work(share)
+            transport.exchange("model", payload)
+            transport.all_reduce("residual norm", FLOAT_BYTES, request.requester)
+        for _ in range(path.gossip_rounds):
+            transport.work(2 * share)
+            transport.exchange("correction", payload)
+        return Correction(
+            rows=path.state,
+            models=self.starting_models(run),
+            move=None,
+            weights=np.ones(run.topology.n),
+            distance=path.residuals[-1] / equation.contraction,
+            residuals=path.residuals,
+            summed=True,
+            solver_residuals=(),
+            solver_iterations=path.gossip_rounds,
+            sample_gradients=path.evaluations * equation.rows,
+            hvps=path.gossip_rounds * equation.rows,
+        )
+
+    def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
+        """Return an infinite bound, with the reason."""
+        why = "for the stack (training records no residual of it)"
+        return no_bound(why_no_bound(run) or why)
+
+    def capped_norm(self, rows: Tensor) -> float:
+        """Return the Frobenius norm."""
+        return float(rows.norm(dim=1).norm())
+
+    def noise(
+        self, run: TrainedRun, correction: Correction | None = None
+    ) -> ReleasePlan:
+        """Return one release of N P numbers."""
+        shift, size = self.shift(run, correction), run.topology.n * run.model.size
+        return calibrate(self.protocol, shift, coordinates=size)
+
+    def noised(
+        self,
+        run: TrainedRun,
+        request: ForgetRequest,
+        correction: Correction,
+        release: Release,
+    ) -> Tensor:
+        """Release all models at once."""
+        return release(correction.rows)
+
+    def send(
+        self, run: TrainedRun, request: ForgetRequest, transport: Transport
+    ) -> None:
+        """Send nothing: every peer computed its own model."""
+
+    def distance_note(self, request: ForgetRequest) -> str:
+        """Describe how the bound on the distance was measured."""
+        return (
+            "|R-| / mu over the stack of all peers' models, where R- is the residual "
+            "of D-SGD on the retain set, in float64; at most the cap"
+        )
+
+    def model_assumptions(self, run: TrainedRun) -> list[Assumption]:
+        """Return the assumptions under which D-SGD contracts."""
+        return [convexity_assumptions(run.model)[0], stacked_convexity_assumption(run)]
+
+    def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
+        """Return the assumption that the cap covers all models jointly."""
+        return [
+            Assumption(
+                name="one release",
+                value="all peers' models at once, with independent noise on each",
+                source="proven",
+                note="the cap bounds the joint sensitivity of all models; recovery "
+                "rounds use only the retain set and are post-processing",
+            )
+        ]
+
+    def exposure(self) -> tuple[str, ...]:
+        """List the messages between neighbours."""
+        return (
+            "the models and corrections that neighbours exchange are not noised: "
+            f"scope {self.protocol.scope} covers only the final models",
+        )
+
+    def notes(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
+        """Return only the ledger note, since no result is sent."""
+        return per_peer_ledger_notes(self.protocol)

@@ -1,0 +1,262 @@
+"""Hyperparameters of Newton/Fisher and their validation."""
+
+from dataclasses import dataclass
+from typing import Literal, get_args
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.limits import MAX_ROUNDS
+from dfl_unlearn.accounting.ledger.entries import NoiseMode
+from dfl_unlearn.engine.messages.transport import Dissemination
+from dfl_unlearn.errors import (
+    InvalidHyperparameterError,
+    InvalidPrivacyParameterError,
+)
+from dfl_unlearn.unlearning.certificates.influence_weights import InfluenceWeights
+from dfl_unlearn.unlearning.contracts import UnlearningProtocol
+
+Target = Literal["consensus", "dsgd_fixed_point"]
+NewtonScope = Literal["joint", "release", "view", "view_joint"]
+NoisePlacement = Literal["broadcast_model", "broadcast_correction", "independent"]
+StatePolicy = Literal["published_state", "secret_state"]
+Solver = Literal["auto", "newton"]
+NoiseCalibration = Literal["analytic", "classic", "rdp", "oracle_residual"]
+Curvature = Literal[
+    "exact_cg",
+    "lissa",
+    "diag_fisher",
+    "empirical_fisher",
+    "block",
+    "kfac",
+    "full_empirical_fisher",
+    "local",
+    "linearized_gossip",
+]
+
+DIAGONALS = ("diag_fisher", "empirical_fisher")
+"""Curvatures that can be made sparse."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class NewtonFields(UnlearningProtocol):
+    """Hyperparameters shared by all variants; documented in ``NewtonFisher``."""
+
+    epsilon: float = 1.0
+    delta: float = 1e-5
+    scope: NewtonScope = "joint"
+    target: Target = "consensus"
+    curvature: Curvature = "exact_cg"
+    damping: float = 0.0
+    sparsify: float | None = None
+    newton_steps: int = 1
+    newton_steps_max: int = 10
+    residual_cap: float = 1e-3
+    assume_stationary: bool = False
+    influence_weights: InfluenceWeights = "resolvent"
+    calibration: NoiseCalibration = "analytic"
+    noise_placement: NoisePlacement = "broadcast_model"
+    noise_mode: NoiseMode = "simulated"
+    dissemination: Dissemination = "tree"
+    align_to: float | None = None
+    recovery_rounds: int = 1
+    state_policy: StatePolicy = "published_state"
+    convex_head: bool = False
+    disclose_m: bool = False
+    assume_secure_aggregation: bool = False
+    solver: Solver = "auto"
+
+    def __post_init__(self) -> None:
+        """Validate the hyperparameters individually and in combination."""
+        wrong = InvalidHyperparameterError
+        validate.number(
+            epsilon=self.epsilon, above=0, error=InvalidPrivacyParameterError
+        )
+        validate.number(
+            delta=self.delta, above=0, below=1, error=InvalidPrivacyParameterError
+        )
+        for name, kind in (
+            ("scope", NewtonScope),
+            ("target", Target),
+            ("curvature", Curvature),
+            ("influence_weights", InfluenceWeights),
+            ("calibration", NoiseCalibration),
+            ("state_policy", StatePolicy),
+            ("noise_placement", NoisePlacement),
+            ("dissemination", Dissemination),
+            ("noise_mode", NoiseMode),
+            ("solver", Solver),
+        ):
+            validate.one_of(get_args(kind), **{name: getattr(self, name)})
+        validate.number(damping=self.damping, at_least=0, error=wrong)
+        if self.sparsify is not None:
+            validate.number(sparsify=self.sparsify, above=0, at_most=1, error=wrong)
+        validate.integer(newton_steps=self.newton_steps, at_least=1, error=wrong)
+        validate.integer(
+            newton_steps_max=self.newton_steps_max,
+            at_least=self.newton_steps,
+            at_most=MAX_ROUNDS,
+            error=wrong,
+        )
+        if self.align_to is not None:
+            validate.number(align_to=self.align_to, above=0, error=wrong)
+        validate.number(residual_cap=self.residual_cap, above=0, error=wrong)
+        validate.of_type(
+            bool,
+            assume_stationary=self.assume_stationary,
+            assume_secure_aggregation=self.assume_secure_aggregation,
+            convex_head=self.convex_head,
+            disclose_m=self.disclose_m,
+        )
+        validate.integer(
+            recovery_rounds=self.recovery_rounds,
+            at_least=0,
+            at_most=MAX_ROUNDS,
+            error=wrong,
+        )
+        _check_combinations(self)
+
+    @property
+    def views(self) -> bool:
+        """Whether the guarantee covers all messages after the request."""
+        return self.scope in ("view", "view_joint")
+
+    @property
+    def alone(self) -> bool:
+        """Whether the requester corrects the model without communication."""
+        return self.views and not (self.assume_secure_aggregation or self.from_zero)
+
+    @property
+    def from_zero(self) -> bool:
+        """Whether sums are observed and so must not depend on the trained models."""
+        in_view = self.views and not self.assume_secure_aggregation
+        return in_view and self.curvature == "exact_cg"
+
+    @property
+    def steps_are_open(self) -> bool:
+        """Whether the hyperparameters leave the kind and number of steps open."""
+        return (
+            (self.solver, self.curvature) == ("auto", "exact_cg")
+            and (self.damping, self.newton_steps) == (0, 1)
+            and self.newton_steps_max >= NewtonFields.newton_steps_max
+            and not self.assume_stationary
+        )
+
+    @property
+    def stacked(self) -> bool:
+        """Whether every peer has its own target."""
+        return self.target == "dsgd_fixed_point"
+
+
+def _check_combinations(protocol: NewtonFields) -> None:
+    """Reject contradictory hyperparameters."""
+    stacked = {
+        "curvature": "linearized_gossip",
+        "noise_placement": "independent",
+        "assume_stationary": False,
+        "damping": 0.0,
+    }
+    for name, needed in stacked.items() if protocol.stacked else ():
+        if getattr(protocol, name) != needed:
+            raise InvalidHyperparameterError(
+                f"{name}: must be {needed!r} with target='dsgd_fixed_point', got "
+                f"{getattr(protocol, name)!r}; set it or use target='consensus'"
+            )
+    _check_view_scope(protocol)
+    _check_secure_noise(protocol)
+    if protocol.curvature == "linearized_gossip" and not protocol.stacked:
+        raise InvalidHyperparameterError(
+            "curvature: must be 'exact_cg' or another one of the mean model with "
+            "target='consensus', got 'linearized_gossip'; it solves for "
+            "target='dsgd_fixed_point'"
+        )
+    if protocol.calibration == "classic" and protocol.epsilon >= 1:
+        raise InvalidPrivacyParameterError(
+            "epsilon: must be below 1 with calibration='classic', got "
+            f"{protocol.epsilon:g}; use calibration='analytic' (classic adds too "
+            "little noise at large epsilon)"
+        )
+    if protocol.sparsify is not None and (
+        protocol.curvature not in DIAGONALS or not protocol.damping > 0
+    ):
+        raise InvalidHyperparameterError(
+            "sparsify: must be None unless curvature='diag_fisher' or "
+            "'empirical_fisher' and damping > 0, got "
+            f"{protocol.sparsify:g} with curvature={protocol.curvature!r} and "
+            f"damping={protocol.damping:g}; dropped entries become the damping"
+        )
+    own = protocol.noise_placement != "broadcast_model" and not protocol.stacked
+    if protocol.align_to is not None and not own:
+        raise InvalidHyperparameterError(
+            "align_to: must be None unless peers add a correction to their local "
+            f"models, got {protocol.align_to:g} with target={protocol.target!r} and "
+            f"noise_placement={protocol.noise_placement!r}; gossip preserves the mean "
+            "model"
+        )
+    if protocol.noise_placement == "broadcast_correction" and protocol.scope == "joint":
+        raise InvalidHyperparameterError(
+            "scope: must be 'release' with noise_placement='broadcast_correction', "
+            "got 'joint'; the difference between two peers' models is not noised: "
+            "use 'broadcast_model' or 'independent' for a joint guarantee"
+        )
+
+
+def _check_secure_noise(protocol: NewtonFields) -> None:
+    """Reject secure noise if the released values would not be on its grid."""
+    if protocol.noise_mode != "secure":
+        return
+    if protocol.noise_placement == "broadcast_correction":
+        raise InvalidHyperparameterError(
+            "noise_placement: must be 'broadcast_model' or 'independent' with "
+            "noise_mode='secure', got 'broadcast_correction'; each peer adds its "
+            "noised part to a model that is not on the grid, and the low-order bits "
+            "reveal that model"
+        )
+    if protocol.calibration not in ("analytic", "rdp"):
+        raise InvalidHyperparameterError(
+            "calibration: must be 'analytic' or 'rdp' with noise_mode='secure', got "
+            f"{protocol.calibration!r}; secure noise is calibrated by Rényi DP"
+        )
+
+
+def _check_view_scope(protocol: NewtonFields) -> None:
+    """Reject settings that send un-noised messages under a view scope."""
+    if not protocol.views:
+        if protocol.assume_secure_aggregation:
+            raise InvalidHyperparameterError(
+                "assume_secure_aggregation: must be False unless scope is 'view' or "
+                f"'view_joint', got True with {protocol.scope!r}; guarantees on final "
+                "models do not need it"
+            )
+        return
+    why = "a message without noise would be observed"
+    needed: dict[str, tuple[object, str]] = {
+        "target": ("consensus", why),
+        "noise_placement": (
+            "broadcast_model",
+            "other placements send more than one noised vector, or some without noise",
+        ),
+        "assume_stationary": (False, "the residual recorded in training is used"),
+    }
+    if protocol.from_zero:
+        needed |= {
+            "assume_stationary": (False, why),
+            "state_policy": ("published_state", "every request starts from zero"),
+        }
+    if protocol.alone:
+        needed |= {
+            "curvature": (
+                "local",
+                why + "; or use 'exact_cg', or set assume_secure_aggregation=True",
+            ),
+            "state_policy": (
+                "published_state",
+                "only the requester knows the secret state",
+            ),
+            "damping": (0.0, "the guarantee needs the undamped correction"),
+            "newton_steps": (1, "a second step would need a message"),
+        }
+    for name, (value, reason) in needed.items():
+        if getattr(protocol, name) != value:
+            raise InvalidHyperparameterError(
+                f"{name}: must be {value!r} with scope={protocol.scope!r}, got "
+                f"{getattr(protocol, name)!r}; {reason}"
+            )

@@ -1,0 +1,276 @@
+"""Variants in which peers add a multiple of the correction to their local models.
+
+The noise is either added to the broadcast correction (``NoisedCorrectionVariant``) or
+drawn by every peer (``IndependentNoiseVariant``); ``docs/derivations.md`` D8 derives
+the cost of each.
+"""
+
+from dataclasses import replace
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.messages.simulated_time import split_work_over_peers
+from dfl_unlearn.engine.messages.transport import Transport, broadcast_multiples
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.models.curvature.operators import Objective
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.certificates.influence_weights import (
+    check_influence_weights,
+    correction_weights,
+)
+from dfl_unlearn.unlearning.protocols.newton.mean_model_variant import (
+    GRADIENT_BOUND,
+    MeanModelVariant,
+)
+from dfl_unlearn.unlearning.protocols.newton.noise import (
+    ReleasePlan,
+    calibrate,
+    per_peer_ledger_notes,
+)
+from dfl_unlearn.unlearning.protocols.newton.variant import (
+    FLOAT_BYTES,
+    Correction,
+    Release,
+)
+
+
+class _LocalModelsVariant(MeanModelVariant):
+    """Peer i adds a_i times the correction, a_i being its influence weight."""
+
+    cap_share = 0.1  # the rest covers the peers' distance from their mean
+    distance_includes = "; this includes the disagreement between the peers' models"
+
+    @property
+    def recovers_within_claim(self) -> bool:
+        """False if recovery would mix models that are only covered individually."""
+        return not (self.protocol.scope == "release" and self.protocol.recovery_rounds)
+
+    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+        """Also reject influence weights that are unavailable for this run."""
+        super().check(run, request)
+        for owner in request.peers:
+            check_influence_weights(self.protocol.influence_weights, run, owner)
+
+    def measures(self, run: TrainedRun) -> bool:
+        """With ``assume_stationary``, measure only if a certificate is possible."""
+        wanted = not self.protocol.assume_stationary or self.can_be_certified()
+        return super().measures(run) and wanted
+
+    def can_be_certified(self) -> bool:
+        """Return whether the hyperparameters allow a certificate."""
+        return self.recovers_within_claim
+
+    def aligned_models(self, run: TrainedRun, transport: Transport) -> Tensor:
+        """Return the models after the gossip rounds that ``align_to`` requires."""
+        protocol, models = self.protocol, self.starting_models(run)
+        if protocol.align_to is None:
+            return models
+        apart = float((models - models.mean(0)).norm())
+        transport.all_reduce("disagreement", FLOAT_BYTES, 0)
+        if apart <= protocol.align_to:
+            return models
+        for _ in range(run.topology.mixing_rounds(protocol.align_to / apart)):
+            models = torch.from_numpy(run.topology.weights @ models.numpy())
+            transport.exchange(
+                "align", run.model.size * run.state.params.element_size()
+            )
+        return models
+
+    def weights(
+        self, run: TrainedRun, kept: Objective, request: ForgetRequest, rng: RngTree
+    ) -> NDArray[np.float64]:
+        """Return the multiple of the correction that each peer adds, ``(N,)``."""
+        protocol, start = self.protocol, self.starting_models(run).mean(0)
+        how = protocol.influence_weights
+        held = broadcast_multiples(
+            run.topology, request.requester, protocol.dissemination
+        )
+        return correction_weights(how, run, request, kept, start, rng) * held
+
+    def distribute_correction(
+        self,
+        mean: Correction,
+        run: TrainedRun,
+        kept: Objective,
+        request: ForgetRequest,
+        rng: RngTree,
+        transport: Transport,
+    ) -> Correction:
+        """Add every peer's part; the bound grows by the largest peer distance."""
+        assert mean.move is not None
+        how = self.protocol.influence_weights
+        weights = self.weights(run, kept, request, rng)
+        gradients, products = (kept.rows if how == "resolvent" else 0), 0
+        if how == "exact":  # the replay and its derivative
+            products = int(run.info.get("sample_gradients", 0))
+            gradients = 2 * products
+        spent = gradients + 2 * products
+        transport.work(split_work_over_peers(spent, run.data.without(request)))
+        if how != "uniform":
+            transport.all_reduce("influence weights", FLOAT_BYTES, request.requester)
+        rows = mean.models + torch.from_numpy(weights)[:, None] * mean.move
+        distance = mean.distance
+        if self.measures(run):
+            distance += self.capped_norm(rows - mean.rows)
+            transport.all_reduce("largest distance", FLOAT_BYTES, request.requester)
+        return replace(
+            mean,
+            rows=rows,
+            weights=weights,
+            distance=distance,
+            sample_gradients=mean.sample_gradients + gradients,
+            hvps=mean.hvps + products,
+        )
+
+    def number_bytes(self, run: TrainedRun) -> int:
+        """Return 8: a correction is sent in float64."""
+        return FLOAT_BYTES
+
+    def distance_note(self, request: ForgetRequest) -> str:
+        """Describe how the bound on the distance was measured."""
+        return (
+            f"{GRADIENT_BOUND}, plus the largest distance of a peer's corrected model "
+            "from it; at most the cap"
+        )
+
+    def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
+        """Add a violated assumption if recovery rounds void the guarantee."""
+        if self.recovers_within_claim:
+            return []
+        return [
+            Assumption(
+                name="recovery rounds",
+                value=self.protocol.recovery_rounds,
+                source="proven",
+                state="violated",
+                note="these rounds mix several peers' models, which are not covered "
+                "jointly; set recovery_rounds=0",
+            )
+        ]
+
+
+class NoisedCorrectionVariant(_LocalModelsVariant):
+    """``noise_placement="broadcast_correction"``: one noise vector, scaled by a_i."""
+
+    sent = "noised correction"
+    held = "its part of the noised correction"
+    also_exposed = (
+        "; the difference between two peers' final models is not noised, so an "
+        "observer of both is not covered"
+    )
+
+    def can_be_certified(self) -> bool:
+        """Also require that the weights which scale the noise are public."""
+        return (
+            super().can_be_certified() and self.protocol.influence_weights == "uniform"
+        )
+
+    def weights(
+        self, run: TrainedRun, kept: Objective, request: ForgetRequest, rng: RngTree
+    ) -> NDArray[np.float64]:
+        """Reject a weight that would leave a peer without noise."""
+        weights = super().weights(run, kept, request, rng)
+        if weights.min() <= 0:
+            peer, how = int(weights.argmin()), self.protocol.influence_weights
+            raise UnsupportedRequestError(
+                "influence_weights: must give every peer a positive weight for "
+                f"noise_placement='broadcast_correction', got {weights[peer]:.3g} at "
+                f"peer {peer} with {how!r}; use 'uniform' or 'resolvent'"
+            )
+        return weights
+
+    def shift(self, run: TrainedRun, correction: Correction | None) -> float:
+        """Return the sensitivity for the peer with the least noise."""
+        least = 1.0 if correction is None else float(correction.weights.min())
+        return super().shift(run, correction) / least
+
+    def noised(
+        self,
+        run: TrainedRun,
+        request: ForgetRequest,
+        correction: Correction,
+        release: Release,
+    ) -> Tensor:
+        """Add multiples of one noised correction to the peers' models."""
+        assert correction.move is not None
+        noised = release(correction.move)
+        weights = torch.from_numpy(correction.weights)[:, None]
+        return correction.models + weights * noised
+
+    def noise_multiple(self, correction: Correction) -> float:
+        """Return the root mean square of the weights."""
+        return float(np.sqrt(np.mean(correction.weights**2)))
+
+    def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
+        """Add the assumption that the weights do not depend on the data."""
+        uniform = self.protocol.influence_weights == "uniform"
+        return [
+            Assumption(
+                name="influence weights",
+                value=self.protocol.influence_weights,
+                source="proven" if uniform else "estimated",
+                note="independent of the data"
+                if uniform
+                else "they depend on the data and scale the noise, so the noise "
+                "differs with and without the forget set",
+            ),
+            *super().release_assumptions(run),
+        ]
+
+
+class IndependentNoiseVariant(_LocalModelsVariant):
+    """``noise_placement="independent"``: every peer draws its own noise."""
+
+    sent = "correction"
+    held = "its part of the correction"
+    also_exposed = "; the correction sent to every peer is not noised either"
+
+    def noise(
+        self, run: TrainedRun, correction: Correction | None = None
+    ) -> ReleasePlan:
+        """Return one release per peer; the joint observer sees them all."""
+        return calibrate(
+            self.protocol,
+            self.shift(run, correction),
+            coordinates=run.model.size,
+            count=run.topology.n,
+            seen=run.topology.n if self.protocol.scope == "joint" else 1,
+        )
+
+    def noised(
+        self,
+        run: TrainedRun,
+        request: ForgetRequest,
+        correction: Correction,
+        release: Release,
+    ) -> Tensor:
+        """Release every peer's model separately."""
+        return torch.stack([release(row) for row in correction.rows])
+
+    def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
+        """Add the assumption on the joint sensitivity of the releases."""
+        joint = self.protocol.scope == "joint"
+        return [
+            Assumption(
+                name="independent releases",
+                value=run.topology.n,
+                source="proven",
+                note="one per peer, with independent noise; "
+                + (
+                    "their joint sensitivity is at most sqrt(N) times the cap"
+                    if joint
+                    else "the sensitivity of each is at most the cap"
+                ),
+            ),
+            *super().release_assumptions(run),
+        ]
+
+    def notes(self, run: TrainedRun, request: ForgetRequest) -> tuple[str, ...]:
+        """Also explain why the ledger records more than one peer's guarantee."""
+        return (*per_peer_ledger_notes(self.protocol), *super().notes(run, request))

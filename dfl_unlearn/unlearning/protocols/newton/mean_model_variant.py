@@ -1,0 +1,298 @@
+"""Variant that corrects the mean model and broadcasts one noised model.
+
+The target is the minimizer of the global objective on the retain set. Gradients and
+curvature are all-reduced (``path``), and the gradient at the corrected model bounds its
+distance to the target (``docs/derivations.md`` D4).
+
+============================  ====================================================
+``curvature``                 estimate of the Hessian of the retain-set objective
+============================  ====================================================
+``exact_cg``                  exact, by conjugate gradients on exact products
+``lissa``                     a Neumann series over random samples
+``diag_fisher``               diagonal of the Fisher information
+``empirical_fisher``          the same with the observed labels
+``block``                     a dense block of the Fisher information per layer
+``kfac``                      a Kronecker product per layer
+``full_empirical_fisher``     the full empirical Fisher information
+``local``                     the Hessian on the requester's local retain set
+============================  ====================================================
+
+All add l2 and ``damping`` to the diagonal. Only ``exact_cg`` has an error bound. A
+convex model needs none, since the gradient at the corrected model bounds the distance
+however the model was found (``docs/derivations.md`` D4). In that case a line search
+keeps poor estimates from diverging, and steps continue until ``residual_cap`` is met or
+``newton_steps_max`` is reached. Otherwise ``newton_steps`` steps are taken without a
+line search, and the certificate is heuristic. With the default hyperparameters,
+``path`` takes cheaper steps instead.
+"""
+
+import math
+from dataclasses import replace
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.messages.transport import Transport
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.errors import UnsupportedRequestError
+from dfl_unlearn.models.curvature.block_fisher import (
+    check_blocks,
+    layer_blocks,
+    single_block,
+)
+from dfl_unlearn.models.curvature.kfac import check_kfac
+from dfl_unlearn.models.curvature.operators import Objective, check_labels
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.protocols.newton.correction_path import correct_mean_model
+from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
+    PriorBound,
+    bound_after_step,
+    no_bound,
+)
+from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
+from dfl_unlearn.unlearning.protocols.newton.variant import (
+    FLOAT_BYTES,
+    Correction,
+    NewtonVariant,
+    check_view_scope_supported,
+)
+
+GRADIENT_BOUND = (
+    "|grad F-| / lambda at the corrected model, in float64 over the entire retain set"
+)
+
+
+class MeanModelVariant(NewtonVariant):
+    """Newton steps from the mean of all models; the default.
+
+    Attributes:
+        cap_share: Fraction of ``residual_cap`` available to the corrected mean model.
+        also_exposed: Description of other messages that are sent without noise.
+    """
+
+    cap_share = 1.0
+    also_exposed = ""
+
+    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+        """Reject a model or request for which the curvature is not defined."""
+        check_curvature(self.protocol, run, request)
+
+    def correct(
+        self,
+        run: TrainedRun,
+        kept: Objective,
+        request: ForgetRequest,
+        rng: RngTree,
+        transport: Transport,
+    ) -> Correction:
+        """Correct the mean model and give every peer its part."""
+        protocol, n, provable = self.protocol, run.topology.n, self.measures(run)
+        models = self.aligned_models(run, transport)
+        start = self.common_start(run, request, transport)
+        aims = provable and not protocol.assume_stationary
+        gradient_norm = self.cap_share * protocol.residual_cap * kept.model.l2
+        path = correct_mean_model(
+            protocol,
+            run,
+            kept,
+            start,
+            request,
+            rng,
+            transport,
+            target=gradient_norm if aims else None,
+            measures=provable,
+        )
+        mean = Correction(
+            rows=path.theta.expand(n, -1),
+            models=models,
+            move=path.theta - start,
+            weights=np.ones(n),
+            distance=path.residuals[-1] / run.model.l2 if provable else math.inf,
+            residuals=path.residuals,
+            summed=aims,
+            solver_residuals=path.solver_residuals,
+            solver_iterations=path.solver_iterations,
+            sample_gradients=path.sample_gradients,
+            hvps=path.hvps,
+            note=path.note,
+        )
+        return self.distribute_correction(mean, run, kept, request, rng, transport)
+
+    def common_start(
+        self, run: TrainedRun, request: ForgetRequest, transport: Transport
+    ) -> Tensor:
+        """Return the starting point of the steps, ``(P,)`` float64."""
+        payload = FLOAT_BYTES * run.model.size
+        transport.all_reduce("mean model", payload, request.requester)
+        return self.starting_models(run).mean(0)
+
+    def aligned_models(self, run: TrainedRun, transport: Transport) -> Tensor:
+        """Return the peers' models before the correction, ``(N, P)`` float64."""
+        return self.starting_models(run)
+
+    def distribute_correction(
+        self,
+        mean: Correction,
+        run: TrainedRun,
+        kept: Objective,
+        request: ForgetRequest,
+        rng: RngTree,
+        transport: Transport,
+    ) -> Correction:
+        """Distribute the corrected mean model; here every peer adopts it."""
+        return mean
+
+    def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
+        """Return the bound after one step that is solved exactly."""
+        theta = self.starting_models(run).mean(0)
+        return bound_after_step(self.protocol, run, request, theta)
+
+    def distance_note(self, request: ForgetRequest) -> str:
+        """Describe how the bound on the distance was measured."""
+        return f"{GRADIENT_BOUND}; at most the cap"
+
+    def curvature_assumptions(self, *, bounded: bool) -> list[Assumption]:
+        """Return the assumptions added by an approximate curvature."""
+        return curvature_error_assumptions(self.protocol, bounded=bounded)
+
+    def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
+        """Add the secure-aggregation assumption, if it is made."""
+        assumptions = super().release_assumptions(run)
+        if self.protocol.assume_secure_aggregation:
+            assumptions.append(
+                Assumption(
+                    name="secure aggregation",
+                    value="sums over all peers before the release",
+                    source="assumed",
+                    note="the summands, the sums and the points at which they are "
+                    "evaluated are hidden from everyone but the requester; the "
+                    "simulator does not implement this",
+                )
+            )
+        return assumptions
+
+    def exposure(self) -> tuple[str, ...]:
+        """List the all-reduced sums, unless the guarantee covers them."""
+        if self.protocol.views:
+            return ()
+        return (
+            "the all-reduced models, gradients and curvature used by the correction "
+            f"are not noised: scope {self.protocol.scope} covers only the final "
+            f"models{self.also_exposed}",
+        )
+
+
+class FromZeroVariant(MeanModelVariant):
+    """Newton steps from zero, for guarantees that cover all messages.
+
+    Every iterate and sum depends only on the retain set and public sizes, so it is the
+    same without the forget set. The minimizer does not depend on the starting point,
+    and the number of steps grows only logarithmically with its distance.
+    """
+
+    def check(self, run: TrainedRun, request: ForgetRequest) -> None:
+        """Reject a model whose result would depend on the starting point."""
+        check_view_scope_supported(run)
+
+    def common_start(
+        self, run: TrainedRun, request: ForgetRequest, transport: Transport
+    ) -> Tensor:
+        """Return zeros, which needs no communication."""
+        return torch.zeros(run.model.size, dtype=torch.float64)
+
+    def correct(
+        self,
+        run: TrainedRun,
+        kept: Objective,
+        request: ForgetRequest,
+        rng: RngTree,
+        transport: Transport,
+    ) -> Correction:
+        """Solve from zero, and note that the trained models were not used."""
+        return replace(
+            super().correct(run, kept, request, rng, transport),
+            move=None,
+            note=f"Under scope {self.protocol.scope}, Newton/Fisher does not use the "
+            "trained models: it solves from zero on the retain set, so that no "
+            "message reveals the forget set.",
+        )
+
+    def exposure(self) -> tuple[str, ...]:
+        """Describe what the sums reveal about the retain set."""
+        return (
+            "sums over the retain set are not noised: combined with those of a later "
+            "request, they reveal that request's forget set",
+        )
+
+    def prior_bound(self, run: TrainedRun, request: ForgetRequest) -> PriorBound:
+        """Return an infinite bound, with the reason."""
+        return no_bound("for steps that start from zero")
+
+    def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
+        """Add the assumption that messages before the release reveal nothing."""
+        return [
+            *super().release_assumptions(run),
+            Assumption(
+                name="messages before the release",
+                value="sums over the retain set, starting from zero",
+                source="proven",
+                note="they depend on neither the forget set nor the trained models, "
+                "so the reference sends the same messages; the retain set is not "
+                "protected",
+            ),
+        ]
+
+
+def check_curvature(
+    protocol: NewtonFields, run: TrainedRun, request: ForgetRequest
+) -> None:
+    """Reject a model or request for which the curvature is not defined."""
+    how, model = protocol.curvature, run.model
+    if how == "kfac":
+        check_kfac(model)
+    elif how == "block":
+        check_labels(model, "model")
+        check_blocks(layer_blocks(model))
+    elif how == "full_empirical_fisher":
+        check_blocks(single_block(model))
+    elif how == "local" and not run.data.without(request).retained[request.requester]:
+        raise UnsupportedRequestError(
+            "curvature: must not be 'local' for a requester that retains no samples, "
+            f"got peer {request.requester}; use 'exact_cg' or 'diag_fisher'"
+        )
+
+
+def curvature_error_assumptions(
+    protocol: NewtonFields, *, bounded: bool
+) -> list[Assumption]:
+    """Return the assumptions added by an approximate curvature."""
+    if protocol.curvature == "exact_cg":
+        return []
+    exact = protocol.curvature in ("lissa", "local")  # true Hessians, of other samples
+    value = f"{protocol.curvature}, damping {protocol.damping:g}"
+    if protocol.sparsify is not None:
+        value += f", {protocol.sparsify:g} of it kept"
+    if bounded:
+        return [
+            Assumption(
+                name="curvature",
+                value=value,
+                source="set",
+                note="its error relative to the Hessian is not bounded and need not "
+                "be: the distance is measured after the correction",
+            )
+        ]
+    return [
+        Assumption(
+            name="curvature error" if exact else "Fisher error",
+            value=value,
+            source="estimated",
+            note="the difference between the requester's Hessian and the global one "
+            "is not bounded"
+            if protocol.curvature == "local"
+            else "its error relative to the Hessian is not bounded",
+        )
+    ]

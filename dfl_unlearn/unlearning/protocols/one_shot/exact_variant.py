@@ -1,0 +1,82 @@
+"""The variant for ``ridge-head``: subtract the forget set's sums and solve again."""
+
+from dfl_unlearn._core.assumption import Assumption
+from dfl_unlearn.accounting.certificate import Certificate
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.rounds.least_squares import solve_ridge
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.engine.training.curvature_statistics import Statistics
+from dfl_unlearn.models.curvature.stored.ridge import RidgeCost, RidgeSums
+from dfl_unlearn.unlearning.certificates.exact import certify_exact
+from dfl_unlearn.unlearning.contracts import Cost, Outcome, UnlearningProtocol
+from dfl_unlearn.unlearning.protocols.one_shot import routing
+
+
+def unlearn_exactly(
+    protocol: UnlearningProtocol,
+    run: TrainedRun,
+    request: ForgetRequest,
+    statistics: Statistics,
+) -> tuple[Outcome, Statistics]:
+    """Give every peer the retrained model; also return the reduced statistics."""
+    data, requester, transport = run.data, request.requester, run.transport()
+    sums, cost = RidgeSums(**statistics.shared), RidgeCost.of(data)
+    routing.fetch_statistics(transport, statistics, requester)
+    gradients = 0
+    if sums.per_class and request.class_id is not None:
+        sums = sums.without_class(request.class_id)
+    else:
+        sums -= RidgeSums.of(data, request.mask(data), per_class=sums.per_class)
+        counts = routing.forget_counts(run, request)
+        if not routing.gather_at_requester(
+            transport,
+            counts,
+            requester,
+            sample_bytes=cost.sample_bytes,
+            sums_bytes=cost.sums_bytes(sums.per_class),
+        ):
+            counts = {requester: sum(counts.values())}
+        amounts = {peer: count * cost.per_sample for peer, count in counts.items()}
+        gradients = routing.log_work(transport, amounts)
+    theta = solve_ridge(sums, data.without(request), run.model.l2)
+    theta = theta.to(run.state.params.dtype)
+    gradients += routing.log_work(transport, {requester: cost.solve})
+    reduced = Statistics(shared={"gram": sums.gram, "cross": sums.cross})
+    reduced = routing.assign_holder(transport, reduced, request)
+    transport.broadcast(requester, "model", theta.nbytes, "tree")
+    transport.correct()
+    outcome = Outcome(
+        run=run,
+        request=request,
+        protocol=protocol,
+        state=PeerState(params=theta.repeat(data.n, 1), round=run.config.rounds),
+        certificate=_certificate(run, request),
+        cost=Cost(sample_gradients=gradients),
+        ledger=run.ledger,
+        messages=transport.log,
+    )
+    return outcome, reduced
+
+
+def _certificate(run: TrainedRun, request: ForgetRequest) -> Certificate:
+    return certify_exact(
+        run,
+        request,
+        method="one-shot-newton",
+        assumptions=(
+            Assumption(
+                name="reduced sums",
+                value="bitwise identical to those of the retain set",
+                source="proven",
+                note="they are integers, so subtraction leaves no rounding error; "
+                "retraining solves the same system",
+            ),
+            *run.conditions(request, steps=False),
+        ),
+        exposure=routing.statistics_exposure(run, request, "X'X and X'Y"),
+        notes=(
+            "the numbers of samples that each peer stores and retains are treated as "
+            "public",
+        ),
+    )

@@ -1,0 +1,148 @@
+"""Hyperparameters of randomized-restart decentralized unlearning (RR-DU)."""
+
+from dataclasses import dataclass
+from typing import Literal, get_args
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.accounting.bounds.network_dp import CYFFERS_KAPPA
+from dfl_unlearn.accounting.ledger.entries import NoiseMode
+from dfl_unlearn.engine.messages.transport import Dissemination
+from dfl_unlearn.errors import InvalidHyperparameterError, InvalidPrivacyParameterError
+from dfl_unlearn.unlearning.contracts import UnlearningProtocol
+from dfl_unlearn.unlearning.protocols.rr_du.gradient_alignment import (
+    ALIGNMENTS,
+    Alignment,
+)
+from dfl_unlearn.unlearning.protocols.rr_du.walk import NaturalVisit
+
+
+@dataclass(frozen=True, kw_only=True)
+class RrDuFields(UnlearningProtocol):
+    """Hyperparameters shared by all variants; documented in ``RrDu``."""
+
+    epsilon: float = 1.0
+    delta: float = 1e-5
+    scope: Literal["view_joint"] = "view_joint"
+    certify: Literal["retrain", "transcript"] = "retrain"
+    restart_probability: float | None = None
+    hops: int | None = None
+    local_batches: int = 4
+    walk: Literal["auto", "uniform", "mh"] = "auto"
+    lazy: float = 0.0
+    natural_visit: NaturalVisit = "exclude"
+    visit_correction: Literal["auto", "none", "importance"] = "auto"
+    max_visit_weight: float = 10.0
+    alignment: Alignment = "exact"
+    optimizer: Literal["sgd", "adam"] = "sgd"
+    learning_rate: float = 0.1
+    clip_norm: float | None = None
+    radius: float | None = None
+    public_radius: float | None = 5.0
+    residual_cap: float | None = None
+    delta0: Literal["proven", "assumed"] = "proven"
+    release_noise_std: float | None = None
+    visit_noise_std: float | None = None
+    segment_subsampling: float | None = None
+    calibration: Literal["derived", "lamri_view"] = "derived"
+    max_visits: int | None = None
+    dissemination: Dissemination = "tree"
+    noise_mode: NoiseMode = "simulated"
+    disclose_m: bool = False
+    relearning: Literal["fitted", "plain"] = "fitted"
+    noise_enters: Literal["gradient", "step"] = "gradient"
+    noise_constant: float = CYFFERS_KAPPA
+
+    def __post_init__(self) -> None:
+        """Validate the hyperparameters individually and in combination."""
+        wrong = InvalidHyperparameterError
+        private = InvalidPrivacyParameterError
+        validate.number(epsilon=self.epsilon, above=0, error=private)
+        validate.number(delta=self.delta, above=0, below=1, error=private)
+        validate.one_of(("view_joint",), scope=self.scope)
+        validate.one_of(("retrain", "transcript"), certify=self.certify)
+        validate.one_of(("auto", "uniform", "mh"), walk=self.walk)
+        validate.one_of(("exclude", "relay", "noisy"), natural_visit=self.natural_visit)
+        validate.one_of(
+            ("auto", "none", "importance"), visit_correction=self.visit_correction
+        )
+        validate.one_of(ALIGNMENTS, alignment=self.alignment)
+        validate.one_of(("sgd", "adam"), optimizer=self.optimizer)
+        validate.one_of(("proven", "assumed"), delta0=self.delta0)
+        validate.one_of(("derived", "lamri_view"), calibration=self.calibration)
+        validate.one_of(get_args(Dissemination), dissemination=self.dissemination)
+        validate.one_of(get_args(NoiseMode), noise_mode=self.noise_mode)
+        validate.one_of(("fitted", "plain"), relearning=self.relearning)
+        validate.one_of(("gradient", "step"), noise_enters=self.noise_enters)
+        validate.of_type(bool, disclose_m=self.disclose_m)
+        if self.restart_probability is not None:
+            validate.number(
+                restart_probability=self.restart_probability,
+                above=0,
+                at_most=1,
+                error=wrong,
+            )
+        validate.integer(
+            local_batches=self.local_batches, at_least=1, at_most=100_000, error=wrong
+        )
+        for name in ("hops", "max_visits"):
+            if getattr(self, name) is not None:
+                validate.integer(
+                    at_least=1,
+                    at_most=1_000_000,
+                    error=wrong,
+                    **{name: getattr(self, name)},
+                )
+        validate.number(lazy=self.lazy, at_least=0, below=1, error=wrong)
+        for name in ("max_visit_weight", "learning_rate", "noise_constant"):
+            validate.number(above=0, error=wrong, **{name: getattr(self, name)})
+        for name in ("clip_norm", "radius", "public_radius", "residual_cap"):
+            if getattr(self, name) is not None:
+                validate.number(above=0, error=wrong, **{name: getattr(self, name)})
+        for name in ("release_noise_std", "visit_noise_std"):
+            if getattr(self, name) is not None:
+                validate.number(at_least=0, error=wrong, **{name: getattr(self, name)})
+        self._check_combinations()
+
+    def _check_combinations(self) -> None:
+        if self.alignment == "lightweight" and self.clip_norm is None:
+            raise InvalidHyperparameterError(
+                "clip_norm: must be given with alignment='lightweight', whose steps "
+                "read the forget set, got None; e.g. clip_norm=1.0"
+            )
+        if self.segment_subsampling is not None:
+            validate.number(
+                segment_subsampling=self.segment_subsampling,
+                above=0,
+                below=1,
+                error=InvalidHyperparameterError,
+            )
+            if self.alignment != "lightweight" or self.calibration != "derived":
+                raise InvalidHyperparameterError(
+                    "segment_subsampling: must be None unless visits read the forget "
+                    "set (alignment='lightweight', calibration='derived'), got "
+                    f"{self.segment_subsampling:g} with {self.alignment}, "
+                    f"{self.calibration}"
+                )
+        if self.delta0 == "assumed" and self.residual_cap is None:
+            raise InvalidHyperparameterError(
+                "residual_cap: must be given with delta0='assumed', got None; it is "
+                "the assumed bound on the initial distance"
+            )
+        if self.calibration == "lamri_view" and self.clip_norm is None:
+            raise InvalidHyperparameterError(
+                "clip_norm: must be given with calibration='lamri_view', got None; it "
+                "is the L of the published noise"
+            )
+        if self.noise_mode == "secure" and (
+            self.segment_subsampling is not None or self.calibration != "derived"
+        ):
+            raise InvalidHyperparameterError(
+                "noise_mode: must be 'simulated' with segment_subsampling, whose "
+                "sampling the seed reveals, and with calibration='lamri_view', got "
+                "'secure'; leave those out"
+            )
+        if self.noise_mode == "secure" and self.noise_enters == "step":
+            raise InvalidHyperparameterError(
+                "noise_mode: must be 'simulated' with noise_enters='step', which has "
+                "no guarantee, got 'secure'; set noise_enters='gradient'"
+            )

@@ -1,0 +1,182 @@
+"""Steps shared by all RR-DU variants: check, plan the route, walk, broadcast."""
+
+import numpy as np
+import torch
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.accounting.certificate import status_of
+from dfl_unlearn.accounting.evidence import Evidence
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.messages.transport import broadcast_multiples
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.errors import TopologyError, UnsupportedRequestError
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.topology.graph import Topology
+from dfl_unlearn.topology.random_walks import Walk, refuse_dead_ends
+from dfl_unlearn.unlearning.certificates.noise_modes import check_noise_not_mixed
+from dfl_unlearn.unlearning.certificates.shared_assumptions import check_multiple_peers
+from dfl_unlearn.unlearning.contracts import Cost, Outcome
+from dfl_unlearn.unlearning.protocols.rr_du.certificate import Claim
+from dfl_unlearn.unlearning.protocols.rr_du.hyperparameters import RrDuFields
+from dfl_unlearn.unlearning.protocols.rr_du.token import Token, Watch
+from dfl_unlearn.unlearning.protocols.rr_du.walk import NaturalVisit, Route, draw_route
+from dfl_unlearn.unlearning.protocols.rr_du.walk_schedule import WalkSchedule
+from dfl_unlearn.unlearning.requests.delivery_progress import request_progress
+from dfl_unlearn.unlearning.requests.dissemination import run_recovery_rounds
+from dfl_unlearn.unlearning.requests.participants import (
+    restrict_to_final_members,
+    start_round,
+    status_at_end,
+    wait_for_requester,
+)
+
+
+def check_network(
+    protocol: RrDuFields, topology: Topology, request: ForgetRequest
+) -> None:
+    """Reject a topology that the token cannot walk."""
+    check_multiple_peers(topology, "rr-du")
+    if topology.directed:
+        raise TopologyError(
+            "rr-du: needs an undirected topology, so that the token can return over "
+            f"every edge, got a directed one ({validate.show(topology.name)}); add "
+            "the reverse of every edge, or leave rr-du out"
+        )
+    if request.peers:
+        _natural_visit(protocol, topology, request.requester)
+
+
+def _natural_visit(
+    protocol: RrDuFields, topology: Topology, source: int
+) -> NaturalVisit:
+    """Return the effective ``natural_visit``; a dead end forces relaying."""
+    if protocol.natural_visit == "exclude":
+        try:
+            refuse_dead_ends(topology, source)
+        except TopologyError:
+            if protocol.relearning == "plain":
+                raise
+            return "relay"
+    return protocol.natural_visit
+
+
+def check_run(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) -> None:
+    """Reject a walk that is unsupported, unprovable or over budget."""
+    check_network(protocol, run.topology, request)
+    if run.config.faults.unreliable and protocol.dissemination == "gossip_average":
+        raise UnsupportedRequestError(
+            "dissemination: must be 'tree', 'flood' or 'push' in a network with "
+            "faults, got 'gossip_average'; set dissemination='tree'"
+        )
+    if protocol.noise_mode == "secure":
+        check_noise_not_mixed(run, request)
+    if protocol.alignment == "lightweight" and len(request.peers) > 1:
+        raise UnsupportedRequestError(
+            f"request: must have one owner with alignment='lightweight', got "
+            f"{len(request.peers)}; use alignment='exact'"
+        )
+    broadcast_multiples(run.topology, request.requester, protocol.dissemination)
+    plan_guarantee(protocol, run, request).check_budget(run, request)
+
+
+def plan_route(protocol: RrDuFields, run: TrainedRun, request: ForgetRequest) -> Route:
+    """Return the token's route, which does not depend on the data."""
+    n = len(run.topology.members)
+    complete = len(run.topology.edges) == n * (n - 1) // 2
+    auto: Walk = "uniform" if complete else "mh"
+    route = draw_route(
+        run.topology,
+        request.requester,
+        restart=protocol.restart_probability or 1 / n,
+        hops=WalkSchedule.of(protocol, run, request).hops,
+        walk=auto if protocol.walk == "auto" else protocol.walk,
+        lazy=protocol.lazy,
+        natural_visit=_natural_visit(protocol, run.topology, request.requester),
+        importance=protocol.visit_correction == "importance"
+        or (protocol.visit_correction == "auto" and not complete),
+        max_weight=protocol.max_visit_weight,
+        rng=run.rng,
+        request_id=request.request_id,
+        draws=run.faults(),
+        clock=start_round(run, request),
+        max_visits=protocol.max_visits,
+    )
+    return route if protocol.max_visits is None else route.cut(protocol.max_visits)
+
+
+def plan_guarantee(
+    protocol: RrDuFields, run: TrainedRun, request: ForgetRequest
+) -> Claim:
+    """Return the releases and the guarantee of the planned walk."""
+    route = plan_route(protocol, run, request)
+    return Claim.of(protocol, restrict_to_final_members(run), request, route)
+
+
+def unlearn(
+    protocol: RrDuFields,
+    run: TrainedRun,
+    request: ForgetRequest,
+    rng: RngTree,
+    watch: Watch | None,
+) -> Outcome:
+    """Walk the token and let every peer adopt its model."""
+    route, whole, transport = plan_route(protocol, run, request), run, run.transport()
+    wait_for_requester(run, request, transport)
+    run = restrict_to_final_members(run)
+    claim = Claim.of(protocol, run, request, route)
+    token = Token(protocol, run, request, rng, route, claim)
+    transport.mark("computed")
+    theta = token.walk(watch)
+    transport.mark("charged")
+    sent = route.send(transport, 8 * run.model.size * token.rule.vectors, token.work)
+    transport.mark("released")
+    row = theta.to(run.state.params.dtype)
+    last = int(route.holders[route.last])
+    held = broadcast_multiples(run.topology, last, protocol.dissemination)
+    transport.broadcast(
+        last,
+        "final model",
+        run.model.size * row.element_size(),
+        protocol.dissemination,
+        rng.numpy("walk", who=last, request=request.request_id, draw=1),
+    )
+    transport.correct()
+    rows = (torch.from_numpy(held)[:, None] * theta).to(row.dtype)
+    state, _ = run_recovery_rounds(whole, run.data, rows, 0, transport)
+    if claim.charges:
+        status = status_of(claim.assumptions, adaptive=request.adaptive)
+        ended = status_at_end(transport, status)
+        run.ledger.commit(request.request_id, status=ended)
+    return Outcome(
+        run=whole,
+        request=request,
+        protocol=protocol,
+        state=state,
+        certificate=claim.certificate(run, request),
+        evidence=Evidence.of("rr-du", request.request_id, claim.assumptions),
+        cost=Cost(
+            hops=len(route.holders),
+            sample_gradients=token.gradients + claim.gradients,
+        ),
+        ledger=run.ledger,
+        messages=transport.log,
+        trace={
+            "holder": route.holders.astype(np.float64),
+            "gap": np.diff(route.visits).astype(np.float64),
+            "messages": sent.astype(np.float64),
+        },
+        info={
+            "visits": len(route.visits),
+            "start_noise_std": claim.start_noise,
+            "visit_noise_std": claim.visit_noise,
+            "noised_start_norm": token.start_norm,
+            "model_norm": float(theta.norm()),
+            **claim.variant.start_info(claim.start_noise, run.model.size),
+        },
+        notes=token.notes(),
+        progress=request_progress(
+            transport,
+            generations=0 if route.faulty is None else route.faulty.generations,
+            dropped=0 if route.faulty is None else route.faulty.dropped,
+        ),
+    )

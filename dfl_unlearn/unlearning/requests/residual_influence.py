@@ -1,0 +1,117 @@
+"""Residual influence of the forget set at peers that were not corrected."""
+
+import logging
+from collections.abc import Sequence
+from dataclasses import replace
+
+from dfl_unlearn.accounting.certificate import mark_pending
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.failures.plan import ScheduledChurn
+from dfl_unlearn.engine.failures.realization import FaultRealization
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.errors import (
+    MissingRecordError,
+    ReplayDivergedError,
+    UnsupportedModelError,
+    UnsupportedRequestError,
+)
+from dfl_unlearn.tracing.exact_influence import track_influence
+from dfl_unlearn.tracing.light_cone import light_cone
+from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.requests.delivery_progress import Residual, incomplete_text
+
+_LOG = logging.getLogger(__name__)
+
+
+def mark_pending_peers(outcome: Outcome) -> Outcome:
+    """Mark the peers that still hold influence of the forget set, and its size.
+
+    An uncorrected peer that no message can have carried the data to holds none. If any
+    peer is pending, the outcome becomes ``incomplete`` and its certificate ``pending``.
+    Nothing changes in a network without faults.
+    """
+    progress = outcome.progress
+    if progress is None:
+        return outcome
+    missing = progress.missing
+    residual = residual_influence(outcome.run, outcome.request, missing, progress.end)
+    pending = tuple(i for i in missing if residual[i][0] != 0)
+    notes = (f"request in a network with faults: {progress.text()}", *outcome.notes)
+    if not pending:
+        return replace(outcome, residual_influence=residual, notes=notes)
+    text = incomplete_text(pending, residual, progress.left)
+    known = outcome.certificate
+    return replace(
+        outcome,
+        status="incomplete",
+        pending=pending,
+        residual_influence=residual,
+        certificate=None if known is None else mark_pending(known, pending, text),
+        notes=(text, *notes),
+    )
+
+
+def residual_influence(
+    run: TrainedRun, request: ForgetRequest, peers: Sequence[int], until: int
+) -> dict[int, Residual]:
+    """Return the influence of a forget set on the models of some peers.
+
+    Returns:
+        Peer -> norm and method. ``exact`` is the derivative of training with respect
+        to the data's weight. ``light cone`` is 0, if no message can have carried the
+        data. ``unknown`` has norm None: training left no record, or the peer has
+        since lost its model and restarted from its neighbours'.
+    """
+    if not peers:
+        return {}
+    found: dict[int, Residual] = dict.fromkeys(peers, (None, "unknown"))
+    if run.requests or run.record is None:
+        return found  # earlier requests have changed the models since training
+    reached = light_cone(run, request.peers)
+    try:
+        trained = _with_training_events_only(run)
+        norms = track_influence(trained, request, every=run.state.round).norms[-1]
+        # A derivative that happens to vanish is not a proof: the light cone decides.
+        found = {i: (float(norms[i]), "exact") for i in peers}
+        found.update({i: (None, "unknown") for i in peers if norms[i] == 0})
+    except (
+        MissingRecordError,
+        UnsupportedModelError,
+        UnsupportedRequestError,
+        ReplayDivergedError,
+    ) as error:
+        _LOG.debug("no exact influence: %s", error)
+    found.update({i: (0.0, "light cone") for i in peers if not reached[i]})
+    for i in _restarted_from_neighbours(run, until):
+        if i in found:
+            found[i] = (None, "unknown")
+    return found
+
+
+def _with_training_events_only(run: TrainedRun) -> TrainedRun:
+    """Return the run with only the scheduled events that occurred in training."""
+    plan = run.config.faults
+    models = tuple(
+        replace(
+            model, events=tuple(e for e in model.events if e[0] < run.network_round)
+        )
+        if isinstance(model, ScheduledChurn)
+        else model
+        for model in plan.models
+    )
+    faults = replace(plan, models=models)
+    return replace(run, config=replace(run.config, faults=faults))
+
+
+def _restarted_from_neighbours(run: TrainedRun, until: int) -> set[int]:
+    """Return the peers that crashed after training and restarted from neighbours."""
+    draws: FaultRealization | None = run.faults()
+    if draws is None or draws.plan.own_checkpoints is not None:
+        return set()
+    return {
+        peer
+        for model in draws.plan.models
+        if isinstance(model, ScheduledChurn)
+        for t, peer, what in model.events
+        if what == "crash" and run.network_round <= t < until
+    }

@@ -1,1 +1,0 @@
-"""Randomized-restart decentralized unlearning (RR-DU) by a random-walk token."""

@@ -1,0 +1,473 @@
+"""The interface and registry of single-model unlearning methods.
+
+The same call works for a peer in a network and for a standalone model; see
+``at_peer/at_peer`` for the first and ``local_tasks`` for both.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Generic, Literal, Protocol, TypeVar, get_args
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn._core import validate
+from dfl_unlearn.accounting.certificate import Assumption, Certificate, certify
+from dfl_unlearn.accounting.evidence import Evidence
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.data.forget import ForgetKind, ForgetRequest, RowKind
+from dfl_unlearn.engine.record.local_history import LocalHistory
+from dfl_unlearn.errors import (
+    InvalidArgumentError,
+    MissingInputError,
+    UnknownNameError,
+    UnsupportedRequestError,
+)
+from dfl_unlearn.models.flat import FlatModel
+from dfl_unlearn.registry import Registry
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.cost import Cost
+
+TaskPart = Literal[
+    "forget_inputs",
+    "forget_labels",
+    "retain_inputs",
+    "retain_labels",
+    "fresh_start",
+    "features",
+    "texts",
+    "class_count",
+    "history",
+]
+PARTS: frozenset[TaskPart] = frozenset(get_args(TaskPart))
+
+_RETAINED: frozenset[TaskPart] = frozenset({"retain_inputs", "retain_labels"})
+
+Data = TypeVar("Data")
+M = TypeVar("M")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Budget:
+    """Compute limits of a method; the first one that is reached stops it.
+
+    A method stops after the step that reaches a limit, and returns its current result.
+
+    Attributes:
+        max_steps: Optimizer steps.
+        max_epochs: Epochs of the method's outer loop.
+        max_seconds: Elapsed time; makes a result depend on the machine.
+        max_sample_gradients: Per-sample gradients, preprocessing included.
+    """
+
+    max_steps: int | None = None
+    max_epochs: int | None = None
+    max_seconds: float | None = None
+    max_sample_gradients: int | None = None
+
+    def __post_init__(self) -> None:
+        """Validate the hyperparameters."""
+        for name in ("max_steps", "max_epochs", "max_sample_gradients"):
+            if getattr(self, name) is not None:
+                validate.integer(at_least=0, **{name: getattr(self, name)})
+        if self.max_seconds is not None:
+            validate.number(max_seconds=self.max_seconds, above=0)
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class LocalTask(Generic[Data]):
+    """The read-only input of a method: one model, its forget set and its retain set.
+
+    Attributes:
+        model: The model.
+        params: Its parameters, shape ``(P,)``.
+        forget: The forget set, or None if the method may not see it.
+        retain: The retain set, possibly empty, or None if the method may not see it.
+        forget_rows: Indices of the forget set in the training data, ascending,
+            ``(m,)``.
+        retain_rows: Indices of the retain set, shape ``(n - m,)``.
+        request: The forget request.
+        peer: The peer that owns the model.
+        num_classes: 0 for a regression.
+        history: The recorded training history, or None.
+        fresh: Draws new initial parameters ``(P,)``, or None.
+        budget: Compute limits.
+        companions: Personal state from earlier outcomes, by name.
+        ledger: The ledger in which a method records noise before adding it.
+        conditions: Assumptions of every guarantee about these data, for any method.
+        allowed: Parts that the method may access; see ``only``.
+        elsewhere: Whether the forget set belongs to another peer, so that the method
+            runs although the local forget set is empty.
+    """
+
+    model: FlatModel
+    params: Tensor
+    forget: Data | None
+    retain: Data | None
+    forget_rows: NDArray[np.int64]
+    retain_rows: NDArray[np.int64]
+    request: ForgetRequest
+    peer: int = 0
+    num_classes: int
+    history: LocalHistory | None = None
+    fresh: Callable[[RngTree], Tensor] | None = None
+    budget: Budget = field(default_factory=Budget)
+    companions: Mapping[str, Tensor] = field(default_factory=dict)
+    ledger: PrivacyLedger = field(default_factory=PrivacyLedger)
+    conditions: tuple[Assumption, ...] = ()
+    allowed: frozenset[TaskPart] = PARTS
+    elsewhere: bool = False
+
+    @property
+    def forget_size(self) -> int:
+        """Size m of the forget set."""
+        return len(self.forget_rows)
+
+    @property
+    def retain_size(self) -> int:
+        """Size of the retain set."""
+        return len(self.retain_rows)
+
+    def parts(self) -> frozenset[TaskPart]:
+        """Return the allowed parts that the task provides."""
+        there: set[TaskPart] = {"class_count"} if self.num_classes else set()
+        if self.forget is not None:
+            there |= {"forget_inputs", "forget_labels"}
+        if self.retain is not None and self.retain_size:
+            there |= {"retain_inputs", "retain_labels"}
+        if self.fresh is not None:
+            there.add("fresh_start")
+        if self.history is not None:
+            there.add("history")
+        return (frozenset(there) | _model_parts(self.model)) & self.allowed
+
+
+def untrained_params(task: LocalTask[TensorBatch], rng: RngTree) -> Tensor:
+    """Return random parameters, even if training began from a pretrained module.
+
+    They have shape ``(P,)`` and the task's dtype.
+    """
+    assert task.fresh is not None
+    trained = task.model.start is not None
+    fresh = task.model.starting_from(None).init if trained else task.fresh
+    return fresh(rng).to(task.params)
+
+
+def only(
+    task: LocalTask[TensorBatch], uses: frozenset[TaskPart]
+) -> LocalTask[TensorBatch]:
+    """Restrict a task to the parts that a method declares in ``uses``.
+
+    Args:
+        task: The task.
+        uses: The method's ``uses``.
+
+    Returns:
+        A task without the other parts; hidden labels are -1 (NaN in a regression).
+    """
+    allowed = task.allowed & uses
+
+    def shown(batch: TensorBatch | None, name: str) -> TensorBatch | None:
+        if batch is None or f"{name}_inputs" not in allowed:
+            return None
+        if f"{name}_labels" in allowed:
+            return batch
+        hidden = torch.nan if batch.is_regression else -1
+        return TensorBatch(batch.inputs, torch.full_like(batch.labels, hidden))
+
+    return replace(
+        task,
+        forget=shown(task.forget, "forget"),
+        retain=shown(task.retain, "retain"),
+        history=task.history if "history" in allowed else None,
+        fresh=task.fresh if "fresh_start" in allowed else None,
+        allowed=allowed,
+    )
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class LocalOutcome:
+    """The result of a single-model unlearning method.
+
+    Attributes:
+        params: New parameters, shape ``(P,)``, of the task's type.
+        certificate: The certificate, or None if the method gives no guarantee.
+        cost: The computational cost.
+        model: A new model if layers were added; None means the task's model.
+        personal: Tensors that stay with the peer, by name.
+        trace: Name -> values per step or epoch.
+        info: Diagnostic values for display.
+        notes: Sentences for the report.
+        evidence: The values measured on the forget set for the certificate, or None.
+    """
+
+    params: Tensor
+    certificate: Certificate | None
+    cost: Cost
+    model: FlatModel | None = None
+    personal: Mapping[str, Tensor] = field(default_factory=dict)
+    trace: Mapping[str, NDArray[np.float64]] = field(default_factory=dict)
+    info: Mapping[str, float | str] = field(default_factory=dict)
+    notes: tuple[str, ...] = ()
+    evidence: Evidence | None = None
+
+
+class UnlearningMethod(Protocol[Data]):
+    """An unlearning method for one model, standalone or at a peer.
+
+    Optional class attributes are ``needs`` (required parts of the training record),
+    ``uses`` (parts of the task that it reads), ``kinds`` (supported request kinds; all
+    by default), ``data_types`` (``TensorBatch`` by default), ``claim`` (the best status
+    of its certificate) and ``keeps`` (names of the personal state that replaces
+    ``needs`` in later requests). Those that depend on hyperparameters are properties.
+    """
+
+    def unlearn(self, task: LocalTask[Data], rng: RngTree) -> LocalOutcome:
+        """Return new parameters for a task whose needs are met."""
+        ...
+
+
+methods: Registry[UnlearningMethod[TensorBatch]] = Registry(
+    "methods",
+    packages=(
+        "dfl_unlearn.unlearning.methods",
+        "dfl_unlearn.graph.methods",
+        "dfl_unlearn.language.methods",
+        "dfl_unlearn.language.multimodal",
+    ),
+)
+
+
+def takes_rows(method: object) -> bool:
+    """Return whether a method works on samples rather than graphs (``graph``)."""
+    return TensorBatch in getattr(method, "data_types", (TensorBatch,))
+
+
+def row_methods() -> tuple[str, ...]:
+    """Return the names of the registered methods that work on any kind of sample."""
+    return tuple(
+        name
+        for name in methods
+        if takes_rows(methods.get(name)) and not takes_texts(methods.get(name))
+    )
+
+
+def takes_texts(method: object) -> bool:
+    """Return whether a method, or its class, works on text documents."""
+    uses = getattr(method, "uses", ())
+    return isinstance(uses, frozenset) and "texts" in uses
+
+
+def uses_of(method: object) -> frozenset[TaskPart]:
+    """Return the parts of a task that a method declares it reads."""
+    uses: frozenset[TaskPart] = getattr(method, "uses", frozenset())
+    return uses
+
+
+def kinds_of(method: object) -> frozenset[ForgetKind]:
+    """Return the request kinds that a method supports at a peer.
+
+    A peer that unlearns all its samples has no retain set, so a method that needs one
+    does not support ``peer`` requests.
+    """
+    every: frozenset[ForgetKind] = frozenset(get_args(RowKind))
+    said: frozenset[ForgetKind] = getattr(method, "kinds", every)
+    return said - {"peer"} if _RETAINED & uses_of(method) else said
+
+
+def why_not(method: object, kind: ForgetKind) -> str:
+    """Explain why a method does not support a request kind, with a remedy."""
+    name, others = methods.name_of(method), "such as fine-tune"
+    if kind == "peer":
+        others = "such as gradient-ascent, or retrain the network"
+    if kind not in getattr(method, "kinds", get_args(RowKind)):
+        if kinds_of(method) == {"class"}:
+            return (
+                f"{name} unlearns a class: ask for one (--class C, "
+                f"ForgetRequest.class_), or use a method that supports {kind}, "
+                f"{others}"
+            )
+        return f"use a method that supports {kind}, {others}"
+    return (
+        f"{name} needs a retain set, and a peer that unlearns all its samples has "
+        f"none: use a method that needs none, {others}"
+    )
+
+
+def named(method: M | str, field: str) -> "M | UnlearningMethod[TensorBatch]":
+    """Return a method; a registered name becomes the method with its defaults.
+
+    Args:
+        method: A method or a name.
+        field: Name of the setting, for the error message.
+
+    Returns:
+        The method.
+
+    Raises:
+        UnknownNameError: If nothing is registered under the name.
+    """
+    if not isinstance(method, str):
+        return method
+    try:
+        return methods.build(method)
+    except UnknownNameError as error:
+        message = str(error).partition(": ")[2]
+        raise UnknownNameError(f"{field}: {message}") from error
+
+
+def check_model(method: object, model: FlatModel, num_classes: int) -> None:
+    """Check before training that a model has what a method uses.
+
+    Args:
+        method: The method.
+        model: The model.
+        num_classes: 0 for a regression.
+
+    Raises:
+        MissingInputError: Naming what is missing.
+    """
+    there: set[TaskPart] = {"class_count"} if num_classes else set()
+    there |= _model_parts(model)
+    missing = (uses_of(method) & {"features", "texts", "class_count"}) - there
+    if missing:
+        raise MissingInputError(
+            f"model: must have {', '.join(sorted(missing))} for "
+            f"{methods.name_of(method)}, got "
+            f"{', '.join(sorted(there)) or 'neither classes nor features'}; "
+            f"{_missing_part_remedy(missing)}"
+        )
+
+
+def _model_parts(model: FlatModel) -> frozenset[TaskPart]:
+    """Return the task parts that the model itself provides."""
+    there: set[TaskPart] = set()
+    if model.feature_layer is not None:
+        there.add("features")
+    if model.reads_texts:
+        there.add("texts")
+    return frozenset(there)
+
+
+def check_task(method: object, task: LocalTask[TensorBatch]) -> None:
+    """Check, before any computation, that a task has what a method uses.
+
+    Args:
+        method: The method.
+        task: The task.
+
+    Raises:
+        MissingInputError: Naming what is missing.
+        UnsupportedRequestError: If the method does not support the request kind, or the
+            request's normalization is not ``local_mean``.
+        InvalidArgumentError: If parameters and model do not fit.
+    """
+    name = methods.name_of(method)
+    if task.params.shape != (task.model.size,):
+        raise InvalidArgumentError(
+            f"params: must have the shape ({task.model.size},), got "
+            f"{tuple(task.params.shape)}; pass one peer's row"
+        )
+    kinds = getattr(method, "kinds", None)
+    if kinds is not None and task.request.kind not in kinds:
+        raise UnsupportedRequestError(
+            f"request: {name} supports {', '.join(sorted(kinds))}, got kind "
+            f"{task.request.kind!r}; {why_not(method, task.request.kind)}"
+        )
+    if task.request.normalization != "local_mean":
+        raise UnsupportedRequestError(
+            f"normalization: must be 'local_mean' for {name}, got "
+            f"{task.request.normalization!r}; single-model methods train on the mean "
+            "over the retain set"
+        )
+    missing = uses_of(method) - task.parts()
+    if missing:
+        raise MissingInputError(
+            f"task: must have {', '.join(sorted(missing))} for {name}, got "
+            f"{', '.join(sorted(task.parts())) or 'nothing'} at peer {task.peer}; "
+            f"{_missing_part_remedy(missing)}"
+        )
+
+
+def _missing_part_remedy(missing: frozenset[TaskPart]) -> str:
+    """Return the remedy for the first missing part."""
+    remedies: dict[TaskPart, str] = {
+        "retain_inputs": "use a method that needs no retained data, such as "
+        "gradient-ascent, or retrain the network",
+        "forget_inputs": "use a method that needs retained data only, such as "
+        "fine-tune",
+        "history": "train the model here, with record=RecordPlan.for_protocols(method)",
+        "features": "name a layer by FlatModel.from_module(..., feature_layer=...), or "
+        "use a model with a hidden layer",
+        "texts": "use a general method, or train a model of dfl_unlearn.language",
+        "class_count": "use a method that supports regression",
+        "fresh_start": "give the task fresh=model.init",
+    }
+    for part, remedy in remedies.items():
+        if part in missing:
+            return remedy
+    return "use another method"
+
+
+def unchanged(method: object, task: LocalTask[TensorBatch]) -> LocalOutcome | None:
+    """Validate a task, or return the trivial outcome if its forget set is empty.
+
+    Args:
+        method: The method; its task is checked unless there is nothing to forget.
+        task: The task.
+
+    Returns:
+        An exact copy at no cost, with an ``exact`` certificate; None if there is
+        something to unlearn.
+    """
+    if task.forget_size or task.elsewhere:
+        check_task(method, task)
+        return None
+    return LocalOutcome(
+        params=task.params.detach().clone(),
+        certificate=exact_certificate(
+            methods.name_of(method),
+            task,
+            Assumption(
+                name="forgotten rows",
+                value="none at this peer",
+                source="proven",
+                note="the model is unchanged",
+            ),
+        ),
+        cost=Cost(),
+    )
+
+
+def exact_certificate(
+    name: str, task: LocalTask[TensorBatch], *assumptions: Assumption
+) -> Certificate:
+    """Return the certificate of a model that equals retraining.
+
+    Args:
+        name: Registered name of the method.
+        task: The task.
+        *assumptions: Its assumptions, in addition to the task's conditions.
+
+    Returns:
+        A certificate that is ``exact`` if all of them hold.
+    """
+    return certify(
+        method=name,
+        request_id=task.request.request_id,
+        group_size=None,
+        scope="release",
+        epsilon=0.0,
+        delta=0.0,
+        sensitivity=0.0,
+        bound="none",
+        noise_std=0.0,
+        accountant="none",
+        assumptions=(*assumptions, *task.conditions),
+        observers=("public",),
+        adaptive=task.request.adaptive,
+        exact=True,
+    )

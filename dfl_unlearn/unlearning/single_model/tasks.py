@@ -1,0 +1,75 @@
+"""Construction of one peer's ``LocalTask`` from a trained run."""
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.data.batch import TensorBatch
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.personal_state import PINNED, personalized_params
+from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.rng import RngTree
+from dfl_unlearn.tracing.local_history import peer_history
+from dfl_unlearn.unlearning.single_model.interface import Budget, LocalTask
+
+
+def local_task(
+    run: TrainedRun,
+    request: ForgetRequest,
+    peer: int | None = None,
+    *,
+    budget: Budget | None = None,
+    ledger: PrivacyLedger | None = None,
+) -> LocalTask[TensorBatch]:
+    """Return one peer's task: its model, its samples and its training history.
+
+    It never includes a neighbour's samples. With one peer it is the centralized task.
+
+    Args:
+        run: The trained run; without a record, the task's ``history`` is None.
+        request: The forget request; it is resolved first.
+        peer: The peer; None is the requester. A peer that owns none of the requested
+            samples has an empty forget set.
+        budget: Compute limits; None for no limits.
+        ledger: Records noise before it is added; None forks the run's ledger.
+    """
+    request = run.resolved(request)
+    peer = request.requester if peer is None else peer
+    run.data.check_peer(peer)
+    rows = run.data.rows(peer)
+    asked = request.mask(run.data)
+    gone = asked[rows]
+    kept = run.data.keep[rows] & ~gone
+    model = run.model
+
+    def fresh(rng: RngTree) -> Tensor:
+        return model.init(rng).to(run.config.torch_dtype)
+
+    def taken(mask: NDArray[np.bool_]) -> TensorBatch:
+        index = torch.from_numpy(np.flatnonzero(mask) + rows.start)
+        store = run.data.store
+        return TensorBatch(store.inputs[index], store.labels[index])
+
+    return LocalTask(
+        model=model,
+        params=personalized_params(run.state.params, run.personal)[peer],
+        forget=taken(gone),
+        retain=taken(kept),
+        forget_rows=np.flatnonzero(gone),
+        retain_rows=np.flatnonzero(kept),
+        request=request,
+        peer=peer,
+        num_classes=run.data.num_classes,
+        history=peer_history(run, peer, asked),
+        fresh=fresh,
+        budget=Budget() if budget is None else budget,
+        ledger=run.ledger.fork() if ledger is None else ledger,
+        conditions=run.conditions(request),
+        companions={
+            name: value
+            for name, value in run.personal.get(peer, {}).items()
+            if name != PINNED
+        },
+    )

@@ -1,0 +1,314 @@
+"""Saving, loading and committing outcomes in a run folder."""
+
+import math
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, get_args
+
+import numpy as np
+
+from dfl_unlearn._core import validate
+from dfl_unlearn._core.files.corruption import detect_corruption
+from dfl_unlearn._core.files.strict_json import from_json
+from dfl_unlearn.accounting.certificate import Certificate
+from dfl_unlearn.accounting.evidence import Evidence
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.data.forget import ForgetRequest
+from dfl_unlearn.engine.messages.transport import MessageLog
+from dfl_unlearn.engine.personal_state import personal_digest
+from dfl_unlearn.engine.run import TrainedRun, state_digest
+from dfl_unlearn.engine.state import PeerState
+from dfl_unlearn.errors import MissingInputError, RefusedError, StoreCorruptError
+from dfl_unlearn.simulation.folder.commit import begin_commit, finish_commit
+from dfl_unlearn.simulation.folder.data_manifest import forgotten_samples_entry
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.run_io import (
+    LEDGER,
+    applied_request_to_dict,
+    read_personal,
+    read_run,
+    read_state,
+    request_from_dict,
+    request_to_dict,
+    stored_ledger_head,
+)
+from dfl_unlearn.unlearning.contracts import Cost, Outcome, OutcomeStatus
+from dfl_unlearn.unlearning.protocol_json import protocol_of
+from dfl_unlearn.unlearning.requests.delivery_progress import progress_from_json
+from dfl_unlearn.unlearning.storage.attempts import OUTCOME_FORMAT, OutcomeFolder
+
+
+def save_outcome(outcome: Outcome, folder: str | Path) -> Path:
+    """Save an in-memory outcome; ``unlearn(folder=...)`` does this automatically.
+
+    Args:
+        outcome: The outcome.
+        folder: The run folder.
+
+    Returns:
+        The directory of the stored outcome.
+    """
+    run_folder = RunFolder(folder)
+    with run_folder.locked():
+        return run_folder.path(_save(outcome, run_folder))
+
+
+def _save(outcome: Outcome, folder: RunFolder) -> str:
+    run = outcome.run
+    place = OutcomeFolder.open(folder, outcome.request, outcome.protocol, run)
+    place.ledger_path.unlink(missing_ok=True)  # left by an interrupted save
+    outcome.ledger.save(place.ledger_path)
+    place.write(outcome)
+    return place.rel
+
+
+def load_outcomes(run: TrainedRun) -> list[Outcome]:
+    """Load the outcomes of attempts on a run's current state, oldest first.
+
+    Attempts on a state that a committed request has replaced are omitted.
+    """
+    if run.folder is None:
+        raise MissingInputError(
+            "run: must come from a run folder, got one in memory; use load_run(path)"
+        )
+    folder = RunFolder(run.folder)
+    present = state_digest(run.state)
+    found = []
+    for place in folder.path("outcomes").glob("*/outcome.json"):
+        at = f"outcomes/{place.parent.name}"
+        with detect_corruption(place):
+            known = folder.read_json(f"{at}/outcome.json")
+            if known["base"] == present:
+                validate.integer(at_least=0, order=known["order"])
+                found.append((known["order"], at, known))
+    outcomes = []
+    for _, at, known in sorted(found, key=lambda row: row[:2]):
+        with detect_corruption(folder.path(at)):
+            outcomes.append(_read_outcome(folder, at, known, run))
+    return outcomes
+
+
+def commit_outcome(
+    outcome: Outcome, *, keep_checkpoints: bool | None = None, reviewed: bool = False
+) -> TrainedRun:
+    """Permanently make an outcome the state of its run.
+
+    Once the new state is durable, everything that depends on the forget set is removed
+    from the folder: the training record, the states of all attempts and the references
+    of other requests.
+
+    Args:
+        outcome: Outcome of a run that has a folder; saved first if it is in memory.
+        keep_checkpoints: Leave that pre-request state on disk. The certificate then
+            says so and is at most ``certified_conditional``. None uses the outcome's
+            setting.
+        reviewed: Commit even if the outcome is held for review.
+
+    Returns:
+        The run as now stored in its folder; the same run for an empty request.
+    """
+    if outcome.request.is_nothing:
+        return outcome.run
+    if keep_checkpoints is None:
+        keep_checkpoints = outcome.keep_checkpoints
+    if outcome.status == "held_for_review" and not reviewed:
+        raise RefusedError(
+            f"outcome of {outcome.request.request_id}: must be complete to be "
+            f"committed, got held for review ({outcome.notes[-1]}); the run is "
+            "unchanged: pass reviewed=True after reviewing it, or retrain"
+        )
+    if outcome.run.folder is None:
+        raise MissingInputError(
+            "outcome: must be of a run with a folder, got one in memory; use "
+            "outcome.as_run() there"
+        )
+    ahead = outcome.as_run().ahead  # raises if a peer is still pending
+    # A record is valid only for the topology on which it was made.
+    keeps_record = keep_checkpoints and not outcome.request.leaves
+    folder = RunFolder(outcome.run.folder)
+    with folder.locked():
+        manifest, present = read_state(folder)
+        _check_not_stale(folder, outcome, present, stored_ledger_head(manifest))
+        place = _ensure_saved(outcome, folder)
+        after = {
+            **manifest,
+            "forgotten": [*manifest["forgotten"], request_to_dict(outcome.request)],
+            "data": {
+                **manifest["data"],
+                **forgotten_samples_entry(outcome.run.data.without(outcome.request)),
+            },
+            "round": outcome.state.round,
+            "ahead": ahead,
+            "state": state_digest(outcome.state),
+            "info": {**manifest["info"], "requests": outcome.run.requests + 1},
+            "carried_out": [
+                *manifest.get("carried_out", ()),
+                applied_request_to_dict(outcome.carried_out),
+            ],
+            "committed": [
+                *manifest.get("committed", ()),
+                {
+                    "request": outcome.request.request_id,
+                    "at": place,
+                    "round": outcome.run.state.round,
+                    "base": state_digest(outcome.run.state),
+                    "state": state_digest(outcome.state),
+                },
+            ],
+            "ledger": list(outcome.ledger.head),
+            "record": manifest["record"] if keeps_record else None,
+            "personal": personal_digest(outcome.personal),
+        }
+        PrivacyLedger.load(
+            folder.path(f"{place}/{LEDGER}"), expected_head=outcome.ledger.head
+        )
+        begin_commit(
+            folder,
+            manifest,
+            after,
+            at=place,
+            detail=f"{outcome.request.request_id} by {outcome.label}",
+            keep_checkpoints=keep_checkpoints,
+        )
+        finish_commit(folder)
+    return read_run(folder.root, data=outcome.run.data, model=outcome.run.model)
+
+
+def _check_not_stale(
+    folder: RunFolder,
+    outcome: Outcome,
+    present: PeerState,
+    noted: tuple[int, str] | None,
+) -> None:
+    """Reject an attempt whose base state or ledger differs from the folder's."""
+    head = PrivacyLedger.load(folder.path(LEDGER), expected_head=noted).entries
+    if (
+        state_digest(present) != state_digest(outcome.run.state)
+        or outcome.ledger.entries[: len(head)] != head
+    ):
+        raise RefusedError(
+            f"{folder.root}: must not have changed since the attempt was made, got "
+            "another committed request; unlearn again on the present state"
+        )
+
+
+def _ensure_saved(outcome: Outcome, folder: RunFolder) -> str:
+    """Return the attempt's path in the folder, saving it first if necessary."""
+    path = outcome.ledger.path
+    if path is not None and path.resolve().parent.parent == folder.path("outcomes"):
+        return f"outcomes/{path.parent.name}"
+    return _save(outcome, folder)
+
+
+def kept_certificate(outcome: Outcome) -> Certificate | None:
+    """Read the current certificate of a stored outcome from the run folder.
+
+    After a commit it lists the retained files instead of describing a trial.
+    """
+    path = outcome.ledger.path
+    if path is None:
+        raise MissingInputError(
+            "outcome: must be stored in a run folder, got one in memory; use "
+            "outcome.certificate"
+        )
+    folder, at = RunFolder(path.parents[2]), f"outcomes/{path.parent.name}"
+    if not folder.path(f"{at}/certificate.json").is_file():
+        return None
+    return Certificate.from_json(folder.read_text(f"{at}/certificate.json"))
+
+
+def read_evidence(folder: RunFolder, at: str) -> Evidence | None:
+    """Return the evidence of a stored certificate; None if nothing was measured."""
+    if folder.path(f"{at}/evidence.json").is_file():
+        return Evidence.from_json(folder.read_text(f"{at}/evidence.json"))
+    if folder.path(f"{at}/certificate.json").is_file():  # of version 0.1.0
+        return Evidence.in_certificate(folder.read_text(f"{at}/certificate.json"))
+    return None
+
+
+def _read_outcome(
+    folder: RunFolder, at: str, known: Mapping[str, Any], run: TrainedRun
+) -> Outcome:
+    validate.one_of((1, OUTCOME_FORMAT), format=known.get("format", 1))
+    request = request_from_dict(folder.read_json(f"{at}/request.json"))
+    tensors = folder.read_tensors(f"{at}/state.safetensors")
+    certificate = None
+    if folder.path(f"{at}/certificate.json").is_file():
+        certificate = Certificate.from_json(folder.read_text(f"{at}/certificate.json"))
+    messages = MessageLog()
+    for line in folder.read_text(f"{at}/messages.jsonl").splitlines():
+        messages.append_row(from_json(line))
+    state = PeerState(params=tensors.pop("params"), slots=tensors, round=known["round"])
+    digest = state_digest(state)
+    if known.get("state", digest) != digest:  # absent in older folders
+        raise StoreCorruptError(
+            f"{folder.path(at)}/state.safetensors: must be the state that was written, "
+            "got another one; the file was changed, unlearn again"
+        )
+    validate.integer(at_least=0, round=known["round"])
+    validate.of_type(dict, info=known["info"])
+    validate.of_type(list, notes=known["notes"])
+    for note in known["notes"]:
+        validate.of_type(str, notes=note)
+    status = known.get("status", "complete")
+    validate.one_of(get_args(OutcomeStatus), status=status)
+    trace = {k: np.array(v) for k, v in known["trace"].items()}
+    if any(values.dtype.kind not in "biuf" for values in trace.values()):
+        raise ValueError("a trace with non-numeric values")
+    return Outcome(
+        run=run,
+        request=request,
+        protocol=protocol_of(known["protocol"]),
+        state=state,
+        certificate=certificate,
+        cost=_cost_from(known["cost"]),
+        preparation=_cost_from(spent) if (spent := known.get("preparation")) else None,
+        ledger=PrivacyLedger.load(
+            folder.path(f"{at}/{LEDGER}"),
+            budget=run.config.privacy_budget,
+            expected_head=stored_ledger_head(known),
+        ),
+        messages=messages,
+        reference=_read_reference(folder, known["reference"], request, run),
+        trace=trace,
+        info=known["info"],
+        notes=tuple(known["notes"]),
+        status=status,
+        **progress_from_json(known),
+        keep_checkpoints=known.get("keep_checkpoints", False),
+        attempt=str(known.get("attempt", "")),  # none in folders of version 0.1.0
+        evidence=read_evidence(folder, at),
+        personal=read_personal(
+            folder,
+            f"{at}/personal.safetensors",
+            known.get("personal"),  # absent in older folders
+            peers=run.topology.n,
+            size=run.model.size,
+        ),
+    )
+
+
+def _cost_from(known: Mapping[str, Any]) -> Cost:
+    for name, value in known.items():
+        if (name, value) != ("computing_peers", None):
+            validate.number(at_least=0, **{name: value})
+    return Cost(**{"simulated_seconds": math.nan, **known})  # absent in older folders
+
+
+def _read_reference(
+    folder: RunFolder, at: str | None, request: ForgetRequest, run: TrainedRun
+) -> TrainedRun | None:
+    if at is None:
+        return None
+    known = folder.read_json(f"{at}/manifest.json")
+    state = PeerState(
+        params=folder.read_tensors(f"{at}/state.safetensors")["params"],
+        round=known["round"],
+    )
+    return run.replaced(
+        topology=run.network_after(request),
+        data=run.data.without(request),
+        state=state,
+        digest=known["digest"],
+        info=known["info"],
+    )

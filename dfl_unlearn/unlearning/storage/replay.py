@@ -1,0 +1,146 @@
+"""Replay of committed requests from the records in a run folder.
+
+A lost state can be recovered by repeating training up to the request. The same protocol
+on the same state with the same keys gives the same ledger entries, released bytes and
+state, each of which is compared with the stored record. No budget is spent and nothing
+is written; values with secure noise are read from storage.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+
+from dfl_unlearn.accounting.ledger.entries import Attempt, LedgerEntry
+from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
+from dfl_unlearn.engine.rejected_attempts import Refusals
+from dfl_unlearn.engine.run import TrainedRun, state_digest
+from dfl_unlearn.errors import InputFileError, ReplayDivergedError
+from dfl_unlearn.simulation.folder.run_folder import RunFolder
+from dfl_unlearn.simulation.folder.run_io import (
+    LEDGER,
+    read_manifest,
+    request_from_dict,
+    stored_ledger_head,
+)
+from dfl_unlearn.unlearning.apply import carried_out_again
+from dfl_unlearn.unlearning.contracts import Outcome
+from dfl_unlearn.unlearning.protocol_json import protocol_of
+from dfl_unlearn.unlearning.storage.outbox import FolderOutbox
+
+
+@dataclass(frozen=True, kw_only=True)
+class CommittedRequest:
+    """A run folder's record of a committed request.
+
+    Attributes:
+        request_id: Its id.
+        at: Path of its attempt within the folder.
+        round: Round of the state to which it was applied.
+        base: Digest of that state.
+        state: Digest of the state after it.
+    """
+
+    request_id: str
+    at: str
+    round: int
+    base: str
+    state: str
+
+
+def committed_requests(folder: str | Path) -> tuple[CommittedRequest, ...]:
+    """Return the requests that were committed to a run folder, oldest first."""
+    known = read_manifest(RunFolder(folder)).get(
+        "committed", ()
+    )  # absent in older folders
+    return tuple(
+        CommittedRequest(
+            request_id=entry["request"],
+            at=entry["at"],
+            round=int(entry["round"]),
+            base=entry["base"],
+            state=entry["state"],
+        )
+        for entry in known
+    )
+
+
+def replay_request(run: TrainedRun, folder: str | Path, request_id: str) -> Outcome:
+    """Replay a committed request on the run as it was before that request.
+
+    ``run``, e.g. trained again, must still contain the forget set.
+
+    Returns:
+        The outcome, whose state, ledger entries and releases are bitwise identical to
+        the committed ones. ``outcome.as_run()`` is the run after the request.
+    """
+    place = RunFolder(folder)
+    found = [x for x in committed_requests(folder) if x.request_id == request_id]
+    if not found:
+        raise InputFileError(
+            f"{place.root}: must have the committed request {request_id!r}, got none; "
+            "its requests are named in manifest.json under committed"
+        )
+    entry = found[-1]
+    before = f"the state before {request_id}"
+    _check_digest(run, before, state_digest(run.state), entry.base)
+    known = place.read_json(f"{entry.at}/outcome.json")
+    attempt = place.read_json(f"{entry.at}/attempt.json")
+    charged = PrivacyLedger.load(
+        place.path(f"{entry.at}/{LEDGER}"),
+        budget=run.config.privacy_budget,
+        expected_head=stored_ledger_head(known),
+    )
+    ledger = charged.rewound(int(attempt["ledger"][0]) + 1)
+    ledger.outbox = FolderOutbox(place, entry.at, read_only=True)
+    key = str(known.get("attempt", ""))  # none in folders of version 0.1.0
+    new = charged.entries[len(ledger.entries) :]
+    ledger.attempt = _attempt_from_entries(new, key, request_id) if key else None
+    request = request_from_dict(place.read_json(f"{entry.at}/request.json"))
+    refusals = Refusals()
+    if attempt.get("refused"):
+        refusals.note(np.flatnonzero(request.mask(run.data)), "")
+    outcome = carried_out_again(
+        run.replaced(refusals=refusals),
+        request,
+        protocol_of(known["protocol"]),
+        ledger,
+        keyed=False,  # the ledger knows the attempt already
+    )
+    if ledger.head != charged.head:
+        raise ReplayDivergedError(
+            f"{request_id}: must produce {len(charged.entries)} ledger entries as "
+            f"before, got {len(ledger.entries)}; use the version that committed it"
+        )
+    _check_digest(
+        run, f"{request_id}: the result", state_digest(outcome.state), entry.state
+    )
+    return replace(outcome, attempt=key)
+
+
+def _attempt_from_entries(
+    entries: Sequence[LedgerEntry], key: str, request_id: str
+) -> Attempt:
+    """Reconstruct an attempt's identity from its ledger entries and stored key.
+
+    The key is not recomputed, because its inputs may have changed: another version has
+    other fields, and a retrained run has another record.
+    """
+    own = [entry for entry in entries if entry.key == key]
+    again = ((e.owner, name) for e in own for name in e.about or ())
+    return Attempt(
+        key=key,
+        carried=(own[0].carried or ()) if own else (),
+        again=tuple(dict.fromkeys(pair for pair in again if pair[1] != request_id)),
+    )
+
+
+def _check_digest(run: TrainedRun, what: str, found: str, expected: str) -> None:
+    """Raise if a state's digest differs from the stored one."""
+    if found != expected:
+        raise ReplayDivergedError(
+            f"replay: {what} must have the digest {expected[:16]}..., got "
+            f"{found[:16]}... after round {run.state.round}; it was made with other "
+            "libraries, data or seeds, so it cannot be reproduced here"
+        )

@@ -1,0 +1,224 @@
+"""What plotly is given for a page is what matplotlib has drawn for paper."""
+
+import json
+import re
+from dataclasses import replace
+from functools import partial
+
+import numpy as np
+import pytest
+from matplotlib.colors import to_hex
+from results.handmade import certificate, made_run, three_outcomes
+from results.made_sweep import claimed, make_sweep, row
+from results.sweep_samples import NEWTON, network_sweep, privacy_sweep
+
+from dfl_unlearn.reporting.plots import draw
+from dfl_unlearn.reporting.plots._style import BLUE, GREY
+from dfl_unlearn.reporting.plots.sweeps import (
+    axis_lines,
+    draw_sweep,
+    front_against_gap,
+    privacy_utility,
+)
+from dfl_unlearn.reporting.report import report_page
+from dfl_unlearn.reporting.results.sweep import SweepView
+from dfl_unlearn.reporting.results.view import ResultsView
+
+EPSILON = "unlearning.0.epsilon"
+
+
+def same(on_page, on_paper, rtol=1e-4):
+    """A page keeps five digits, and null for NaN."""
+    on_page, on_paper = (np.array(v, dtype=float) for v in (on_page, on_paper))
+    assert on_page.size
+    assert on_page.shape == on_paper.shape
+    np.testing.assert_allclose(on_page, on_paper, rtol=rtol, atol=1e-12)
+
+
+def given(page, name):
+    """The JSON values that follow an id on a page."""
+    return json.loads(re.search(rf'id="{name}".*?>(\{{".*?)</script>', page, re.S)[1])
+
+
+def marked(axes):
+    return [line for line in axes.lines if line.get_marker() not in ("None", "")]
+
+
+def both(root, entry):
+    sweep = SweepView.open(root)
+    return report_page(sweep), draw_sweep(partial(entry, sweep))
+
+
+@pytest.fixture(scope="module")
+def view():
+    *others, last = three_outcomes(made_run(n=6))
+    losses, change = np.random.default_rng(0).uniform(0.1, 1, (2, 5, 6))
+    change[0] = np.eye(6)[1]
+    trace = {"peers_forget_loss": losses, "peers_change": change}
+    return ResultsView.of([*others, replace(last, trace=trace)])
+
+
+@pytest.fixture(scope="module")
+def page(view):
+    return report_page(view)
+
+
+@pytest.mark.parametrize(
+    ("chart", "plot", "panel"),
+    [
+        ("consensus", "consensus", 0),
+        ("influence-hops", "influence-hops", 0),
+        ("dilution", "dilution", 0),
+        ("forgetting", "dilution", 1),
+    ],
+)
+def test_curves_have_the_same_names_and_points(view, page, chart, plot, panel):
+    axes = draw(plot, view).axes[panel]
+    traces = sorted(given(page, chart)["data"], key=lambda trace: trace["name"])
+    lines = sorted(axes.lines, key=lambda line: line.get_label())
+    for trace, line in zip(traces, lines, strict=True):
+        assert trace["name"] == line.get_label()
+        same(trace["y"], line.get_ydata())
+        across = line.get_transform() is not axes.transData
+        same(trace["x"], axes.get_xlim() if across else line.get_xdata())
+
+
+def test_training_has_the_same_mean_band_and_final_scores(view, page):
+    left, right = draw("accuracy", view).axes
+    worst, best, mean, _ = given(page, "accuracy")["data"]
+    same(mean["y"], view.run.history.accuracy.mean(axis=1))
+    same([mean["x"], mean["y"]], left.lines[0].get_data())
+    band = left.collections[0].get_paths()[0].vertices[:, 1]
+    same(np.unique(worst["y"] + best["y"]), np.unique(band))
+    final = given(page, "final-accuracy")["data"]
+    same([t["x"] for t in final], [line.get_xdata() for line in right.lines])
+
+
+@pytest.mark.parametrize(
+    ("chart", "panel", "along"), [("methods", 0, "y"), ("forgotten", 1, "x")]
+)
+def test_gaps_to_retraining_have_the_same_ranges(view, page, chart, panel, along):
+    axes, traces = draw("methods", view).axes[panel], given(page, chart)["data"]
+    for trace, bar, whisker in zip(traces, axes.patches, axes.collections, strict=True):
+        mean, (low, high) = bar.get_width(), whisker.get_segments()[0][:, 0]
+        bars = trace[f"error_{along}"]
+        same(trace[along], [mean])
+        same(bars["arrayminus"] + bars["array"], [mean - low, high - mean])
+
+
+def test_influence_arrives_in_the_same_rounds(view, page):
+    (axes,) = draw("influence-front", view).axes
+    drawn = [dots.get_offsets().T for dots in axes.collections]
+    drawn.append(axes.lines[0].get_data())
+    for trace, points in zip(
+        given(page, "influence-front")["data"], drawn, strict=True
+    ):
+        same([trace["x"], trace["y"]], points)
+
+
+def test_heat_maps_have_the_same_cells(view, page):
+    (mesh,) = draw("influence-heatmap", view).axes[0].collections
+    (trace,) = given(page, "influence-heatmap")["data"]
+    same(trace["x"], mesh.get_coordinates()[0, :, 0])
+    same(trace["customdata"], mesh.get_array().filled(0), rtol=5e-3)  # three digits
+
+
+def test_only_what_is_certified_is_full_and_blue(view, page):
+    traces = given(page, "consensus")["data"][1:]
+    assert ["open" in t["marker"]["symbol"] for t in traces] == [False, True, True]
+    for plot in ("consensus", "accuracy"):
+        marks = draw(plot, view).axes[-1].lines[1:4]
+        assert [m.get_color() for m in marks] == [BLUE, GREY, GREY]
+        assert [m.get_markerfacecolor() == BLUE for m in marks] == [True, False, False]
+
+
+def test_every_setting_has_the_same_curves_over_epsilon(tmp_path):
+    root = privacy_sweep(tmp_path / "made", seeds=(0, 1), status="heuristic")
+    page, figure = both(root, privacy_utility)
+    variants = given(page, "privacy-utility")["extra"]["variants"]
+    for variant, axes in zip(variants, figure.axes, strict=True):
+        assert variant["name"] == axes.get_title(loc="left")
+        retrained, before, newton, walk, tune = variant["data"]
+        *curves, level = marked(axes)
+        drawn = [*curves, *axes.lines[-2:]]
+        for trace, line in zip((newton, walk, retrained, before), drawn, strict=True):
+            same([trace["x"], trace["y"]], line.get_data())
+        same(tune["y"] * 2, level.get_ydata())
+        assert walk["name"] in [text.get_text() for text in figure.legends[0].texts]
+
+
+@pytest.fixture(scope="module")
+def regression(tmp_path_factory):
+    """Nothing is retrained; Newton is heuristic at epsilon 4, the other one exact."""
+
+    def rows(point, seed):
+        newton = row("test-mse", 1 / point[EPSILON], protocol="newton-fisher")
+        return [newton, row("test-mse", 0.1, protocol="retrain")]
+
+    def attempts(point, seed):
+        status = "heuristic" if point[EPSILON] == 4 else "certified"
+        exact = ({"use": "retrain"}, certificate("exact"))
+        return [(NEWTON, claimed(point[EPSILON], status)), exact]
+
+    root = tmp_path_factory.mktemp("regression") / "made"
+    return make_sweep(root, {EPSILON: [1.0, 2.0, 4.0]}, rows, (0,), attempts=attempts)
+
+
+def test_no_stroke_joins_a_guarantee_with_a_heuristic_result(regression):
+    page, figure = both(regression, privacy_utility)
+    traces, (axes,) = given(page, "privacy-utility")["data"], figure.axes
+    assert [trace["y"] for trace in traces] == [[1, 0.5], [0.25], [0.1]]
+    assert [list(m.get_ydata()) for m in marked(axes)] == [[1, 0.5], [0.25], [0.1, 0.1]]
+    at_four = [line for line in axes.lines if 4 in line.get_xdata()]
+    assert {to_hex(line.get_markeredgecolor()) for line in at_four} == {GREY}
+
+
+def test_lines_along_an_axis_are_the_explorers_points(regression):
+    page, figure = both(
+        regression, partial(axis_lines, metric="test-mse", axis=EPSILON)
+    )
+    data = given(page, "sweep-data")
+    points = [(*data["places"][data["groups"][v[2]][0]], v[3]) for v in data["values"]]
+    drawn = [tuple(xy) for line in marked(figure.axes[0]) for xy in line.get_xydata()]
+    same(sorted(points), sorted(drawn))
+    assert figure.legends[0].legend_handles[0].get_marker() == "x"  # the least claim
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("fronts", "rank"), [((5, 20, 10, 40), "0.80"), ((None, 20, 10, 5), "?")]
+)
+def test_networks_have_the_same_points_and_correlation(tmp_path, fronts, rank):
+    page, figure = both(network_sweep(tmp_path / "m", fronts=fronts), front_against_gap)
+    traces = given(page, "front-against-gap")["data"]
+    drawn = [tuple(m.get_xydata()[0]) for axes in figure.axes for m in marked(axes)]
+    same(sorted(trace["x"] + trace["y"] for trace in traces), sorted(drawn))
+    assert sum(trace["showlegend"] for trace in traces) == 4
+    said = re.search(r"Front time and spectral gap have a rank \w+ of (\S+)", page)
+    assert (said[1] if said else "?") == rank
+    assert figure.axes[0].get_title(loc="left").split()[2] == rank
+
+
+def test_gaps_that_differ_by_rounding_errors_are_not_ranked(tmp_path):
+    def rows(point, seed):
+        n = point["topology.n"]
+        return [row("spectral-gap", 1 - n * 1e-15), row("effective-spread", n)]
+
+    root = make_sweep(tmp_path / "made", {"topology.n": [4, 5, 6, 7]}, rows, (0,))
+    page, figure = both(root, front_against_gap)
+    assert "have a rank correlation" not in page
+    assert figure.axes[0].get_title(loc="left") == "rank correlation ? (4 topologies)"
+
+
+def test_the_noisy_retraining_of_a_private_baseline_is_no_yardstick(tmp_path):
+    def rows(point, seed):
+        after = row("test-accuracy", 0.5, protocol="dp-gossip")
+        return [after, after | {"world": "reference"}]
+
+    def attempts(point, seed):
+        return [({"use": "dp-gossip"}, claimed(point[EPSILON]))]
+
+    root = make_sweep(tmp_path / "m", {EPSILON: [1.0, 2.0]}, rows, attempts=attempts)
+    page, figure = both(root, privacy_utility)
+    assert [t["name"] for t in given(page, "privacy-utility")["data"]] == ["dp-gossip"]
+    assert [t.get_text() for t in figure.legends[0].texts] == ["dp-gossip (certified)"]

@@ -1,0 +1,68 @@
+"""The rounds by which a peer has reached everybody."""
+
+from dataclasses import replace
+
+import networkx as nx
+import numpy as np
+import pytest
+from networks import blobs
+
+from dfl_unlearn import SimulationConfig, load_topology, simulate
+from dfl_unlearn.data.peers import PeerData
+from dfl_unlearn.engine.trainers.d_sgd import DSgd
+from dfl_unlearn.errors import UnknownPeerError
+from dfl_unlearn.tracing.influence_trace import mixing_power
+from dfl_unlearn.tracing.peer_influence import influence
+
+# The last peer's share: none, a trace, above a tenth of 1/3, above half of it.
+SHARES = np.array(
+    [[0.6, 0.4, 0], [0.6, 0.39, 0.01], [0.6, 0.36, 0.04], [0.5, 0.3, 0.2]]
+)
+TENTH = "with 10 % of a uniform share"
+
+
+@pytest.mark.parametrize(
+    ("count", "words"),
+    [
+        (1, "2 of 3 peers by the last round (1)"),
+        (2, f"all peers by round 4, but not {TENTH} by the last round (4)"),
+        (
+            3,
+            f"all peers by round 4, {TENTH} by round 7, but not 50 % by the last "
+            "round (7)",
+        ),
+        (4, f"all peers by round 4, {TENTH} by round 7, 50 % by round 21"),
+    ],
+)
+def test_reach_names_the_rounds_or_says_that_training_ended_first(count, words):
+    reach = replace(
+        mixing_power(load_topology("ring", n=3), 0, 1),
+        mode="exact",
+        rounds=np.array([1, 4, 7, 21])[:count],
+        norms=5 * SHARES[:count],
+    ).reach()
+    assert str(reach) == f"peer 0 has reached {words}"
+    wanted = [4, 7, 21][: count - 1] + [None] * (4 - count)
+    assert [reach.everybody, reach.tenth, reach.half] == wanted
+
+
+def test_everybody_is_reached_after_a_round_per_hop_from_a_peer_by_its_name():
+    graph = nx.path_graph(["ann", "bob", "cem", "dan", "eva"])
+    run = simulate(graph, blobs([6] * 5), "logistic", SimulationConfig(rounds=8))
+    for name, farthest in nx.eccentricity(graph).items():
+        assert influence(run, name).reach().everybody == farthest
+    assert str(influence(run, 1).reach()).startswith("peer 1 (bob) has reached all")
+    assert "estimated" in str(influence(run, 1, mode="mixing_power").reach())
+    for wrong, message in (("bobb", "did you mean 'bob'"), (5, "got 5"), (-1, "-1")):
+        with pytest.raises(UnknownPeerError, match=message):
+            influence(run, wrong)
+
+
+@pytest.mark.parametrize(("form", "rounds"), [("atc", 3), ("cta", 4)])
+def test_an_estimate_arrives_in_the_round_that_the_data_do(form, rounds):
+    config = SimulationConfig(rounds=6, trainer=DSgd(form=form))
+    run = simulate(
+        "ring", PeerData.load("gaussian-classes", peers=6), "logistic", config
+    )
+    for mode in ("exact", "mixing_power"):
+        assert influence(run, 1, mode=mode).reach().everybody == rounds
