@@ -32,10 +32,7 @@ def identify_attempt(
 ) -> Attempt:
     """Return the identity shared by all releases of an attempt.
 
-    Args:
-        run: The trained run, with its ledger as it was before the attempt.
-        request: The resolved request, with its id.
-        protocol: The protocol.
+    ``request`` is resolved, and the run's ledger is as it was before the attempt.
 
     Returns:
         The attempt. Its key starts with a digest of the request alone, which

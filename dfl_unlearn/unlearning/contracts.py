@@ -369,12 +369,9 @@ def format_certificate_status(certificate: Certificate | None) -> str:
 def summarize_outcome(outcome: Outcome) -> dict[str, str]:
     """Return an outcome's summary as one line of text per key.
 
-    Args:
-        outcome: The outcome; its models are evaluated on the test set if that is cheap.
-
     Returns:
         ``forgotten``, ``protocol``, ``certificate`` and ``cost``, and if applicable
-        ``status``, the test metric, ``preparation`` and ``notes``.
+        ``status``, the test metric (evaluated if cheap), ``preparation`` and ``notes``.
     """
     run, request = outcome.run, outcome.request
     settings = format_settings(outcome.protocol)

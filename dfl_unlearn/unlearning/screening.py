@@ -82,12 +82,9 @@ class Screening:
     def check(
         self, run: TrainedRun, request: ForgetRequest, protocol: "UnlearningProtocol"
     ) -> None:
-        """Reject a request that exceeds a limit, before anything is computed.
+        """Reject a resolved request that exceeds a limit, before anything is computed.
 
-        Args:
-            run: The run, including its earlier requests.
-            request: The resolved request.
-            protocol: The protocol that would execute it.
+        The run's earlier requests count toward the limits.
 
         Raises:
             RequestRateError: If an owner asks for too much at once.

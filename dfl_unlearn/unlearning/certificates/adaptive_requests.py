@@ -41,20 +41,13 @@ def adaptive_request_assumptions(
     delta: float,
     disclosed: bool,
 ) -> list[Assumption]:
-    """Return the assumption that extends a guarantee to an adaptive request.
+    """Return the assumption that extends a guarantee to a resolved adaptive request.
 
-    Args:
-        run: The trained run.
-        request: The resolved request.
-        epsilon: Epsilon of the release, which must use fresh noise.
-        delta: Delta of the release, also used to compose the earlier releases.
-        disclosed: Whether the certificate may state the size of the forget set, on
-            which the total depends.
-
-    Returns:
-        One assumption with the public and the total epsilon. Empty if the request is
-        not adaptive, an earlier release was not private for every sample, the total
-        is not finite, or the size of the forget set is secret.
+    The (epsilon, delta) release must use fresh noise; ``delta`` also composes the
+    earlier releases. The assumption states the public and the total epsilon. The list
+    is empty if the request is not adaptive, an earlier release was not private for
+    every sample, the total is not finite, or the size of the forget set, on which the
+    total depends, may not be ``disclosed``.
     """
     ledger = run.ledger
     if not request.adaptive or not disclosed or run.config.private is None:

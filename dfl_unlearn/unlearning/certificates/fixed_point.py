@@ -99,10 +99,8 @@ def check_fixed_point(run: TrainedRun) -> None:
 class FixedPointEquation:
     """The fixed-point equation R(X) = 0 of a run's training on a dataset.
 
-    Attributes:
-        rate: The constant learning rate.
-        contraction: mu, a lower bound on the Jacobian's eigenvalues.
-        largest: L, an upper bound on them.
+    ``rate`` is the constant learning rate. The Jacobian's eigenvalues are between
+    ``contraction`` (mu) and ``largest`` (L).
     """
 
     def __init__(self, run: TrainedRun, data: PeerData | None = None) -> None:
@@ -242,11 +240,8 @@ def linearized_gossip(
 ) -> tuple[Tensor, int]:
     """Solve (I - W + rate H) D = right using only exchanges between neighbours.
 
-    ``state``, ``right`` (float64) and D have shape ``(N, P)``.
-
-    Returns:
-        D and the number of rounds, which depends only on the eigenvalue bounds and
-        the tolerance.
+    ``state``, ``right`` (float64) and D have shape ``(N, P)``. Returns D and the number
+    of rounds, which depends only on the eigenvalue bounds and the tolerance.
     """
     low, high = equation.contraction, equation.largest
     high = max(high, low * (1 + 1e-9))

@@ -10,15 +10,10 @@ from dfl_unlearn.models.curvature.operators import Objective
 
 
 def network_objective(run: TrainedRun, data: PeerData | None = None) -> Objective:
-    """Return the global objective F = sum_i p_i f_i over the retained samples.
+    """Return the global objective F = sum_i p_i f_i over ``data`` (None: the run's).
 
-    Args:
-        run: Provides the model and the peer weighting.
-        data: The peers' data; None uses the run's. A peer without samples has p_i = 0.
-
-    Returns:
-        The objective, in which each sample of peer i has weight ``p_i / n_i``; n_i is
-        the divisor of the peer's mean (see ``PeerData.counted``).
+    Each sample of peer i has weight ``p_i / n_i``, where n_i is the divisor of the
+    peer's mean (see ``PeerData.counted``). A peer without samples has p_i = 0.
     """
     data = run.data if data is None else data
     return objective_of(run.model, data, run.config.peer_weighting)
@@ -27,16 +22,10 @@ def network_objective(run: TrainedRun, data: PeerData | None = None) -> Objectiv
 def exact_minimizer(
     run: TrainedRun, data: PeerData | None = None, *, gradient_norm: float = 1e-10
 ) -> NewtonPath:
-    """Return the minimizer of the global objective, computed in float64.
+    """Minimize the global objective over ``data`` (None: the run's) in float64.
 
-    Args:
-        run: Provides the model, the peer weighting and the starting point.
-        data: The peers' data; None uses the run's.
-        gradient_norm: Stop once the gradient norm is at most this value.
-
-    Returns:
-        The Newton path. ``theta`` has gradient norm ``residuals[-1]``, which may exceed
-        ``gradient_norm`` if float64 precision is insufficient.
+    Newton's method starts from the run's model and stops at ``gradient_norm``. The
+    norm reached, ``residuals[-1]``, may be larger if float64 precision is insufficient.
 
     Raises:
         UnsupportedRequestError: If the objective is not strongly convex.

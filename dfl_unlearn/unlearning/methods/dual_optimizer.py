@@ -26,13 +26,9 @@ StateType = Literal["params", "float32", "bfloat16"]
 
 
 class DualOptimizer:
-    """One optimizer for forget steps, one for retain steps, of the same parameters.
+    """A ``forget`` and a ``retain`` optimizer of the same parameters.
 
     Both decay the weights if both have a weight decay: twice per pair of steps.
-
-    Attributes:
-        forget: Optimizer of forget steps.
-        retain: Optimizer of retain steps.
 
     Example:
         >>> w = torch.zeros(2, requires_grad=True)
@@ -284,17 +280,10 @@ def stochastic_round_bfloat16(value: Tensor, generator: torch.Generator) -> Tens
 def shared_variance(momentum: float, iterations: int) -> float:
     r"""Return the variance of a parameter under one momentum buffer.
 
-    This is for SGD without dampening after T iterations of one forget and one retain
-    step, with learning rate 1 and independent gradients of mean 0 and variance 1:
-    :math:`\sum_{i=0}^{2T-1} A_i^2` with :math:`A_i = (1 - \alpha^{i+1}) / (1 -
-    \alpha)`.
-
-    Args:
-        momentum: alpha in [0, 1).
-        iterations: T >= 0.
-
-    Returns:
-        The variance; never below ``dual_variance``.
+    This is for SGD with ``momentum`` alpha in [0, 1) and no dampening, after T >= 0
+    ``iterations`` of one forget and one retain step, with learning rate 1 and
+    independent gradients of mean 0 and variance 1: :math:`\sum_{i=0}^{2T-1} A_i^2` with
+    :math:`A_i = (1 - \alpha^{i+1}) / (1 - \alpha)`. It is at least ``dual_variance``.
 
     References:
         Zhong, Luo and Liu (2025), Theorem 3.5 (the inequality).
@@ -305,14 +294,7 @@ def shared_variance(momentum: float, iterations: int) -> float:
 def dual_variance(momentum: float, iterations: int) -> float:
     r"""Return the variance of a parameter under two momentum buffers.
 
-    :math:`2 \sum_{i=0}^{T-1} A_i^2`; see ``shared_variance``.
-
-    Args:
-        momentum: alpha in [0, 1).
-        iterations: T >= 0.
-
-    Returns:
-        The variance.
+    :math:`2 \sum_{i=0}^{T-1} A_i^2`, with the arguments of ``shared_variance``.
     """
     return 2 * _variance(momentum, iterations, steps=1)
 

@@ -55,13 +55,8 @@ def mmcr_loss(z_views: Tensor) -> Tensor:
 
     This is the maximum manifold capacity (MMCR) loss: it is small if views of one
     sample agree and samples differ. Use it in custom pretraining. It depends on the
-    entire batch, so it cannot be the per-sample loss of a ``FlatModel``.
-
-    Args:
-        z_views: Embeddings of V views of B samples, shape ``(B, V, d)``.
-
-    Returns:
-        Shape ``()``, at least ``-sqrt(B min(B, d))``.
+    entire batch, so it cannot be the per-sample loss of a ``FlatModel``. For V views
+    of B samples, shape ``(B, V, d)``, it is a scalar >= ``-sqrt(B min(B, d))``.
 
     References:
         The term and its place in pretraining as in [code: wwq5-code/ManiF].

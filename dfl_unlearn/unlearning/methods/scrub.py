@@ -174,13 +174,7 @@ class Scrub:
 def mean_kl(teacher: Tensor, student: Tensor, temperature: float) -> Tensor:
     """Return the mean over samples of ``KL(teacher || student)``, in nats.
 
-    Args:
-        teacher: Logits, shape ``(B, C)``.
-        student: Logits, shape ``(B, C)``.
-        temperature: T > 0, divides both.
-
-    Returns:
-        Shape ``()``.
+    Both are logits of shape ``(B, C)`` and are divided by ``temperature`` > 0.
     """
     return F.kl_div(
         torch.log_softmax(student / temperature, dim=1),

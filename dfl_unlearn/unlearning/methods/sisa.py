@@ -95,16 +95,10 @@ class Sisa:
         return max(1, round(2 * self.recipe.epochs / (self.slices + 1)))
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
-        """Return the ensemble without the forget set.
+        """Return the ensemble without the forget set, as the outcome's personal state.
 
-        Args:
-            task: The task; an ensemble in its ``companions`` is reused.
-            rng: The random streams.
-
-        Returns:
-            An outcome with the ensemble as personal state. The certificate is
-            ``exact``, or ``heuristic`` if the budget ran out before every stage was
-            trained; a later call resumes.
+        An ensemble in ``task.companions`` is reused. The certificate is ``exact``, or
+        ``heuristic`` if the budget ran out before the last stage; a later call resumes.
         """
         same = unchanged(self, task)
         if same is not None:
@@ -113,14 +107,9 @@ class Sisa:
         return self._train_stages(task, rng, task.retain, task.retain_rows)
 
     def train(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
-        """Train the ensemble on all samples of a task, before any unlearning.
+        """Train the ensemble on all samples of a task, including its forget set.
 
-        Args:
-            task: The task; its forget set is trained on too.
-            rng: The random streams.
-
-        Returns:
-            The ensemble as personal state; no certificate.
+        The outcome has the ensemble as personal state, and no certificate.
 
         Raises:
             MissingInputError: If the task hides samples.
@@ -203,9 +192,8 @@ class Sisa:
     ) -> tuple[Tensor, Tensor]:
         """Return the checkpoints that depend on no sample outside ``places``.
 
-        Returns:
-            The states before every stage and after the last, ``(S, R + 1, P)``, zero
-            where there is none; and the number of completed stages, ``(S,)``.
+        These are the states before every stage and after the last, ``(S, R + 1, P)``,
+        zero if missing, followed by the number of completed stages, ``(S,)``.
         """
         if not self._has_matching_ensemble(task):
             assert task.fresh is not None
@@ -277,12 +265,7 @@ def _epoch_generator(draws: RngTree, epoch: int) -> torch.Generator:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class SisaEnsemble:
-    """The members of a SISA ensemble and their aggregated predictions.
-
-    Attributes:
-        model: The architecture of every member.
-        members: Parameters, shape ``(S, P)``.
-    """
+    """The ``members`` of a SISA ensemble, shape ``(S, P)``, and their aggregation."""
 
     model: FlatModel
     members: Tensor

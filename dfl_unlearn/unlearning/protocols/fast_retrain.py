@@ -43,13 +43,10 @@ from dfl_unlearn.unlearning.protocols.rr_du.variants import NearInitialVariant
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class _FittedModel:
-    """A model that was fitted to the retain set and that every peer holds.
+    """A model ``theta``, shape ``(P,)``, fitted to the retain set and held by all.
 
-    Attributes:
-        theta: Its parameters, shape ``(P,)``.
-        cost: The work; messages are in the transport's log.
-        method: Description of the solver, for the certificate.
-        assumptions: The certificate's assumptions besides the training data.
+    ``cost`` excludes messages, which the transport logs. ``method`` describes the
+    solver for the certificate; ``assumptions`` are those besides the training data.
     """
 
     theta: Tensor

@@ -153,11 +153,8 @@ class NoisyFineTune:
 class ClippingBall:
     """The clipping ball and its noise, determined by public values only.
 
-    Attributes:
-        centre: Shape ``(P,)`` float64.
-        unit: Scale of each parameter, shape ``(P,)``.
-        radius: In these units.
-        release: The joint release of all clipped models, in these units.
+    ``centre`` (float64) and the per-parameter scale ``unit`` have shape ``(P,)``.
+    ``radius`` and the joint ``release`` of all clipped models are in these units.
     """
 
     centre: Tensor

@@ -40,15 +40,10 @@ After = Literal["mix", "train"]
 def dilution_weights(
     topology: Topology, source: int, rounds: int
 ) -> NDArray[np.float64]:
-    """Return the fraction of a change at every peer after each mixing round.
+    """Return the fraction of a change at peer ``source`` that each peer holds.
 
-    Args:
-        topology: The communication graph.
-        source: The peer u whose model changed.
-        rounds: R >= 0.
-
-    Returns:
-        Row r is ``[W^r]_ju`` over the peers j, shape ``(R + 1, N)``, float64.
+    Row r is ``[W^r]_ju`` over the peers j after r mixing rounds, for the source u. The
+    shape is ``(rounds + 1, N)``, float64, with ``rounds`` >= 0.
 
     Raises:
         UnknownPeerError: If ``source`` is not a peer.
@@ -81,17 +76,11 @@ def check_mixes(run: TrainedRun) -> None:
 def gossip_once(
     run: TrainedRun, data: PeerData, state: PeerState, after: After
 ) -> tuple[PeerState, int]:
-    """Return every peer's state after one further round of gossip.
+    """Return the state after one more round, and the per-sample gradients taken.
 
-    Args:
-        run: Provides the topology and the training configuration.
-        data: The retain set.
-        state: The starting state; not modified.
-        after: ``mix``: peers only average, using the W of the run's topology regardless
-            of trainer and schedule. ``train``: one round of the run's training.
-
-    Returns:
-        The state, and the per-sample gradients that the round took.
+    With ``after="mix"`` peers only average, using the W of the run's topology
+    regardless of trainer and schedule. ``"train"`` is one round of the run's training
+    on the retain set ``data``. ``state`` is not modified.
     """
     if after == "train":
         return continue_training(run, data, state, 1)
@@ -174,18 +163,9 @@ def follow_correction(
 ) -> Dilution:
     """Run gossip rounds with and without a correction and compare them.
 
-    This is a measurement by the simulator, which, unlike any peer, sees all models and
-    the forget set. Private training uses the same noise on both sides.
-
-    Args:
-        run: The run before the correction.
-        request: The forget request.
-        corrected: Every peer's model after the correction, shape ``(N, P)``.
-        rounds: Number of gossip rounds.
-        after: The kind of round; see ``gossip_once``.
-
-    Returns:
-        The remaining size of the correction per round and peer.
+    ``corrected``, shape ``(N, P)``, holds the run's models after the correction; for
+    ``after`` see ``gossip_once``. This is a measurement by the simulator: no peer sees
+    all models and the forget set. Private training uses the same noise on both sides.
     """
     run = run.replaced(ledger=run.ledger.fork(), record=None, folder=None)
     request = run.resolved(request)

@@ -54,13 +54,11 @@ def run_recovery_rounds(
     rounds: int,
     transport: Transport,
 ) -> tuple[PeerState, int]:
-    """Let peers adopt the corrected models ``rows``, ``(N, P)``, and train on.
+    """Let peers adopt the corrected models ``rows``, ``(N, P)``, and resume training.
 
     Under faults, a peer that lacks its corrected model can still receive it during
     these rounds and participates from the next round; after a crash it lacks it again.
-
-    Returns:
-        The new state, in the run's dtype, and the number of per-sample gradients.
+    Returns the new state, in the run's dtype, and the number of per-sample gradients.
     """
     rows = rows.to(run.state.params.dtype).clone()
     released = PeerState(params=rows, round=run.state.round)

@@ -92,10 +92,8 @@ def with_present_peers(
 ) -> tuple[TrainedRun, T]:
     """Run a computation that all-reduces over the peers that have not left.
 
-    If a peer leaves meanwhile, the computation is repeated without it.
-
-    Returns:
-        The run of the participating peers (without faults, ``run``) and the result.
+    If a peer leaves meanwhile, the computation is repeated without it. Returns the run
+    of the participating peers (without faults, ``run``) and the result.
     """
     if not isinstance(transport, FaultyTransport):
         return run, compute(run)
@@ -161,10 +159,9 @@ def wait_for_requester(
 def announce_retraining(
     run: TrainedRun, request: ForgetRequest, transport: Transport
 ) -> TrainedRun:
-    """Notify every peer that has not left to retrain from scratch.
+    """Notify every peer that has not left to retrain from scratch; return their run.
 
-    Returns:
-        The run of the notified peers. Without faults, ``run``; nothing is sent.
+    Without faults this is ``run``, and nothing is sent.
     """
     if not isinstance(transport, FaultyTransport):
         return run

@@ -35,13 +35,10 @@ def log_training(
     kind: str = "training",
     working: NDArray[np.bool_] | None = None,
 ) -> int:
-    """Log the work and messages of some rounds, without training.
+    """Log some rounds' work and messages without training; count sample gradients.
 
     ``state`` None means retraining from scratch, under the original faults.
     ``working``, shape ``(N,)``, selects the peers whose steps count; None is all.
-
-    Returns:
-        The number of per-sample gradients.
     """
     if rounds == 0:
         return 0

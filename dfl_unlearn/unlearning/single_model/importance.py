@@ -20,13 +20,11 @@ CUT = "the budget was spent during preparation: nothing was changed"
 def mean_squared_gradients(
     work: LocalWork, data: TensorBatch, *, labels: Labels = "data"
 ) -> Tensor | None:
-    """Return the mean squared per-sample gradient of the data term.
+    """Return the mean squared per-sample gradient of the data term, ``(P,)`` float64.
 
     ``labels="data"`` uses the true labels. ``"model"`` takes the exact expectation over
-    labels drawn from the model, at one gradient per class and sample.
-
-    Returns:
-        Shape ``(P,)`` float64; None if the budget of ``work`` ran out first.
+    labels drawn from the model, at one gradient per class and sample. Returns None if
+    the budget of ``work`` runs out first.
     """
     model, theta = work.model, work.params.double()
     if labels == "model" and model.loss_name == "custom":

@@ -161,12 +161,7 @@ def only(
 ) -> LocalTask[TensorBatch]:
     """Restrict a task to the parts that a method declares in ``uses``.
 
-    Args:
-        task: The task.
-        uses: The method's ``uses``.
-
-    Returns:
-        A task without the other parts; hidden labels are -1 (NaN in a regression).
+    Hidden labels are -1, or NaN in a regression.
     """
     allowed = task.allowed & uses
 
@@ -300,15 +295,8 @@ def why_not(method: object, kind: ForgetKind) -> str:
 def named(method: M | str, field: str) -> "M | UnlearningMethod[TensorBatch]":
     """Return a method; a registered name becomes the method with its defaults.
 
-    Args:
-        method: A method or a name.
-        field: Name of the setting, for the error message.
-
-    Returns:
-        The method.
-
     Raises:
-        UnknownNameError: If nothing is registered under the name.
+        UnknownNameError: If the name is unknown; the message names the ``field``.
     """
     if not isinstance(method, str):
         return method
@@ -322,13 +310,7 @@ def named(method: M | str, field: str) -> "M | UnlearningMethod[TensorBatch]":
 def check_model(method: object, model: FlatModel, num_classes: int) -> None:
     """Check before training that a model has what a method uses.
 
-    Args:
-        method: The method.
-        model: The model.
-        num_classes: 0 for a regression.
-
-    Raises:
-        MissingInputError: Naming what is missing.
+    ``num_classes`` is 0 for a regression. ``MissingInputError`` names what is missing.
     """
     there: set[TaskPart] = {"class_count"} if num_classes else set()
     there |= _model_parts(model)
@@ -354,10 +336,6 @@ def _model_parts(model: FlatModel) -> frozenset[TaskPart]:
 
 def check_task(method: object, task: LocalTask[TensorBatch]) -> None:
     """Check, before any computation, that a task has what a method uses.
-
-    Args:
-        method: The method.
-        task: The task.
 
     Raises:
         MissingInputError: Naming what is missing.
@@ -413,15 +391,9 @@ def _missing_part_remedy(missing: frozenset[TaskPart]) -> str:
 
 
 def unchanged(method: object, task: LocalTask[TensorBatch]) -> LocalOutcome | None:
-    """Validate a task, or return the trivial outcome if its forget set is empty.
+    """Validate a task and return None, unless there is nothing to forget.
 
-    Args:
-        method: The method; its task is checked unless there is nothing to forget.
-        task: The task.
-
-    Returns:
-        An exact copy at no cost, with an ``exact`` certificate; None if there is
-        something to unlearn.
+    In that case, return a copy of the model at no cost, with an ``exact`` certificate.
     """
     if task.forget_size or task.elsewhere:
         check_task(method, task)
@@ -445,15 +417,9 @@ def unchanged(method: object, task: LocalTask[TensorBatch]) -> LocalOutcome | No
 def exact_certificate(
     name: str, task: LocalTask[TensorBatch], *assumptions: Assumption
 ) -> Certificate:
-    """Return the certificate of a model that equals retraining.
+    """Return the certificate of a model that equals retraining, by method ``name``.
 
-    Args:
-        name: Registered name of the method.
-        task: The task.
-        *assumptions: Its assumptions, in addition to the task's conditions.
-
-    Returns:
-        A certificate that is ``exact`` if all of them hold.
+    It is ``exact`` if ``assumptions`` and the task's conditions all hold.
     """
     return certify(
         method=name,

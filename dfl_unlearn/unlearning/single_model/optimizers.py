@@ -48,11 +48,8 @@ class LocalOptimizer:
     def build(self, flat: Tensor, *, fused: bool = False) -> torch.optim.Optimizer:
         """Return torch's optimizer of one flat leaf, shape ``(P,)``.
 
-        Args:
-            flat: The leaf.
-            fused: Use fused Adam, which makes one pass over the parameters instead of
-                eight. It is eight times as fast on a million parameters; the last
-                digits differ.
+        ``fused`` Adam makes one pass over the parameters instead of eight. It is eight
+        times as fast on a million parameters; the last digits differ.
         """
         if self.kind == "sgd":
             return torch.optim.SGD(
@@ -79,13 +76,7 @@ class LocalOptimizer:
 
 
 def check_passes(*, epochs: object, batch_size: object, optimizer: object) -> None:
-    """Validate the hyperparameters of a method that trains in epochs.
-
-    Args:
-        epochs: An integer >= 1.
-        batch_size: An integer >= 1, or None for the full batch.
-        optimizer: A ``LocalOptimizer``.
-    """
+    """Check ``epochs`` >= 1, ``batch_size`` >= 1 or None, and a ``LocalOptimizer``."""
     wrong = InvalidHyperparameterError
     validate.integer(epochs=epochs, at_least=1, error=wrong)
     if batch_size is not None:

@@ -68,19 +68,11 @@ def train(
     passes: Iterator[int],
     order: Callable[[int], torch.Generator],
 ) -> bool:
-    """Train for some epochs, starting from the current parameters.
+    """Train from the current parameters; return False if the budget ran out first.
 
-    Args:
-        work: The model state.
-        optimizer: From ``work.optimizer``; its state is kept.
-        recipe: Batch size and learning rates.
-        data: The samples; may be empty.
-        epochs: Number of epochs, also the length of the schedule.
-        passes: ``work.epochs(...)``, one entry per epoch that the budget allows.
-        order: Maps an epoch to the generator that shuffles it.
-
-    Returns:
-        Whether training finished before the budget ran out.
+    ``optimizer`` comes from ``work.optimizer`` and keeps its state. ``epochs`` is also
+    the length of the schedule, and ``passes`` is ``work.epochs(...)``. ``order`` maps
+    an epoch to the generator that shuffles ``data``, which may be empty.
     """
     for epoch in range(epochs):
         if next(passes, None) is None:
@@ -107,17 +99,11 @@ def repeat_training(
     *,
     first: int = 0,
 ) -> bool:
-    """Replay the recorded training steps on the retain set.
+    """Replay the recorded steps on the retain set; False if the budget ran out first.
 
-    Args:
-        work: The model state, at the parameters before step ``first``.
-        history: The recorded training history.
-        batch_rows: Maps a step to its batch, as indices into the original training set;
-            removed samples are skipped.
-        first: The first step; momentum restarts there.
-
-    Returns:
-        Whether training finished before the budget ran out.
+    ``work`` holds the parameters before step ``first``, where momentum restarts.
+    ``batch_rows`` maps a step to its batch, as indices into the original training set;
+    removed samples are skipped.
 
     Raises:
         UnsupportedRequestError: If training did not use sgd.
@@ -162,15 +148,10 @@ def steps_per_epoch(history: LocalHistory) -> int:
 def recorded_gradient(
     work: LocalWork, batch: TensorBatch, clip_norm: float | None
 ) -> Tensor:
-    """Return the gradient of the training objective on a batch, ``(P,)``.
+    """Return a batch's mean per-sample gradient plus the l2 term, shape ``(P,)``.
 
-    Args:
-        work: The model state.
-        batch: The remaining samples of a batch; if empty, only the l2 term counts.
-        clip_norm: Bound on every sample's gradient of the data term, or None.
-
-    Returns:
-        The mean of the clipped per-sample gradients, plus the l2 term.
+    Each sample's gradient of the data term is clipped to ``clip_norm``, if given. For
+    an empty batch only the l2 term counts.
     """
     if len(batch) and clip_norm is None:
         return work.gradient(work.objective(batch), len(batch))

@@ -40,9 +40,7 @@ FORGET_ORDER = 1
 class EpochSchedule:
     """Schedule with a pass over the forget set, then the retain set, in each epoch.
 
-    Attributes:
-        epochs: Number of epochs.
-        forget_epochs: Number of initial epochs with a forget pass; None means all.
+    Only the first ``forget_epochs`` have a forget pass; None means all.
     """
 
     epochs: int
@@ -51,13 +49,10 @@ class EpochSchedule:
 
 @dataclass(frozen=True, kw_only=True)
 class InterleavedSchedule:
-    """Schedule of retain steps, some of which are preceded by a forget step.
+    """Schedule of ``iterations`` retain steps with forget steps between them.
 
-    An epoch is a pass over the retain set; the forget set is cycled.
-
-    Attributes:
-        iterations: Number of retain steps.
-        forget_every: A forget step comes before iterations 0, k, 2k, ...
+    A forget step precedes iterations 0, k, 2k, ... for k = ``forget_every``. An epoch
+    is a pass over the retain set; the forget set is cycled.
     """
 
     iterations: int
@@ -122,14 +117,7 @@ class TwoObjectiveMethod(Protocol):
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class StepOptimizers:
-    """The optimizer and the learning rate of each kind of step.
-
-    Attributes:
-        forget: Optimizer of forget steps.
-        retain: Optimizer of retain steps; may be the same object.
-        forget_rate: Learning rate of the first forget step.
-        retain_rate: Learning rate of the first retain step.
-    """
+    """The optimizer (possibly shared) and first learning rate of each step kind."""
 
     forget: torch.optim.Optimizer
     retain: torch.optim.Optimizer
@@ -170,7 +158,7 @@ def run_alternating_steps(
     """Alternate forget and retain steps until the schedule or the budget ends.
 
     The outcome has no certificate. Its trace holds the mean loss of each kind of step,
-      with one entry per epoch that had such steps.
+    with one entry per epoch that had such steps.
     """
     trace: dict[str, list[float]] = {"forget_loss": [], "retain_loss": []}
     for epoch in work.epochs(_count_epochs(aims)):

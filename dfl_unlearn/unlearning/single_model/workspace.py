@@ -48,14 +48,7 @@ class LocalWork:
         params: Tensor | None = None,
         mask: Tensor | None = None,
     ) -> None:
-        """Start from a copy of the task's parameters.
-
-        Args:
-            task: The task.
-            rng: The method's random streams.
-            params: Initial parameters to use instead of the task's, shape ``(P,)``.
-            mask: Weights that may change, bool ``(P,)``; None is all of them.
-        """
+        """Start from a copy of ``params``, shape ``(P,)``, or else of the task's."""
         self.task = task
         self.model = task.model
         start = task.params if params is None else params.to(task.params)
@@ -103,17 +96,11 @@ class LocalWork:
         return self.model.l2 / 2 * total
 
     def objective(self, batch: TensorBatch, logits: Tensor | None = None) -> Tensor:
-        """Return the training objective on a batch: mean data term plus l2 term.
+        """Return the scalar training objective on a batch: mean data term plus l2 term.
 
-        Dropout, if the model has any, uses a random stream specific to the step.
-
-        Args:
-            batch: The samples.
-            logits: Their result from ``logits``, if another loss term uses it too; one
-                forward and one backward pass then serve both.
-
-        Returns:
-            Shape ``()``.
+        Dropout, if the model has any, uses a random stream specific to the step. Pass
+        the batch's ``logits`` if another loss term uses them too, so that both share
+        one forward and one backward pass.
         """
         if logits is None and self.model.drops:
             with dropout_enabled(self.generator(round=self.steps, draw=_MASKS)):
@@ -125,14 +112,10 @@ class LocalWork:
         return mean + self.decay() if self.model.l2 else mean
 
     def gradient(self, loss: Tensor, rows: int) -> Tensor:
-        """Return the gradient of a loss at the current parameters, shape ``(P,)``.
+        """Return the gradient of a loss, shape ``(P,)``; 0 for unused parameters.
 
-        Args:
-            loss: Made from ``logits``, ``losses``, ``features`` or ``objective``.
-            rows: Number of samples in the loss, for cost accounting.
-
-        Returns:
-            A flat vector; 0 where the loss does not depend on a parameter.
+        ``loss`` is built from ``logits``, ``losses``, ``features`` or ``objective`` on
+        ``rows`` samples, which count toward the cost.
         """
         self.sample_gradients += rows
         leaves = list(self.leaves.values())
@@ -147,12 +130,7 @@ class LocalWork:
     def optimizer(
         self, spec: LocalOptimizer, *, fused: bool = False
     ) -> torch.optim.Optimizer:
-        """Return an optimizer of the parameters; its state counts as memory.
-
-        Args:
-            spec: The optimizer settings.
-            fused: See ``LocalOptimizer.build``.
-        """
+        """Return ``spec.build`` of the parameters; its state counts as memory."""
         self.optimizer_floats += spec.state_floats(self.model.size)
         return spec.build(self.flat, fused=fused)
 
@@ -171,12 +149,8 @@ class LocalWork:
     ) -> None:
         """Take one step; weights outside the mask stay bitwise identical.
 
-        Args:
-            optimizer: From ``optimizer``.
-            gradient: Shape ``(P,)``.
-            objective: Whether it is a forget or a retain step.
-            clip_norm: Bound on the norm of the (masked) gradient.
-            learning_rate: Learning rate of this step; None uses the optimizer's.
+        ``clip_norm`` bounds the norm of the masked ``gradient``, shape ``(P,)``. A
+        ``learning_rate`` overrides the optimizer's for this step.
 
         Raises:
             NumericalError: If the parameters are no longer finite.
@@ -196,11 +170,7 @@ class LocalWork:
     def after_step(
         self, objective: Objective, *optimizers: torch.optim.Optimizer
     ) -> None:
-        """Apply the mask and count a step that was taken outside ``step``.
-
-        Args:
-            objective: Whether it was a forget or a retain step.
-            *optimizers: Optimizers whose state is masked as well.
+        """Count a step taken outside ``step``; mask it and the optimizers' state.
 
         Raises:
             NumericalError: If the parameters are no longer finite.
@@ -262,16 +232,10 @@ class LocalWork:
         epoch: int = 0,
         draw: int = 0,
     ) -> Iterator[TensorBatch]:
-        """Yield shuffled batches until the budget is spent.
+        """Yield shuffled batches until the budget is spent; the last may be smaller.
 
-        Args:
-            data: The samples.
-            size: Batch size; None yields all samples, unshuffled.
-            epoch: Selects the shuffle, together with ``draw``.
-            draw: Stream number; use a different one for each dataset.
-
-        Yields:
-            Batches; the last one may be smaller.
+        ``size`` None yields all samples, unshuffled. ``epoch`` and the stream number
+        ``draw`` select the shuffle; use a different ``draw`` for each dataset.
         """
         order = torch.arange(len(data))
         if size is not None:
@@ -283,14 +247,9 @@ class LocalWork:
             yield TensorBatch(data.inputs[index], data.labels[index])
 
     def generator(self, *, round: int = 0, draw: int = 0) -> torch.Generator:
-        """Return the generator for this method, peer, request and epoch.
+        """Return a fresh generator for this method, peer, request and epoch ``round``.
 
-        Args:
-            round: The epoch.
-            draw: Stream number; those below 16 are reserved for batch orders.
-
-        Returns:
-            A fresh generator of torch.
+        Stream numbers ``draw`` below 16 are reserved for batch orders.
         """
         return self._rng.torch(
             "method",
@@ -310,18 +269,9 @@ class LocalWork:
         info: Mapping[str, float | str] | None = None,
         notes: Sequence[str] = (),
     ) -> LocalOutcome:
-        """Return the outcome with the current parameters and the accumulated cost.
+        """Return the outcome with the accumulated cost; see ``LocalOutcome``.
 
-        Args:
-            certificate: The certificate, or None.
-            params: Parameters to use instead of the current ones, shape ``(P,)``.
-            personal: Tensors that stay with the peer.
-            trace: Values per step or epoch.
-            info: Diagnostic values for display.
-            notes: Sentences for the report.
-
-        Returns:
-            The outcome.
+        ``params``, shape ``(P,)``, defaults to the current parameters.
         """
         end = self.flat.detach() if params is None else params
         changeable = self.model.size if self.mask is None else int(self.mask.sum())
@@ -358,21 +308,10 @@ def descend(
     draw: int = 0,
     clip_norm: float | None = None,
 ) -> float:
-    """Train for one epoch, with one step per batch.
+    """Train for one epoch; return the mean loss before each step (NaN if none).
 
-    Args:
-        work: The model state.
-        optimizer: From ``work.optimizer``.
-        data: The samples.
-        loss: Maps a batch to the loss to minimize.
-        batch_size: Samples per step; None is the full batch.
-        epoch: Selects the shuffle.
-        objective: Whether these are forget or retain steps.
-        draw: As in ``LocalWork.batches``.
-        clip_norm: Bound on the gradient's norm.
-
-    Returns:
-        Mean of the losses before each step; NaN where no step was taken.
+    ``optimizer`` comes from ``work.optimizer``, and ``loss`` maps a batch to the value
+    to minimize. For the other arguments see ``LocalWork.batches`` and ``step``.
     """
     seen = []
     for batch in work.batches(data, batch_size, epoch=epoch, draw=draw):

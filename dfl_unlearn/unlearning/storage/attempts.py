@@ -41,12 +41,7 @@ OUTCOME_FORMAT = 2
 
 @dataclass(frozen=True)
 class OutcomeFolder:
-    """The directory of one attempt: ``outcomes/<request>.<protocol>``.
-
-    Attributes:
-        folder: The run folder.
-        rel: The attempt's path relative to the run folder.
-    """
+    """An attempt's directory in a run folder: ``outcomes/<request>.<protocol>``."""
 
     folder: RunFolder
     rel: str

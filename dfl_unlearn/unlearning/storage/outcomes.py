@@ -39,14 +39,9 @@ from dfl_unlearn.unlearning.storage.attempts import OUTCOME_FORMAT, OutcomeFolde
 
 
 def save_outcome(outcome: Outcome, folder: str | Path) -> Path:
-    """Save an in-memory outcome; ``unlearn(folder=...)`` does this automatically.
+    """Save an in-memory outcome in a run folder and return its directory.
 
-    Args:
-        outcome: The outcome.
-        folder: The run folder.
-
-    Returns:
-        The directory of the stored outcome.
+    ``unlearn(folder=...)`` does this automatically.
     """
     run_folder = RunFolder(folder)
     with run_folder.locked():

@@ -92,12 +92,8 @@ def trajectory_conditions(
 class Claim:
     """The guarantee of a release, evaluated before any budget is spent.
 
-    Attributes:
-        sensitivity: Delta; NaN where no bound follows.
-        noise_std: 0 where no noise is added.
-        epsilon: The epsilon that the noise achieves, or None.
-        regime: The convexity regime assumed for the loss.
-        assumptions: Every constant and condition.
+    ``sensitivity`` is NaN if no bound follows, ``noise_std`` is 0 without noise, and
+    ``epsilon`` is the value that the noise achieves, if any.
     """
 
     sensitivity: float

@@ -52,11 +52,8 @@ from dfl_unlearn.unlearning.single_model.tasks import local_task
 class CorrectedState:
     """State of all peers before gossip resumes; variants modify it in place.
 
-    Attributes:
-        params: Shared models, shape ``(N, P)``.
-        personal: Each peer's private, unshared state.
-        cost: Total cost of all peers' methods.
-        notes: Notes on what was disclosed to whom.
+    ``params``, shape ``(N, P)``, is shared and ``personal`` is not. ``cost`` sums all
+    peers' methods, and ``notes`` say what was disclosed to whom.
     """
 
     params: Tensor
@@ -84,7 +81,6 @@ class RequesterVariant:
     """``reentry="requester"``: the method runs at the owners, and gossip follows.
 
     Attributes:
-        protocol: The hyperparameters.
         violates: Names and values of the method's assumptions that the variant breaks.
         corrects_once: Whether only gossip follows the correction.
     """

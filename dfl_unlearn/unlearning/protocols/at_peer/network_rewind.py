@@ -286,8 +286,7 @@ def _retrain_from_checkpoint(
 ) -> tuple[PeerState, int]:
     """Retrain from a checkpoint while the peers in ``stays`` keep their models.
 
-    Returns:
-        The state, and the number of per-sample gradients of the peers that trained.
+    Also returns the number of per-sample gradients of the peers that trained.
     """
     data, rounds = run.data.without(request), run.config.rounds - start
     begun = PeerState(params=params, round=start)

@@ -131,10 +131,7 @@ def smallest_eigenvalue(topology: Topology) -> float:
 class NetworkBound:
     """Bound on the distance between the rewound and the retrained models.
 
-    Attributes:
-        sensitivity: Bound for the stack of all models, including rounding.
-        rounding: Effect of floating-point rounding on the stack.
-        assumptions: Every constant and condition.
+    It applies to the stack of all models, and ``sensitivity`` includes ``rounding``.
     """
 
     sensitivity: float

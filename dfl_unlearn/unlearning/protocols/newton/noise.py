@@ -35,11 +35,8 @@ _SAFE = 1 + 1e-9  # margin on secure noise, since sums of RDP curves round up
 class ReleasePlan:
     """The Gaussian releases of an outcome, determined by public values only.
 
-    Attributes:
-        release: A single release, with its noise scale.
-        count: Number of identical, independent releases.
-        seen: Number of releases that the covered observer sees.
-        coordinates: Dimension of each release.
+    There are ``count`` independent copies of ``release``, each of dimension
+    ``coordinates``; the covered observer sees ``seen`` of them.
     """
 
     release: GaussianRelease

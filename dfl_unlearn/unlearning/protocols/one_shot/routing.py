@@ -46,17 +46,10 @@ def gather_at_requester(
 ) -> bool:
     """Send the other owners' parts of a forget set to the requester along a tree.
 
-    Args:
-        transport: Logs the messages.
-        counts: Result of ``forget_counts``.
-        requester: The root of the tree.
-        kind: Name of the samples in the message log.
-        sample_bytes: Size of one sample; None if samples cannot replace sums.
-        sums_bytes: Size of the sums, which are aggregated on the way; None if sums
-            are not sufficient.
-
-    Returns:
-        Whether sums were sent, which happens if they take fewer bytes.
+    ``counts`` comes from ``forget_counts``; ``kind`` names the samples in the log.
+    Owners send samples of ``sample_bytes`` each or sums of ``sums_bytes``, aggregated
+    on the way; None marks a form that is not sufficient. Returns whether sums were
+    sent, which happens if they take fewer bytes.
     """
     others = [owner for owner in counts if owner != requester]
     if not others:

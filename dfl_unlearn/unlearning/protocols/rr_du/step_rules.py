@@ -18,8 +18,7 @@ _FIRST_STEP = 0.01  # times 1 + the initial norm; steps then grow geometrically
 class StepRule(Protocol):
     """Interface of a rule that turns directions into steps.
 
-    Attributes:
-        vectors: Number of model-sized vectors in the token, including the model.
+    ``vectors`` counts the model-sized vectors in the token, including the model.
     """
 
     vectors: ClassVar[int]

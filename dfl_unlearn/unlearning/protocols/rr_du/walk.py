@@ -89,13 +89,10 @@ class Route:
     def send(
         self, transport: Transport, payload_bytes: int, work: NDArray[np.float64]
     ) -> NDArray[np.int64]:
-        """Send the token along the route, edge by edge.
+        """Send the token along the route, edge by edge; return the messages per hop.
 
-        ``work``, shape ``(T,)``, is the holder's per-sample gradients at every hop.
-
-        Returns:
-            Messages per hop, shape ``(T,)``: none at the start or if the token stays,
-            and several if a restart is forwarded.
+        ``work`` holds the per-sample gradients of every hop; both have shape ``(T,)``.
+        The start and a token that stays take no message, a forwarded restart several.
         """
         messages = np.zeros(len(self.holders), dtype=np.int64)
         if self.faulty is not None:
