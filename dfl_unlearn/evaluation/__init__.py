@@ -1,1 +1,1 @@
-"""Metrics, their tables, membership inference attacks and privacy audits."""
+"""Metrics, their tables, benchmarks, membership inference and privacy audits."""

@@ -43,14 +43,7 @@ def softmax(logits: ArrayLike) -> Floats:
 
 
 def entropy(probabilities: ArrayLike) -> Floats:
-    """Return ``-sum_c p_c ln p_c``, in nats.
-
-    Args:
-        probabilities: Shape ``(..., C)``.
-
-    Returns:
-        Shape ``(...,)``.
-    """
+    """Return ``-sum_c p_c ln p_c`` in nats; shape ``(..., C)`` becomes ``(...,)``."""
     p = np.asarray(probabilities, dtype=np.float64)
     return np.asarray(-(p * _floored_log(p)).sum(axis=-1))
 
@@ -60,12 +53,8 @@ def modified_entropy(probabilities: ArrayLike, labels: ArrayLike) -> Floats:
 
     Zero if the model is certain of the label, large if it is certain of another class.
 
-    Args:
-        probabilities: Shape ``(..., B, C)``.
-        labels: Classes y, integers, shape ``(B,)``.
-
     Returns:
-        Shape ``(..., B)``.
+        Shape ``(..., B)``, for probabilities ``(..., B, C)`` and classes y ``(B,)``.
     """
     p = np.asarray(probabilities, dtype=np.float64)
     true = _gather_true_class(p, labels)
@@ -76,14 +65,10 @@ def modified_entropy(probabilities: ArrayLike, labels: ArrayLike) -> Floats:
 
 
 def logit_score(logits: ArrayLike, labels: ArrayLike) -> Floats:
-    """Return ``ln(p_y / (1 - p_y))``, computed from logits without a floor.
-
-    Args:
-        logits: Logits or log-probabilities, shape ``(..., B, C)``.
-        labels: Classes y, integers, shape ``(B,)``.
+    """Return ``ln(p_y / (1 - p_y))`` from logits or log-probabilities, with no floor.
 
     Returns:
-        Shape ``(..., B)``.
+        Shape ``(..., B)``, for logits ``(..., B, C)`` and classes y ``(B,)``.
     """
     z = np.asarray(logits, dtype=np.float64)
     y = np.asarray(labels, dtype=np.int64)
@@ -171,15 +156,7 @@ def balanced_accuracy(members: ArrayLike, nonmembers: ArrayLike) -> float:
 
 
 def kullback_leibler(p: ArrayLike, q: ArrayLike) -> Floats:
-    """Return ``KL(p || q) = sum_c p_c ln(p_c / q_c)``, in nats.
-
-    Args:
-        p: Probabilities, shape ``(..., C)``.
-        q: Probabilities, same shape.
-
-    Returns:
-        Shape ``(...,)``.
-    """
+    """Return ``KL(p || q) = sum_c p_c ln(p_c / q_c)`` over the last axis, in nats."""
     first, second = (np.asarray(x, dtype=np.float64) for x in (p, q))
     return np.asarray(
         (first * (_floored_log(first) - _floored_log(second))).sum(axis=-1)
@@ -187,15 +164,7 @@ def kullback_leibler(p: ArrayLike, q: ArrayLike) -> Floats:
 
 
 def jensen_shannon(p: ArrayLike, q: ArrayLike) -> Floats:
-    """Return the Jensen-Shannon divergence of two distributions.
-
-    Args:
-        p: Probabilities, shape ``(..., C)``.
-        q: Probabilities, same shape.
-
-    Returns:
-        In [0, ln 2] nats, shape ``(...,)``.
-    """
+    """Return the Jensen-Shannon divergence over the last axis, in [0, ln 2] nats."""
     first, second = (np.asarray(x, dtype=np.float64) for x in (p, q))
     middle = (first + second) / 2
     both = kullback_leibler(first, middle) + kullback_leibler(second, middle)

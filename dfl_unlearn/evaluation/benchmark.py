@@ -190,32 +190,14 @@ class Comparison:
         return frame.astype({name: "float64" for name in numbers if name in frame})
 
     def to_csv(self, path: str | Path) -> Path:
-        """Write ``frame`` to a CSV file atomically.
-
-        Args:
-            path: The file; its folder must exist.
-
-        Returns:
-            The path.
-        """
+        """Write ``frame`` atomically to a CSV file in an existing folder."""
         path = Path(path)
         text = self.frame.to_csv(index=False, lineterminator="\n")
         write_file(path, text.encode())
         return path
 
     def row(self, setting: str, method: str) -> Row:
-        """Return the row of a setting and method.
-
-        Args:
-            setting: Name of the setting.
-            method: Name of the method.
-
-        Returns:
-            The row.
-
-        Raises:
-            InvalidArgumentError: If the table has no such row.
-        """
+        """Return the row of a setting and method, or raise InvalidArgumentError."""
         for row in self.rows:
             if (row.setting, row.method) == (setting, method):
                 return row

@@ -161,15 +161,7 @@ def measure(
 
 
 def write_lines(lines: Iterable[Line], path: str | Path) -> Path:
-    """Write lines to a CSV file atomically, so that a comparison can be resumed.
-
-    Args:
-        lines: Measurements of any settings, methods and forget sets.
-        path: The file; its folder must exist.
-
-    Returns:
-        The path.
-    """
+    """Write lines atomically to a CSV file in an existing folder, to resume later."""
     lines = tuple(lines)
     others = dict.fromkeys(name for line in lines for name in line.values)
     names = (*MINIMUM, *(name for name in others if name not in MINIMUM))
@@ -192,17 +184,7 @@ def write_lines(lines: Iterable[Line], path: str | Path) -> Path:
 
 
 def read_lines(path: str | Path) -> tuple[Line, ...]:
-    """Read a file written by ``write_lines``.
-
-    Args:
-        path: The file.
-
-    Returns:
-        The lines, validated again.
-
-    Raises:
-        InvalidArgumentError: If the columns are wrong or a cell is not a number.
-    """
+    """Read and validate a file of ``write_lines``, or raise InvalidArgumentError."""
     with Path(path).open(newline="", encoding="utf-8") as file:
         records = list(csv.reader(file))
     header = tuple(records[0]) if records else ()

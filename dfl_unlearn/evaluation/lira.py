@@ -88,11 +88,7 @@ class Targets:
 
     @classmethod
     def of(cls, view: EvaluationView, pairs: int = PAIRS) -> "Targets":
-        """Sample the targets of an outcome, reproducibly per request.
-
-        Args:
-            view: The outcome.
-            pairs: Maximum number of forget samples to attack.
+        """Sample up to ``pairs`` pairs of targets, reproducibly per request.
 
         Returns:
             The targets.
@@ -291,17 +287,7 @@ def _prepare_attack(
 def shadow_scores(
     view: EvaluationView, targets: Targets, *, unlearned: bool, shadows: int = SHADOWS
 ) -> Shadows:
-    """Train the shadow runs of an outcome, or look them up in the view's cache.
-
-    Args:
-        view: Provides the configuration and the protocol.
-        targets: The target samples.
-        unlearned: Whether shadows unlearn their targets with the protocol.
-        shadows: Number of shadow runs; even.
-
-    Returns:
-        Their scores.
-    """
+    """Train or look up the shadow runs; the arguments are as in ``attack_network``."""
     inside = _shadow_membership(view, targets, shadows)
 
     def compute() -> torch.Tensor:

@@ -73,11 +73,7 @@ class Cache:
     """A tensor cache with a size limit in bytes and no eviction."""
 
     def __init__(self, limit: int = CACHE_BYTES) -> None:
-        """Create an empty cache.
-
-        Args:
-            limit: Capacity in bytes; a tensor that does not fit is always recomputed.
-        """
+        """Create a cache of ``limit`` bytes; what does not fit is recomputed."""
         self.free = limit
         self._kept: dict[tuple[object, ...], Tensor] = {}
         self._common: set[tuple[object, ...]] = set()

@@ -15,12 +15,7 @@ from dfl_unlearn.evaluation.metrics import metrics
 
 @dataclass(frozen=True, kw_only=True)
 class Section:
-    """A registered name and the arguments to build it with.
-
-    Attributes:
-        use: The name.
-        fields: Its keyword arguments; in a file they are siblings of ``use``.
-    """
+    """A registered name, ``use``, and its arguments (its siblings in a file)."""
 
     use: str
     fields: Mapping[str, Any] = field(default_factory=dict)
@@ -28,11 +23,7 @@ class Section:
 
 @dataclass(frozen=True, kw_only=True)
 class TopologySection(Section):
-    """The communication graph.
-
-    Attributes:
-        mixing: Name of the mixing rule, or None for the topology's default.
-    """
+    """The communication graph; ``mixing`` names a rule, or is None for the default."""
 
     positional: ClassVar[bool] = True
 
@@ -241,11 +232,7 @@ class RequestForm:
 
 @dataclass(frozen=True, kw_only=True)
 class RequestList:
-    """A file with several requests, each under ``[[forget]]`` as in an experiment.
-
-    Attributes:
-        forget: The requests, in the order in which they are applied.
-    """
+    """A file with ``[[forget]]`` requests as in an experiment, applied in order."""
 
     forget: tuple[ForgetRequest, ...]
 

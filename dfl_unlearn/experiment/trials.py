@@ -47,13 +47,7 @@ _KNOWN = ("settings", "run")
 
 @dataclass(frozen=True, kw_only=True)
 class Refusal:
-    """A protocol's rejection of a forget request.
-
-    Attributes:
-        request_id: The request's id.
-        protocol: The protocol's label in tables, e.g. ``at-peer.salun``.
-        error: The reason.
-    """
+    """A rejected forget request; ``protocol`` is a label such as ``at-peer.salun``."""
 
     request_id: str
     protocol: str
@@ -66,15 +60,11 @@ class Refusal:
 
 
 def planned(run: TrainedRun, protocols: Iterable[UnlearningProtocol]) -> TrainedRun:
-    """Declare several protocols as fixed in advance, for trials on one run.
+    """Declare protocols and their bounds as fixed in advance, for trials on one run.
 
     After a rejection, a guarantee for the same samples is conditional, since its bound
     may have been chosen in response. That does not apply among protocols that were all
     fixed beforehand.
-
-    Args:
-        run: The trained run.
-        protocols: All protocols that will be tried, with their bounds.
 
     Returns:
         The same run, on which their rejections do not count against each other.
@@ -182,18 +172,11 @@ def write_results(
 ) -> Path | None:
     """Write a run's metric rows, tables, figures and HTML report.
 
-    Args:
-        folder: The run folder.
-        run: The run.
-        outcomes: Its outcomes.
-        tables: One table of metrics per outcome.
-        report: Selects the figures and the HTML report.
-        page: Path of the HTML report; None means ``report.html`` in the folder.
-        refusals: Rejected requests, which are logged in the results.
-        also: Further runs for the HTML report; see ``write_report``.
+    ``tables`` has one table per outcome. ``refusals`` are logged in the results, and
+    ``also`` is passed to ``write_report``.
 
     Returns:
-        The path of the HTML report, or None.
+        The report's path (``page``, by default ``report.html`` in the folder), or None.
     """
     with folder.locked():
         _append_missing_rows(folder, run, tables, refusals)

@@ -1,1 +1,1 @@
-"""Results as terminal text, figures and HTML reports."""
+"""Results as terminal text, figures, HTML reports and TensorBoard logs."""

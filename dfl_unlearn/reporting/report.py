@@ -1,7 +1,6 @@
-"""Self-contained HTML reports of a run and its outcomes, or of a sweep.
+"""Self-contained HTML reports of a run and its outcomes, a sweep or a Flower app.
 
-``reporting.html.run`` and ``reporting.html.sweep`` assemble the content, from one
-module per section.
+``run``, ``sweep`` and ``flower_app`` in ``reporting.html`` assemble the content.
 """
 
 from collections.abc import Iterable, Sequence
@@ -69,16 +68,7 @@ def write_report(
 def report_page(
     source: Source, *, folder: Path | None = None, also: Iterable[Example] = ()
 ) -> str:
-    """Return the HTML report as a string.
-
-    Args:
-        source: As for ``write_report``.
-        folder: Where the report will be stored, for relative links; None omits links.
-        also: As for ``write_report``.
-
-    Returns:
-        A complete HTML document.
-    """
+    """Return ``write_report``'s HTML, with links relative to ``folder`` if given."""
     view = as_view(source)
     if isinstance(view, SweepView):
         return sweep_page(view, folder=folder)

@@ -87,17 +87,12 @@ class TensorBoard:
     def on_forgotten(
         self, label: str, table: ResultsTable, certificate: Certificate | None
     ) -> None:
-        """Log an unlearning outcome, replacing any earlier one with this label.
+        """Log an outcome's metrics from ``evaluate``, replacing any with this label.
 
         Network-level metrics, and means over peers of the others, are written to
         ``forgetting/<label>/before``, ``after`` and ``reference``. Each is a separate
         TensorBoard run, so that the values of a metric share a chart. ``after`` also
-        holds the certificate's epsilon and text.
-
-        Args:
-            label: Name of the outcome, e.g. one of ``ResultsView.labels``.
-            table: The result of ``evaluate``.
-            certificate: The outcome's certificate, or None.
+        holds the certificate's epsilon and text. For labels see ``ResultsView.labels``.
         """
         for world in WORLDS:
             scalars = _network_scalars(table, world)

@@ -208,11 +208,7 @@ class _ManyRunAudit:
     def _run_noise_free_control(
         self, claim: AuditClaim, params: Tensor, trees: Sequence[RngTree]
     ) -> tuple[AuditResult, Tensor]:
-        """Run the negative control that omits the noise, in float64.
-
-        Returns:
-            The control's result and the noise-free releases, shape ``(k, N, P)``.
-        """
+        """Return the float64 noise-free control and its releases, ``(k, N, P)``."""
         count = self._control_replica_count(claim)
         still = [ZeroNoiseTree(tree.seed) for tree in trees[:count]]
         exact = copy.copy(self._worlds)

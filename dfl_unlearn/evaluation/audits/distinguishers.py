@@ -70,10 +70,7 @@ class AdversaryKnowledge:
 class ErrorCount:
     """Errors of one fixed decision rule on the evaluation half.
 
-    Attributes:
-        statistic: Name of the score.
-        rule: Its threshold, from the fitting half.
-        errors: False positives and false negatives.
+    ``rule`` is from the fitting half; ``errors`` is (false positives, false negatives).
     """
 
     statistic: str

@@ -77,16 +77,8 @@ def epsilon_lower_bound(
 def audit_ceiling(negatives: int, positives: int, delta: float, gamma: float) -> float:
     """Return the largest bound an audit of this size can give: that of zero errors.
 
-    These replicas cannot refute an epsilon at or above it.
-
-    Args:
-        negatives: Reference replicas, at least 1.
-        positives: Unlearned replicas, at least 1.
-        delta: In [0, 1).
-        gamma: In (0, 1).
-
-    Returns:
-        At least 0.
+    These replicas cannot refute an epsilon at or above it. The arguments are those of
+    ``epsilon_lower_bound``.
 
     Example:
         >>> round(audit_ceiling(1000, 1000, 1e-5, 0.05), 4)
@@ -99,10 +91,7 @@ def audit_ceiling(negatives: int, positives: int, delta: float, gamma: float) ->
 class Threshold:
     """A decision rule that classifies a release as unlearned by its score.
 
-    Attributes:
-        value: The threshold, in the score's units.
-        above: True if scores above the threshold mean unlearned; False if scores at or
-            below it do.
+    Unlearned means a score above ``value`` if ``above``, otherwise one at or below it.
     """
 
     value: float
@@ -235,14 +224,8 @@ def per_bit_claim(epsilon: float, delta: float) -> tuple[float, float]:
     A certificate compares the release with one trained on *no* forget sample. Two
     inclusion vectors that differ in one bit are both close to that reference, hence
     within :math:`(2\varepsilon, (1+e^{\varepsilon})\delta)` of each other
-    (``docs/derivations.md`` D22).
-
-    Args:
-        epsilon: At least 0.
-        delta: In [0, 1).
-
-    Returns:
-        The pair, rounded up; a delta of 1 is vacuous.
+    (``docs/derivations.md`` D22). The pair is rounded up; a delta of 1 is vacuous.
+    Requires ``epsilon >= 0`` and ``delta`` in [0, 1).
 
     Example:
         >>> epsilon, delta = per_bit_claim(1.0, 1e-5)

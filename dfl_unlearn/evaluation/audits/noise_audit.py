@@ -126,8 +126,7 @@ def release_twice(
 ) -> tuple[Tensor, Tensor]:
     """Release the exact target for two requests with the same random streams.
 
-    Returns:
-        The noise of both releases divided by each row's scale, ``(R, N, P)`` each.
+    Returns the noise of both releases divided by each row's scale, ``(R, N, P)`` each.
     """
     target = worlds.target.rows
     request = worlds.setting.request
@@ -147,11 +146,8 @@ def find_noise_flaws(
 ) -> tuple[str, ...]:
     """Return a message for each way in which noise is wrongly shared or independent.
 
-    Args:
-        first: Noise of a release, shape ``(R, N, P)``.
-        second: Noise of another release with the same random streams, same shape.
-        sources: Number of independent noise sources: N, or 1 if all peers share one.
-        gamma: Probability that independent noise is reported as dependent.
+    ``first`` and ``second`` come from ``release_twice``. ``sources`` is N, or 1 if all
+    peers share their noise. Independent noise is reported with probability ``gamma``.
     """
     found, level = [], gamma / 2
     rows, again = (x[:, :sources].numpy() for x in (first, second))

@@ -66,12 +66,6 @@ class AuditClaim:
     def of(cls, certificate: Certificate) -> "AuditClaim":
         """Return the guarantee of a certificate, or its nominal values if it has none.
 
-        Args:
-            certificate: A certificate of any status with a claimed or nominal epsilon.
-
-        Returns:
-            The guarantee, marked nominal unless the certificate's status claims it.
-
         Raises:
             InvalidArgumentError: If the certificate has not even a nominal epsilon.
         """
@@ -266,12 +260,6 @@ class AuditResult:
     @classmethod
     def from_json(cls, text: str) -> "AuditResult":
         """Parse the output of ``to_json``.
-
-        Args:
-            text: One JSON object with exactly the fields, the verdict and ``format``.
-
-        Returns:
-            An equal result.
 
         Raises:
             StoreCorruptError: If a field is missing, unknown or not allowed, or if

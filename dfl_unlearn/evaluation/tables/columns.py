@@ -61,14 +61,10 @@ _IN_ORDER = {
 
 
 def validate_row(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Validate a row and convert its values to built-in types.
+    """Return a validated copy of a row, with values of built-in types.
 
-    Returns:
-        A new mapping with ``COLUMNS`` and the non-empty ones of ``MORE_COLUMNS``.
-
-    Raises:
-        InvalidArgumentError: If it has other columns, or an unknown ``world``.
-        InvalidTypeError: If a value has the wrong type.
+    It has ``COLUMNS`` and the non-empty ones of ``MORE_COLUMNS``. Other columns or an
+    unknown ``world`` raise InvalidArgumentError; a wrong type raises InvalidTypeError.
     """
     further, kinds = _IN_ORDER.get(tuple(row), ((), None))
     if (

@@ -3,9 +3,6 @@
 A row is one value of one metric, for one peer or the whole network, before a request,
 after it, or for the retrained reference. pandas is imported only when a data frame is
 requested.
-
-Values in one cell are replicates if they differ only in the seed (and in the peer, when
-pivoting by hop). Any other difference within a cell becomes a column level.
 """
 
 import csv
@@ -87,12 +84,8 @@ class ResultsTable:
     def from_columns(cls, columns: Mapping[str, Sequence[Any]]) -> "ResultsTable":
         """Build a table from columns, which is faster than from rows.
 
-        Args:
-            columns: Equally long lists of plain Python values for all of ``COLUMNS``,
-                and any of ``MORE_COLUMNS``.
-
-        Returns:
-            The same table as built from the corresponding rows.
+        ``columns`` has equally long lists of plain Python values for all of ``COLUMNS``
+        and any of ``MORE_COLUMNS``.
         """
         more = [c for c in MORE_COLUMNS if any(columns.get(c, ()))]
         names = (*COLUMNS, *more)
@@ -119,15 +112,7 @@ class ResultsTable:
     def concat(
         cls, tables: "Iterable[ResultsTable] | Mapping[str, ResultsTable]"
     ) -> "ResultsTable":
-        """Concatenate several tables, in order.
-
-        Args:
-            tables: The tables. For a mapping, each key becomes the ``case`` of its
-                rows.
-
-        Returns:
-            One table.
-        """
+        """Concatenate tables in order; a mapping's keys become the rows' ``case``."""
         if not isinstance(tables, Mapping):
             return cls._from_validated(
                 dict(row) for table in tables for row in table.rows
@@ -187,13 +172,9 @@ class ResultsTable:
         return frame.astype(dict.fromkeys(texts, "str") | types)
 
     def filter(self, **columns: Any) -> "ResultsTable":
-        """Return the rows whose columns have the given values.
+        """Return the rows whose columns have the given values; there may be none.
 
-        Args:
-            **columns: A value, or a list, tuple or set of allowed values, per column.
-
-        Returns:
-            A table, possibly empty.
+        Each keyword takes a value, or a list, tuple or set of allowed values.
         """
         _check_columns(tuple(columns))
         wanted = {
@@ -238,31 +219,18 @@ class ResultsTable:
         return pivot_replicates(frame, down, across)
 
     def to_csv(self, path: str | Path) -> Path:
-        """Write the rows as CSV, atomically.
+        """Write the rows atomically to a CSV file in an existing directory.
 
         Strings that a spreadsheet would evaluate as a formula get a leading apostrophe,
         and control characters are removed. Non-finite values are written as ``nan``,
         ``inf`` or ``-inf``.
-
-        Args:
-            path: The file; its directory must exist.
-
-        Returns:
-            The path.
         """
         path = Path(path)
         write_file(path, _csv_bytes(self._cells(self.columns)))
         return path
 
     def to_parquet(self, path: str | Path) -> Path:
-        """Write the rows as Parquet, atomically.
-
-        Args:
-            path: The file; its directory must exist.
-
-        Returns:
-            The path.
-        """
+        """Write the rows atomically to a Parquet file in an existing directory."""
         path = Path(path)
         write_file(path, _parquet_bytes(self._cells(self.columns)))
         return path
@@ -277,10 +245,8 @@ class ResultsTable:
         """Summarize each metric and set of every case, protocol and request.
 
         Values of a membership inference attack are withheld if the retrained reference
-        has none. Rows of different settings or runs are never combined.
-
-        Returns:
-            The summaries, in order of first appearance.
+        has none. Rows of different settings or runs are never combined. Summaries are
+        in order of first appearance.
         """
         return summarize_rows(self.rows)
 
@@ -382,19 +348,10 @@ def _check_columns(columns: tuple[str, ...]) -> None:
 def pivot_replicates(
     frame: "pd.DataFrame", down: Sequence[str], across: Sequence[str]
 ) -> "pd.DataFrame":
-    """Pivot metric rows, averaging over replicates.
+    """Pivot metric rows, averaging over replicates; see ``ResultsTable.pivot``.
 
-    Args:
-        frame: Metric rows with ``COLUMNS``, ``settings`` and ``run``, either all per
-            peer or all network-level.
-        down: Columns whose values name the rows.
-        across: Columns whose values name the columns.
-
-    Returns:
-        A frame of means.
-
-    Raises:
-        InvalidArgumentError: If two values of one seed differ in no known column.
+    ``frame`` has ``COLUMNS``, ``settings`` and ``run``, and its rows are either all per
+    peer or all network-level.
     """
     by = [*down, *across]
     if "protocol" in by:

@@ -90,13 +90,10 @@ class Summary:
 
 
 def summarize_rows(rows: Sequence[Mapping[str, Any]]) -> tuple[Summary, ...]:
-    """Summarize each metric and set of every case, protocol and request.
+    """Summarize each metric and set of every case, protocol and request, in order.
 
     Rows with different settings are kept apart. So are rows that differ only in their
     value: the second such table is numbered (2).
-
-    Returns:
-        The summaries, in order of first appearance.
     """
     short = {
         column: distinguishing_settings_by_group(

@@ -148,8 +148,7 @@ def _sample_axis(axis: str, values: Any, seed: int, k: int) -> Any:
     """Draw the k-th value of an axis, independently of all other draws.
 
     Returns:
-        One of the choices, or a value of the range, both ends included; an integer if
-        both ends are.
+        A choice, or a value of the range, ends included; an integer if both ends are.
     """
     u = float(RngTree(seed).numpy("sweep", who=axis, draw=k).random())
     if not isinstance(values, Mapping):
@@ -168,8 +167,7 @@ def to_json_value(value: Any) -> Any:
     """Convert to JSON types: arrays and tuples become lists, paths become strings.
 
     Returns:
-        The converted value. Unsupported types are unchanged, so that the experiment
-        reader rejects them.
+        The value; an unsupported type is unchanged, for the reader to reject.
     """
     if hasattr(value, "tolist"):  # NumPy and torch
         return value.tolist()

@@ -42,13 +42,11 @@ def run_case(
     max_graph_mb: int | None = None,
     sharing: Mapping[str, Any] | None = None,
 ) -> None:
-    """Run or resume a case in its folder, in this process and with one thread.
+    """Run or resume a case in the folder ``place``, in this process with one thread.
 
-    Args:
-        place: Its run folder, named after the case; need not exist.
-        config: Its experiment, or the same as plain tables for other processes.
-        max_graph_mb: Size limit of a graph file in MB; None means 256.
-        sharing: Fields of a ``TrainingIndex``; None disables reuse of trainings.
+    The folder is named after the case and need not exist. ``sharing`` holds the fields
+    of a ``TrainingIndex``; None disables reuse of trainings. The other arguments are as
+    in ``run_experiment``, but ``config`` may also be plain tables.
 
     Raises:
         ConfigMismatchError: If the folder holds another experiment.

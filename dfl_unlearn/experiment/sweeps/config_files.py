@@ -16,13 +16,7 @@ from dfl_unlearn.experiment.sweeps.plan import Sweep
 
 @dataclass(frozen=True, kw_only=True)
 class SweepSection:
-    """The table ``[sweep]`` of a file; see ``Sweep``.
-
-    Attributes:
-        mode: How the axes are combined.
-        samples: Number of random draws.
-        seeds: Seeds of the replicates.
-    """
+    """The table ``[sweep]`` of a file; ``Sweep`` describes the fields."""
 
     mode: Mode = "grid"
     samples: int | None = None

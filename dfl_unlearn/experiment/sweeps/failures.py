@@ -16,16 +16,10 @@ from dfl_unlearn.reporting.results.sweep_cases import UNREADABLE
 
 @dataclass(frozen=True, kw_only=True)
 class Failure:
-    """The failure of one case.
+    """The failure of one case, after ``seconds``.
 
-    Attributes:
-        case: Its name.
-        point: Axis -> value.
-        seed: Its seed.
-        error: Name of the exception class, or of the signal that killed the worker.
-        message: The error message.
-        exit_code: The exit code that the command line would have returned.
-        seconds: Time until the failure.
+    ``error`` names the exception class, or the signal that killed the worker.
+    ``exit_code`` is the one that the command line would have returned.
     """
 
     case: str

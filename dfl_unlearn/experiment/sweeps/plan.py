@@ -30,13 +30,9 @@ _NO_PAGES = ReportSection(figures=(), html=False)
 
 
 class PlannedCase(NamedTuple):
-    """One experiment of a sweep.
+    """One experiment of a sweep; ``point`` maps each axis to its value.
 
-    Attributes:
-        name: First 12 hex digits of its configuration's hash.
-        point: Axis -> value.
-        seed: Its seed.
-        experiment: The experiment to run.
+    ``name`` is the first 12 hex digits of its configuration's hash.
     """
 
     name: str

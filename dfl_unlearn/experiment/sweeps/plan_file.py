@@ -25,12 +25,7 @@ from dfl_unlearn.simulation.training_cache.index import INDEX
 
 
 def with_folder_defaults(root: Path, sweep: Sweep) -> Sweep:
-    """Adapt a sweep to the defaults that its folder's earlier cases used.
-
-    Returns:
-        The sweep. In a folder of an earlier version, omitted settings take that
-        version's defaults.
-    """
+    """Give omitted settings the defaults of the version that created the folder."""
     if not (root / PLAN).is_file():
         return sweep
     plan = read_plan(root)
@@ -41,11 +36,7 @@ def with_folder_defaults(root: Path, sweep: Sweep) -> Sweep:
 
 
 def stored_plan(sweep: Sweep, cases: Sequence[PlannedCase]) -> dict[str, Any]:
-    """Serialize a sweep and its cases for ``sweep.json``.
-
-    Returns:
-        JSON values; ``base`` has all defaults filled in if it is valid on its own.
-    """
+    """Serialize for ``sweep.json``; a ``base`` valid on its own gets all defaults."""
     base = sweep.tables
     with suppress(DflUnlearnError):  # the axes may supply what the base lacks
         base = to_json_value(to_config(read_experiment(base)))

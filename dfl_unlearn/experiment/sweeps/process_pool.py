@@ -54,13 +54,7 @@ TaskOf = Callable[[PlannedCase], dict[str, Any]]
 
 
 class CaseResult(NamedTuple):
-    """The result of running one case.
-
-    Attributes:
-        case: The case.
-        seconds: Its duration.
-        failure: Its failure, or None if it completed.
-    """
+    """The duration of one case and, unless it completed, its failure."""
 
     case: PlannedCase
     seconds: float

@@ -13,14 +13,10 @@ class SweepProgress:
     def __init__(
         self, total: int, done: Sequence[float], failed: int, *, jobs: int, show: bool
     ) -> None:
-        """Start counting.
+        """Start counting ``total`` cases, of which ``jobs`` run in parallel.
 
-        Args:
-            total: Number of cases.
-            done: Durations in seconds of the cases that are already complete.
-            failed: Number of cases that failed earlier and are not retried.
-            jobs: Number of cases run in parallel.
-            show: Whether anything is shown.
+        ``done`` holds the seconds of each case that is already complete; ``failed``
+        counts those that failed earlier and are not retried.
         """
         self.done, self.failed = len(done), failed
         self._total, self._jobs, self._show = total, jobs, show

@@ -26,11 +26,7 @@ from dfl_unlearn.experiment.sweeps.process_pool import (
 def run_on_ray(
     cases: Sequence[PlannedCase], jobs: int, task_of: TaskOf
 ) -> Iterator[CaseResult | None]:
-    """Run cases in order as Ray tasks of one CPU each, at most ``jobs`` at a time.
-
-    Yields:
-        Each case as it ends, and None periodically while waiting.
-    """
+    """Like ``run_in_processes``, but with up to ``jobs`` Ray tasks of one CPU each."""
     left = deque(cases)
     running: dict[Any, tuple[PlannedCase, float]] = {}
     with ray_session(jobs) as session:

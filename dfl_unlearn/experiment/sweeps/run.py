@@ -187,11 +187,7 @@ def _make_lock(place: Path) -> None:
 def _run_cases(
     cases: Sequence[PlannedCase], jobs: int, engine: str, task_of: TaskOf
 ) -> Generator[CaseResult | None, None, None]:
-    """Run cases; those that use Ray themselves run sequentially at the end.
-
-    Yields:
-        Each case as it ends, and None periodically while waiting.
-    """
+    """Yield as ``run_in_processes``; cases that use Ray run last, one at a time."""
     alone = [c for c in cases if c.experiment.execution.engine != "inline"]
     together = [c for c in cases if c.experiment.execution.engine == "inline"]
     if engine == "ray" and together:

@@ -1,1 +1,1 @@
-"""Building blocks of the HTML reports: the document and its interactive figures."""
+"""HTML reports of runs, sweeps and Flower apps, with their interactive figures."""

@@ -82,15 +82,7 @@ def plot(
 
 
 def draw(name: str, view: "ResultsView") -> "PaperFigure":
-    """Draw one registered plot.
-
-    Args:
-        name: A registered name, e.g. ``"topology"``.
-        view: The results to draw.
-
-    Returns:
-        The figure, not attached to any window.
-    """
+    """Draw a registered plot, e.g. ``"topology"``, into a figure without a window."""
     from dfl_unlearn.reporting.plots.paper.figure import filled
 
     entry = plots.get(name)

@@ -93,17 +93,10 @@ STYLE: Any = {
 
 
 def escape_label(text: str, limit: int = 40) -> str:
-    """Sanitize, truncate and escape user-supplied text for Matplotlib.
+    """Sanitize and escape user-supplied text for Matplotlib, truncated to ``limit``.
 
     Math text needs an unescaped dollar sign, so ``_`` and ``^`` are left as they are; a
     backslash before them would be drawn.
-
-    Args:
-        text: User-supplied text.
-        limit: Maximum length; longer text ends in an ellipsis.
-
-    Returns:
-        The text for matplotlib.
     """
     text = validate.clean(text)
     if len(text) > limit:
@@ -158,18 +151,9 @@ def log_axis(axes: Axes, which: str = "x", unit: Any = format_count) -> None:
 def separate_labels(
     values: NDArray[np.float64], gap: float, low: float, high: float
 ) -> NDArray[np.float64]:
-    """Move label positions as little as possible so that the labels do not overlap.
+    """Move label positions ``(K,)`` as little as possible to be ``gap`` apart.
 
-    If they do not fit between the limits, they extend beyond the upper one.
-
-    Args:
-        values: Desired positions, shape ``(K,)``.
-        gap: Minimum distance between two positions.
-        low: Lowest position.
-        high: Highest position.
-
-    Returns:
-        Positions in the same order, shape ``(K,)``.
+    If they do not fit between ``low`` and ``high``, they extend beyond ``high``.
     """
     order = np.argsort(values, kind="stable")
     steps = gap * np.arange(len(values))

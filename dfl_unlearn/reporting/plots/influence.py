@@ -179,10 +179,7 @@ def trace_title(
 ) -> str:
     """Return a title that names the source and flags an estimated influence.
 
-    Args:
-        trace: The influence.
-        words: Template with ``{}`` for the source.
-        labels: Peer names; None shows only the source's number.
+    ``words`` has ``{}`` for the source; without ``labels`` only its number is shown.
     """
     source = trace.source
     text = words.format(peer_label(labels, source) if labels else source)

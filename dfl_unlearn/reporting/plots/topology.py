@@ -158,15 +158,11 @@ def share_ticks(axes: Axes, n: int, which: str) -> None:
 
 
 def select_rows(trace: InfluenceTrace, count: int) -> list[int]:
-    """Select rows of a trace that illustrate how the influence spreads.
-
-    Args:
-        trace: The influence per round.
-        count: Maximum number of rows.
+    """Select up to ``count`` ascending rows of a trace that illustrate the spread.
 
     Returns:
-        Ascending row indices: the first round with any influence, logarithmically
-        spaced rounds while it spreads, and the last round.
+        The rows of the first round with any influence, of logarithmically spaced rounds
+        while it spreads, and of the last round.
     """
     spread = trace.effective_spread()
     last = len(spread) - 1

@@ -1,1 +1,1 @@
-"""Read-only views of finished runs and sweeps, used by plots and reports."""
+"""Read-only views of runs, sweeps and Flower apps, used by plots and reports."""

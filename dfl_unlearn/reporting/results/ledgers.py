@@ -26,11 +26,9 @@ COMMITTED = "run"
 
 @dataclass(frozen=True, kw_only=True)
 class RunLedgers:
-    """All ledgers of a run folder, by title.
+    """All ledgers of a run folder.
 
-    Attributes:
-        folder: The run folder.
-        places: Path of each ledger inside the folder by title, the run's own first.
+    ``places`` maps each title to a path inside the folder, the run's own ledger first.
     """
 
     folder: RunFolder
@@ -101,15 +99,10 @@ class RunLedgers:
         observer: Observer | None = None,
         delta: float | None = None,
     ) -> dict[str, tuple[LedgerRow, ...]]:
-        """Return the rows of every ledger under the run's privacy budget.
+        """Return each ledger's rows by title, including messages before any request.
 
-        Args:
-            owner: Only this data owner.
-            observer: Only this observer, which may be a colluding set.
-            delta: Total delta at which to report epsilon; None uses the budget's.
-
-        Returns:
-            Rows by title, including the messages sent before any request.
+        ``owner`` and ``observer`` (possibly a colluding set) filter the rows. Epsilon
+        is reported at the total ``delta``, by default that of the run's privacy budget.
         """
         topology, config, round = read_network(self.folder.root)
         rounds = min(round, config.rounds)

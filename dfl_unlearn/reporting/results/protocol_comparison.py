@@ -43,11 +43,8 @@ _ABBREVIATIONS = {"rr-du": "randomized-restart decentralized unlearning (RR-DU)"
 class Column:
     """A metric column of the comparison table.
 
-    Attributes:
-        metric: Registered name of the metric; the key in ``Row.scores``.
-        title: Displayed name, e.g. ``test accuracy``.
-        meaning: Description for the legend.
-        unit: ``fraction``, or "" for errors and losses.
+    ``metric`` is the registered name and the key in ``Row.scores``, ``meaning`` is for
+    the legend, and ``unit`` is ``fraction``, or "" for errors and losses.
     """
 
     metric: str

@@ -74,10 +74,12 @@ class SweepView:
         ahead: Rows of complete cases that were prefetched while the sweep ran, by case.
 
     Example:
-        >>> from dfl_unlearn import SweepView
-        >>> def test_accuracies(folder):  # written by `dfl-unlearn sweep`
-        ...     summary = SweepView.open(folder).summary()
-        ...     return summary[summary["metric"] == "test-accuracy"]
+        >>> from dfl_unlearn import Sweep, SweepView, run_sweep
+        >>> sweep = Sweep(base={}, axes={"training.rounds": [1, 2]})
+        >>> _ = run_sweep(sweep, "tiny-sweep", jobs=1)
+        >>> view = SweepView.open("tiny-sweep")
+        >>> view.axes, [case.status for case in view.cases]
+        (('training.rounds',), ['done', 'done'])
     """
 
     folders: tuple[Path, ...]

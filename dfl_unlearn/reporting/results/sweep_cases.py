@@ -41,11 +41,8 @@ Status = Literal["done", "partial", "failed", "missing"]
 class Refused:
     """A request that a protocol rejected in a case; it has no metric rows.
 
-    Attributes:
-        request: Id of the request.
-        protocol: The protocol's label.
-        error: Name of the exception class.
-        message: The error message.
+    The fields are the request's id, the protocol's label, and the exception's class
+    name and message.
     """
 
     request: str
@@ -124,14 +121,11 @@ def _int_as_float(value: Any) -> Any:
 
 
 def read_plan(root: Path) -> Mapping[str, Any]:
-    """Read ``sweep.json``.
-
-    Args:
-        root: The sweep folder.
+    """Read and validate the ``sweep.json`` of a sweep folder.
 
     Returns:
-        The validated plan: ``format``, ``name``, ``mode``, ``axes``, ``seeds`` and
-        ``cases``, and if known ``base``, the configuration that the axes vary.
+        ``format``, ``name``, ``mode``, ``axes``, ``seeds`` and ``cases``, and if known
+        ``base``, the configuration that the axes vary.
 
     Raises:
         InputFileError: If the folder has none.

@@ -17,15 +17,10 @@ _COME = ("done", "failed", "partial", "missing")
 def joined_cases(
     sweeps: Sequence[tuple[Mapping[str, Any], tuple[Case, ...]]], axes: tuple[str, ...]
 ) -> tuple[Case, ...]:
-    """Return the cases of several sweeps, each with a value on every axis.
+    """Return the cases of differently named sweeps in order, with a value on all axes.
 
-    Args:
-        sweeps: Plan and cases of each sweep; their names must differ.
-        axes: The union of their axes.
-
-    Returns:
-        The cases in order. ``setting`` is equal for cases whose base configurations
-        differ only in the axes.
+    ``sweeps`` holds each plan with its cases, and ``axes`` is the union of their axes.
+    ``setting`` is equal for cases whose base configurations differ only in the axes.
 
     Raises:
         InvalidArgumentError: If a case has different results in two folders, or two

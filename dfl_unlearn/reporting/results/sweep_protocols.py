@@ -35,12 +35,8 @@ CLAIMS = (
 class Attempt:
     """One execution of a request by a protocol in a case.
 
-    Attributes:
-        name: The protocol's name in the sweep's tables: its label, plus the
-            distinguishing settings (or a number) if a case uses it several times.
-        label: Its name in the case's own tables.
-        request: Id of the request.
-        certificate: The certificate, or None.
+    ``label`` names the protocol in the case's tables and ``name`` in the sweep's, with
+    the distinguishing settings (or a number) added if a case uses it several times.
     """
 
     name: str
@@ -63,17 +59,7 @@ class Attempt:
 
 
 def read_attempts(case: Case) -> tuple[Attempt, ...]:
-    """Read the executed requests of a case and their certificates.
-
-    Args:
-        case: A complete case.
-
-    Returns:
-        The attempts in order of execution.
-
-    Raises:
-        StoreCorruptError: If a file lacks a value.
-    """
+    """Read a complete case's attempts in order, or raise StoreCorruptError."""
     folder = RunFolder(case.folder)
     with detect_corruption(folder.root):
         config = folder.read_json("config.json")
@@ -110,13 +96,6 @@ def row_names(
 
     A case writes rows in the order of its attempts. If several attempts share a label
     and request, the k-th row with the same key belongs to the k-th attempt.
-
-    Args:
-        rows: The rows.
-        attempts: The attempts of the case.
-
-    Returns:
-        A name per row.
 
     Raises:
         ValueError: If there are more duplicate rows than attempts.

@@ -46,12 +46,9 @@ _BLOCK_BYTES = 2**20  # Arrow's parsing block; a line must fit in it
 
 @dataclass(frozen=True, eq=False)
 class CaseRows:
-    """The metric rows of one case.
+    """The metric rows of one case, and the attempts that produced them.
 
-    Attributes:
-        attempts: The attempts that produced the rows.
-        columns: Numeric values, or for a string column indices into its ``texts``.
-        texts: The distinct values of each string column.
+    A string column holds indices into its distinct values, which are in ``texts``.
     """
 
     attempts: tuple[Attempt, ...]
@@ -89,11 +86,7 @@ def read_rows(
     cases: Iterable[tuple[Case, Sequence[Attempt]]],
     ahead: Mapping[str, CaseRows] | None = None,
 ) -> "pd.DataFrame":
-    """Read the metric rows of complete cases.
-
-    Args:
-        cases: Complete cases with their attempts.
-        ahead: Rows that were already read, by case name.
+    """Read the metric rows of complete cases; ``ahead`` has those already read.
 
     Returns:
         The columns ``COLUMNS``, strings as categories, and ``name`` if peers are named.

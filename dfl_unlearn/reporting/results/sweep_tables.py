@@ -15,20 +15,15 @@ if TYPE_CHECKING:
 def write_tables(
     folder: Path, summary: "pd.DataFrame", rows: "pd.DataFrame", cases: "pd.DataFrame"
 ) -> tuple[Path, ...]:
-    """Write tables as CSV and Parquet, each file atomically.
+    """Write tables atomically as CSV and Parquet (``cases`` only as CSV).
 
     In CSV, strings that a spreadsheet would evaluate as formulas get a leading
     apostrophe. Non-finite values are written as ``nan``, ``inf`` or ``-inf``, and an
     axis that a sweep lacks as an empty cell.
 
-    Args:
-        folder: Output folder; created if missing.
-        summary: Written as ``table``.
-        rows: Written as ``rows``.
-        cases: Written as ``cases``, in CSV only.
-
     Returns:
-        The files.
+        The files ``table`` (the summary), ``rows`` and ``cases`` in ``folder``, which
+        is created if missing.
     """
     contents = {
         "table.csv": _to_csv(summary),

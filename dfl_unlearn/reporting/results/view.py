@@ -275,12 +275,9 @@ class ResultsView:
 def plain(value: object) -> Any:
     """Convert a setting to JSON values: dataclasses to dictionaries, sets to lists.
 
-    Args:
-        value: A dataclass or one of its values.
-
     Returns:
-        Dictionaries, lists, strings, numbers, booleans and None. A registered trainer
-        includes its name under ``use``; an unknown object becomes its class name.
+        JSON values. A registered trainer includes its name under ``use``; an unknown
+        object becomes its class name.
     """
     return to_tables(
         value, (trainers,), entries=_all_fields, scalar=_scalar_or_type_name

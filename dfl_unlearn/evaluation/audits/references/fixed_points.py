@@ -33,9 +33,7 @@ _MOST_STEPS = 100
 class ExactTarget:
     """A numerical solution for the target, with its error bound.
 
-    Attributes:
-        rows: Each peer's parameters, shape ``(N, P)`` float64.
-        slack: Bound on the distance of the stacked rows to the true target.
+    ``rows`` is ``(N, P)`` float64; stacked, it is within ``slack`` of the true target.
     """
 
     rows: Tensor

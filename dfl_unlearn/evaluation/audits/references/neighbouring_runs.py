@@ -45,13 +45,10 @@ class ZeroNoiseTree(RngTree):
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class AuditSetting:
-    """The run and request under audit.
+    """The run, in the state that the certificate refers to, and the resolved request.
 
-    Attributes:
-        run: The trained run, in the state that the certificate refers to.
-        request: The resolved request.
-        kept: The retain set.
-        without: The run with the forget set overwritten in its store.
+    ``kept`` is the retain set, and ``without`` is the run with the forget set
+    overwritten in its store.
     """
 
     run: TrainedRun
@@ -132,11 +129,9 @@ class AuditExperiment(Protocol):
         trees: Sequence[RngTree],
         progress: Callable[[int], None] | None = None,
     ) -> Tensor:
-        """Return the trained models of replicas, shape ``(R, N, P)``.
+        """Return the trained models of one replica per RNG tree, ``(R, N, P)``.
 
-        Args:
-            trees: RNG tree of each replica.
-            progress: Called with the number of newly finished replicas.
+        ``progress`` is called with the number of newly finished replicas.
         """
         ...
 
@@ -153,25 +148,16 @@ class AuditExperiment(Protocol):
     ) -> Tensor:
         """Return the observations when models are released without correction.
 
-        Args:
-            starts: Models before the noise, shape ``(R, N, P)`` float64.
-            noise_std: Noise per coordinate.
-            trees: RNG tree of each replica.
-
-        Returns:
-            Shape ``(R, S, P)`` float64.
+        ``starts`` is ``(R, N, P)`` and the result ``(R, S, P)``, both float64.
+        ``noise_std`` is per coordinate.
         """
         ...
 
     def bare(self, params: Tensor, tree: RngTree) -> Tensor:
-        """Return the protocol's release before any post-processing.
+        """Return the protocol's release for one replica, before any post-processing.
 
-        Args:
-            params: A replica's trained models, shape ``(N, P)``.
-            tree: Its RNG tree; a ``ZeroNoiseTree`` omits the noise.
-
-        Returns:
-            Shape ``(N, P)`` float64, in float64 arithmetic.
+        ``params`` and the result are ``(N, P)``. Arithmetic and result are float64; a
+        ``ZeroNoiseTree`` omits the noise.
         """
         ...
 
@@ -180,11 +166,7 @@ class AuditExperiment(Protocol):
         ...
 
     def shift(self, rows: Tensor) -> float:
-        """Return the distance from the target, in the norm of the sensitivity.
-
-        Args:
-            rows: Models before the noise, shape ``(N, P)`` float64.
-        """
+        """Return the distance of ``(N, P)`` rows from the target (sensitivity norm)."""
         ...
 
 

@@ -38,12 +38,9 @@ _WORLD_WORDS = ("before", "after", "retrained")
 
 @dataclass(frozen=True, kw_only=True)
 class Explorer:
-    """The explorer's two figures with their controls and data.
+    """The explorer's scatter plot and optional heat map, with controls and data.
 
-    Attributes:
-        explorer: The scatter plot.
-        heat: The heat map over two axes; may be empty.
-        left_out: Number of metrics omitted for size.
+    ``left_out`` counts the metrics omitted for size.
     """
 
     explorer: Html

@@ -1,6 +1,7 @@
 """A Matplotlib figure that retains its size, its font and its underlying data.
 
 Plot functions may receive any figure, so they use the functions below for access.
+``filled`` creates a figure in the package's style; ``render`` converts it to bytes.
 """
 
 import io
@@ -238,14 +239,9 @@ def legend_below(figure: Figure, keys: Sequence[Artist]) -> None:
 def filled(
     fill: Callable[["Figure"], None], sheet: "FigureSpec | None" = None
 ) -> PaperFigure:
-    """Create a figure in the package's style and fill it.
+    """Create a windowless figure in the package's style and let ``fill`` draw into it.
 
-    Args:
-        fill: Draws into the empty figure.
-        sheet: Size and font; None lets ``fill`` set the size.
-
-    Returns:
-        The figure, not attached to any window.
+    ``sheet`` sets size and font; None lets ``fill`` set the size.
     """
     from matplotlib import rc_context
 
@@ -266,14 +262,8 @@ def filled(
 def render(figure: "Figure", format: Format = "png", dpi: int = DPI) -> bytes:
     """Render a figure to bytes; equal figures give identical bytes.
 
-    Args:
-        figure: The figure.
-        format: ``png``, ``svg`` or ``pdf``. The last two are vector formats; a PDF
-            embeds its fonts as TrueType, as publishers require.
-        dpi: Dots per inch of a PNG.
-
-    Returns:
-        The file's content.
+    ``dpi`` applies to PNG. SVG and PDF are vector formats; a PDF embeds its fonts as
+    TrueType, as publishers require.
     """
     from matplotlib import rc_context
 

@@ -46,15 +46,9 @@ def save_sweep_figures(
 
     These are ``privacy-utility``, ``front-against-gap``, and for test accuracy (or
     error) ``<metric>-by-<axis>`` for each axis and ``<metric>-heat-<axis>-<axis>`` for
-    each pair of axes with one value per cell.
-
-    Args:
-        view: The sweep.
-        folder: Output folder; created if missing.
-        formats: Any of ``png`` (150 dpi), ``svg`` and ``pdf``.
-
-    Returns:
-        The files written; empty if no case is complete.
+    each pair of axes with one value per cell. Formats are ``png`` (150 dpi), ``svg``
+    and ``pdf``. The folder is created if missing; no file is written if no case is
+    complete.
     """
     for format in formats:
         validate.one_of(FORMATS, format=format)
@@ -75,14 +69,9 @@ def save_sweep_figures(
 
 
 def draw_sweep(entry: Callable[[Figure], None]) -> Figure:
-    """Fill a new figure in the package's style.
+    """Fill a new windowless figure with e.g. ``partial(privacy_utility, view)``.
 
-    Args:
-        entry: E.g. ``partial(privacy_utility, view)``.
-
-    Returns:
-        The figure, not attached to any window; ``reporting.plots.paper.figure.render``
-        converts it to bytes.
+    ``reporting.plots.paper.figure.render`` converts it to bytes.
     """
     return filled(entry)
 

@@ -57,15 +57,9 @@ def axis_lines(
 ) -> None:
     """Draw a metric along an axis, with one line per protocol.
 
-    A line is split by any other axes that distinguish its points. Geometrically spaced
-    values get a logarithmic scale; names get a categorical one.
-
-    Args:
-        view: The sweep.
-        figure: The figure to fill.
-        metric: The metric.
-        axis: The axis.
-        where: Fixes other axes: maps an axis to one value, as shown in tables.
+    A line is split by any other axes that distinguish its points; ``where`` fixes such
+    axes to one value each, as shown in tables. Geometrically spaced values get a
+    logarithmic scale; names get a categorical one.
 
     Raises:
         InvalidArgumentError: If the sweep has no such axis.
@@ -124,12 +118,7 @@ def heat(
 ) -> None:
     """Draw a heat map of a metric over two axes, with one panel per protocol.
 
-    Args:
-        view: The sweep.
-        figure: The figure to fill.
-        metric: The metric.
-        axes: The horizontal and the vertical axis.
-        where: Fixes other axes: maps an axis to one value, as shown in tables.
+    ``axes`` is (horizontal, vertical); ``where`` is as in ``axis_lines``.
 
     Raises:
         InvalidArgumentError: If an axis is unknown, or a cell has several values.

@@ -39,13 +39,9 @@ def front_against_gap(view: SweepView, figure: Figure) -> None:
     points that share a topology count once. A topology without a value in every seed,
     e.g. because influence did not arrive in time, is omitted.
 
-    Args:
-        view: A sweep with ``spectral-gap``, and ``front-time`` or ``effective-spread``.
-        figure: The figure to fill.
-
     Raises:
-        MissingInputError: If these metrics are missing, or there are fewer than two
-            topologies.
+        MissingInputError: Unless there are two or more topologies with
+            ``spectral-gap``, and ``front-time`` or ``effective-spread``.
     """
     panels = gap_panels(SweepLines(view))
     networks = len(panels[0].points) + panels[0].left_out if panels else 0

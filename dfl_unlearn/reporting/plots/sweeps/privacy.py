@@ -46,17 +46,13 @@ _DASHES = ((5, 2), (6, 2, 1, 2), (2.5, 1.5), (10, 2))  # for retrained models
 
 
 def privacy_utility(view: SweepView, figure: Figure) -> None:
-    """Draw accuracy against epsilon for each protocol.
+    """Draw test accuracy (or MSE, or loss) against epsilon for each protocol.
 
     Epsilon is the largest over the seeds' certificates. Heuristic results are drawn in
     grey at their nominal epsilon; a protocol without an epsilon is a dotted horizontal
     line. An axis that changes the results at a fixed epsilon gets one panel per value,
     each with its own original and retrained accuracy. Private training (``dp-gossip``)
     has long dashes.
-
-    Args:
-        view: A sweep with ``test-accuracy``, ``test-mse`` or ``test-loss``.
-        figure: The figure to fill.
 
     Raises:
         MissingInputError: If no setting of the sweep has two values of epsilon.

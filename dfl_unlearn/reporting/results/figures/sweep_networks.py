@@ -26,15 +26,11 @@ class NetworkPoint:
 
 @dataclass(frozen=True, kw_only=True)
 class GapPanel:
-    """One metric of the topologies against their spectral gaps.
+    """One metric against the spectral gap, with one point per topology.
 
-    Attributes:
-        name: The metric's display name.
-        unit: Unit of its values.
-        points: One per topology.
-        left_out: Number of topologies without a value in every seed.
-        correlation: Spearman's rank correlation; None if it is not meaningful.
-        by_size: The same for each number of peers; empty for fewer than two sizes.
+    ``left_out`` counts topologies without a value in every seed. ``correlation`` is
+    Spearman's, or None if it is not meaningful; ``by_size`` has it for each number of
+    peers, if there are at least two sizes.
     """
 
     name: str

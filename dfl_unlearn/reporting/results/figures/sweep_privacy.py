@@ -32,15 +32,11 @@ _MOST_TICKS = 10
 
 @dataclass(frozen=True, kw_only=True)
 class PrivacyPanel:
-    """The privacy-utility curves of one setting, which are comparable.
+    """The comparable privacy-utility curves of one setting, named if there are several.
 
-    Attributes:
-        name: Description of the setting; "" if there is only one.
-        metric: The first of ``UTILITY`` that was measured.
-        unit: Unit of its values.
-        curves: One per protocol, request and status, sorted by epsilon, so no line
-            joins points with and without a guarantee. Results without an epsilon are
-            separate curves.
+    ``metric`` is the first of ``UTILITY`` that was measured. There is one curve per
+    protocol, request and status, sorted by epsilon, so no line joins points with and
+    without a guarantee. Results without an epsilon are separate curves.
     """
 
     name: str
