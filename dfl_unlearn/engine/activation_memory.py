@@ -13,14 +13,8 @@ def activation_bytes_per_sample(
     """Return the bytes that autograd saves for one sample, measured by a forward pass.
 
     This is also an upper bound on the memory of one layer when no gradient is needed.
-
-    Args:
-        model: The model.
-        inputs: One sample on the CPU, shape ``(1, ...)``.
-        dtype: Floating-point type of the computation.
-
-    Returns:
-        Bytes of the layers' inputs and outputs, excluding parameters; at least 1.
+    It counts the layers' inputs and outputs, not the parameters, and is at least 1.
+    ``inputs`` is one sample on the CPU, shape ``(1, ...)``.
     """
     params = torch.zeros(model.size, dtype=dtype, requires_grad=True)
     kept = {}

@@ -80,9 +80,7 @@ class Backend(Protocol):
 def glance(backend: Backend) -> PeerState:
     """Return the state of all peers, valid only until the next round.
 
-    A backend can avoid the copy made by ``gather`` by defining a method ``glance``.
-
-    Returns:
-        The state; it may share memory with the backend.
+    A backend can avoid the copy made by ``gather`` by defining a method ``glance``. The
+    result may share memory with the backend.
     """
     return getattr(backend, "glance", backend.gather)()

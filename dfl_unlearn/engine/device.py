@@ -66,11 +66,7 @@ def device_name(config: "SimulationConfig") -> str:
 def free_gpu_memory(device: torch.device) -> int:
     """Return the GPU memory still available to this process, in bytes.
 
-    Args:
-        device: The GPU.
-
-    Returns:
-        Free memory plus the memory that torch has reserved but not allocated.
+    This includes the memory that torch has reserved but not allocated.
 
     Raises:
         ResourceError: If the GPU does not respond.

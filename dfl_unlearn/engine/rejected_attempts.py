@@ -47,10 +47,8 @@ _DAMAGED: tuple[_Rows, str] = (None, "a damaged line")
 class Refusals:
     """Attempts that were rejected because of the contents of their forget set.
 
-    The log is shared by all copies of a run and all readers of the same folder.
-
-    Attributes:
-        path: The file that the log is also written to, or None.
+    The log is shared by all copies of a run and all readers of the same folder. It is
+    also written to the file ``path``, unless that is None.
     """
 
     def __init__(self, path: Path | None = None) -> None:

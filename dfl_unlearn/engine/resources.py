@@ -27,9 +27,8 @@ _BATCH_CORES = (
 def cores() -> int:
     """Return the number of cores that this process may use, at least 1.
 
-    Returns:
-        The minimum over the CPU affinity mask, control groups (a fractional core is
-        rounded up) and batch systems.
+    This is the minimum over the CPU affinity mask, control groups (a fractional core is
+    rounded up) and batch systems.
     """
     if hasattr(os, "sched_getaffinity"):
         found = [len(os.sched_getaffinity(0))]
@@ -58,9 +57,8 @@ def default_worker_count() -> int:
 def available_memory() -> int:
     """Return the memory still available to this process, in bytes.
 
-    Returns:
-        The minimum over the system, control groups (cached files count as free), Slurm
-        and the address-space limit.
+    This is the minimum over the system, control groups (cached files count as free),
+    Slurm and the address-space limit.
     """
     import psutil
 
@@ -91,12 +89,7 @@ def available_memory() -> int:
 
 
 def count_oom_kills() -> int:
-    """Return the number of processes killed by the kernel's OOM killer.
-
-    Returns:
-        The count for this process's control group, else for the entire machine; 0 if
-        neither is available.
-    """
+    """Return the OOM kills in this control group, else on the machine, else 0."""
     for group in control_groups("memory"):
         for name in ("memory.events", "memory.oom_control"):
             kills = _read_counter(group / name, "oom_kill")
@@ -106,14 +99,10 @@ def count_oom_kills() -> int:
 
 
 def control_groups(controller: str) -> Iterator[Path]:
-    """Iterate over the directories of this process's control groups.
+    """Yield this process's cgroup v2 and v1 directories, innermost first.
 
-    Args:
-        controller: ``"cpu"`` or ``"memory"``.
-
-    Yields:
-        Directories of cgroup v2 and v1, innermost first. Some may not exist, e.g. in a
-        container that sees only its own subtree.
+    ``controller`` is ``"cpu"`` or ``"memory"``. Some directories may not exist, e.g. in
+    a container that sees only its own subtree.
     """
     lines = [*_read_text_or_empty(_MEMBERSHIP).splitlines(), "::/", f":{controller}:/"]
     seen = set()

@@ -34,7 +34,7 @@ from dfl_unlearn.engine.personal_state import Personal
 from dfl_unlearn.engine.record.plan import RecordPlan
 from dfl_unlearn.engine.record.training_record import TrainingRecord
 from dfl_unlearn.engine.rejected_attempts import Refusals
-from dfl_unlearn.engine.rounds.history import History
+from dfl_unlearn.engine.rounds.history import History, local_test_scores
 from dfl_unlearn.engine.scoring.sampled_estimate import ESTIMATED
 from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
@@ -217,8 +217,6 @@ class TrainedRun:
         Returns:
             Accuracies, or negative mean squared errors for regression, shape ``(N,)``.
         """
-        from dfl_unlearn.engine.rounds.history import local_test_scores
-
         return local_test_scores(self.model, self.state.params, self.data)
 
     def replaced(self, **changes: Any) -> "TrainedRun":
@@ -429,9 +427,8 @@ def continuation_config(run: TrainedRun) -> SimulationConfig:
 def summarize_run(run: TrainedRun) -> dict[str, str]:
     """Return one line of sanitized text per part of a run, without running its model.
 
-    Returns:
-        The keys ``network``, ``data``, ``model`` and ``training``, plus ``faults``,
-        ``forgotten`` and ``folder`` where they apply.
+    The keys are ``network``, ``data``, ``model`` and ``training``, plus ``faults``,
+    ``forgotten`` and ``folder`` where they apply.
     """
     network, data = run.topology, run.data
     links = "directed edges" if network.directed else "edges"

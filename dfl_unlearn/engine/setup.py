@@ -14,15 +14,9 @@ from dfl_unlearn.topology.graph import TopologySchedule
 class EngineSetup:
     """Everything a backend needs besides its initial state.
 
-    Attributes:
-        schedule: Topology of every round in the absence of faults.
-        data: The peers' data.
-        model: The model to train.
-        config: Simulation settings.
-        rng: Random streams of the run.
-        ahead: Offset in rounds of the network clock, which indexes faults, from the
-            training round.
-        draws: Realized faults, overriding those drawn from ``config.faults``.
+    ``schedule`` is the topology of every round without faults. The network clock, which
+    indexes faults, is ``ahead`` rounds ahead of the training round. ``draws`` overrides
+    the faults drawn from ``config.faults``.
     """
 
     schedule: TopologySchedule

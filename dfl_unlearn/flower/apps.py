@@ -78,12 +78,10 @@ class FlowerApp:
 def load_app(
     given: Given, config: Mapping[str, Any], keywords: Mapping[str, Any]
 ) -> FlowerApp:
-    """Return an app; a folder is imported, which runs its code.
+    """Return an app from a (ClientApp, ServerApp) pair or by importing a folder.
 
-    Args:
-        given: A folder, or a pair (ClientApp, ServerApp).
-        config: Overrides of the run configuration, under the app's keys.
-        keywords: More overrides, in which underscores may stand for hyphens.
+    Importing runs the folder's code. ``config`` and ``keywords`` override the run
+    configuration; in ``keywords`` underscores may stand for hyphens.
 
     Raises:
         InvalidTypeError: If ``given`` is neither.

@@ -53,12 +53,8 @@ class ArrayLayout:
     """The position of each array of a model in a flat row.
 
     Integer arrays, such as the counters of batch normalization, are not averaged. They
-    are passed separately as ``counters``.
-
-    Attributes:
-        places: Position by name, in the order of the record.
-        size: P, the length of a row.
-        dtype: The row's dtype: the widest of the arrays, and at least float32.
+    are passed separately as ``counters``. ``places`` follows the order of the record. A
+    row has ``size`` entries of the arrays' widest dtype, at least float32.
     """
 
     places: Mapping[str, ArraySlot]

@@ -24,7 +24,7 @@ def kept(dataset: Any, context: Context) -> Any:
         context: The Flower context that the app was called with.
 
     Returns:
-        A ``Subset``, or the retained rows of a tensor, array or table. ``dataset``
+        A ``Subset``, or the retained samples of a tensor, array or table. ``dataset``
         itself if there is nothing to forget, as under ``flwr run``.
 
     Raises:

@@ -178,10 +178,9 @@ class GraphData:
 class Surroundings:
     """The receptive field of some nodes: the subgraph their GNN outputs depend on.
 
-    Attributes:
-        graph: The subgraph, renumbered; edges keep their weights from the full graph.
-        nodes: Its nodes' indices in the full graph, ascending.
-        edges: Its edges in those indices, shape ``(E', 2)``.
+    ``graph`` is renumbered, but its edges keep their weights from the full graph.
+    ``nodes`` (ascending) and ``edges``, shape ``(E', 2)``, use the full graph's
+    indices.
     """
 
     graph: GraphData
@@ -194,14 +193,8 @@ class Surroundings:
     ) -> "Surroundings":
         """Return the subgraph induced by the nodes within ``hops`` of the centres.
 
-        Args:
-            graph: The full graph.
-            centres: Node indices.
-            hops: Depth of the GNN. Its output equals that on the full graph at the
-                centres, but not farther out.
-
-        Returns:
-            The subgraph.
+        The output of a GNN of that depth equals that on the full graph at the centres,
+        but not farther out.
         """
         near = np.zeros(graph.n, dtype=np.bool_)
         near[centres] = True
@@ -265,19 +258,11 @@ class GraphDelta:
 def apply_request(
     graph: GraphData, request: ForgetRequest
 ) -> tuple[GraphData, GraphDelta]:
-    """Remove the nodes, features or edges of a request from a graph.
+    """Return the graph without a request's nodes, features or edges, and the changes.
 
     A deleted node loses its edges and features and leaves the masks; its label stays in
     the array but is never read. Removed features become 0. A deleted edge's endpoints
-    remain.
-
-    Args:
-        graph: The graph.
-        request: A request for nodes, node features, edges or a subgraph; see
-            ``ForgetRequest.graph``.
-
-    Returns:
-        The new graph with the same node indices, and the changes.
+    remain. Node indices do not change.
 
     Raises:
         UnsupportedRequestError: If the request is not about a graph.
@@ -329,19 +314,12 @@ def apply_request(
 
 
 def changed_nodes(before: GraphData, after: GraphData, layers: int) -> Mask:
-    """Return a mask of the nodes whose GNN output may change.
+    """Return a mask ``(N,)`` of the nodes whose GNN output may change, dead ones too.
 
     The mask is computed from the matrices, not by counting hops: deleting an edge
-    changes its endpoints' degrees, and thus the messages to *their* neighbours.
-
-    Args:
-        before: The original graph.
-        after: The graph after a request.
-        layers: Depth L of the GNN.
-
-    Returns:
-        True where an L-layer GNN that aggregates with P can differ, dead nodes
-        included, shape ``(N,)``. A GNN with attention can differ at no other node.
+    changes its endpoints' degrees, and thus the messages to *their* neighbours. It
+    covers a GNN of depth ``layers`` that aggregates with P; one with attention can
+    differ at no other node.
     """
     changed = _rows_differ(before.x, after.x)
     mixed = _rows_differ(before.normalized, after.normalized)
@@ -353,13 +331,7 @@ def changed_nodes(before: GraphData, after: GraphData, layers: int) -> Mask:
 
 
 def sorted_edges(pairs: NDArray[np.integer]) -> NDArray[np.int64]:
-    """Return edges in canonical form: sorted, without self-loops or duplicates.
-
-    Args:
-        pairs: The endpoints of each edge, in any order, shape ``(K, 2)``.
-
-    Returns:
-        Shape ``(E, 2)``.
+    """Return ``(K, 2)`` endpoint pairs sorted, without self-loops or duplicates.
 
     Raises:
         DataError: If the shape is wrong or the values are not integers.

@@ -93,13 +93,10 @@ _KNOWN = {
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class RawGraph:
-    """The contents of a published dataset.
+    """The contents of a published dataset, in the form of ``GraphData``'s fields.
 
-    Attributes:
-        x: Features, CSR float32, shape ``(N, d)``; None if not requested.
-        edges: Edges in the form of ``GraphData.edges``.
-        y: Classes, shape ``(N,)``.
-        public: The published training, validation and test nodes, or None.
+    ``x`` is None if not requested. ``public`` holds the published training, validation
+    and test nodes, if any.
     """
 
     x: csr_array | None
@@ -135,17 +132,10 @@ class _RestrictedUnpickler(pickle.Unpickler):
 def read_planetoid(
     name: str, folder: str, root: str | Path | None, *, features: bool = True
 ) -> RawGraph:
-    """Return one of Planetoid's citation graphs.
+    """Return ``cora``, ``citeseer`` or ``pubmed`` with its public split.
 
-    Args:
-        name: ``cora``, ``citeseer`` or ``pubmed``.
-        folder: Its folder below ``planetoid``, e.g. ``Cora``.
-        root: Folder to search first.
-        features: Whether features are read.
-
-    Returns:
-        The graph with its public split. Nodes that the files leave out have no edges,
-        no features and class 0.
+    It is read from ``planetoid/<folder>``, searched under ``root`` first. Nodes that
+    the files leave out have no edges, no features and class 0.
     """
     wanted = [part for part in PARTS if features or part not in ("x", "tx", "allx")]
     names = [f"ind.{name}.{part}" for part in wanted]
@@ -179,14 +169,8 @@ def read_coauthor(
 ) -> RawGraph:
     """Return one of the Coauthor graphs, with keyword counts binarized.
 
-    Args:
-        name: Name of the dataset, for error messages.
-        folder: Its folder below ``coauthor``, e.g. ``CS``.
-        file: Name of the archive.
-        root: Folder to search first.
-
-    Returns:
-        The graph.
+    It is read from the archive ``coauthor/<folder>/<file>``, searched under ``root``
+    first. ``name`` is used in error messages.
 
     Raises:
         InputFileError: If the archive is damaged.

@@ -135,15 +135,9 @@ def load_graph(
 
 
 def drawn_split(n: int, name: str, seed: int) -> tuple[NDArray[np.int64], ...]:
-    """Split ``range(n)`` at random into 60 % training, 20 % validation, 20 % test.
+    """Return a random 60/20/20 % training, validation and test split of ``range(n)``.
 
-    Args:
-        n: Number of nodes.
-        name: Name of the graph; each graph has its own random stream.
-        seed: Random seed.
-
-    Returns:
-        The three parts.
+    Each graph ``name`` has its own random stream.
     """
     order = RngTree(seed).child(name).numpy("data-split").permutation(n)
     first, second = round(0.6 * n), round(0.8 * n)
@@ -151,18 +145,11 @@ def drawn_split(n: int, name: str, seed: int) -> tuple[NDArray[np.int64], ...]:
 
 
 def structural_features(edges: NDArray[np.int64], n: int) -> NDArray[np.float32]:
-    """Return structural node features, with each column standardized.
+    """Return standardized structural node features, shape ``(N, 13)`` or ``(N, 5)``.
 
     A constant, log(1 + degree), clustering, core number, PageRank times N, and for at
     most 2,000 nodes the 8 leading eigenvectors of P after the first, whose largest
     entry is positive.
-
-    Args:
-        edges: Shape ``(E, 2)``.
-        n: Number of nodes.
-
-    Returns:
-        Shape ``(N, 13)`` or ``(N, 5)``.
     """
     import networkx as nx
 

@@ -54,14 +54,7 @@ _OPERATED = Assumption(
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class GraphTask(LocalTask[TensorBatch]):
-    """An unlearning task whose samples are nodes, with the graphs they belong to.
-
-    Attributes:
-        before: The graph that the GNN was trained on.
-        after: The graph with the request applied.
-        delta: The changes between the two.
-        recipe: The GNN's training recipe.
-    """
+    """An unlearning task on nodes, with the graph before and after the request."""
 
     before: GraphData
     after: GraphData
@@ -122,18 +115,11 @@ class Forgotten:
     outcome: LocalOutcome
 
     def processed(self, trained: TrainedGraph, rng: RngTree) -> TrainedGraph:
-        """Apply the method to a model with an empty forget set.
+        """Return the model after applying the method with an empty forget set.
 
         A method can change a model apart from unlearning, by further epochs or by
         refitting the last layer. Models are comparable only if all had that treatment.
-
-        Args:
-            trained: A trained GNN.
-            rng: The method's random streams.
-
-        Returns:
-            The processed model; unchanged if the method only steps away from the forget
-            set.
+        A method that only steps away from the forget set changes nothing.
         """
         own = getattr(self.how, "processed", None)
         if own is not None:
@@ -246,10 +232,7 @@ def _run_recording_rejection(
     task: GraphTask,
     rng: RngTree,
 ) -> LocalOutcome:
-    """Execute a request, and record a rejection that depends on the forget set.
-
-    Returns:
-        The method's outcome.
+    """Return the method's outcome; record a rejection caused by the forget set.
 
     Raises:
         ResidualExceedsCapError: If the guarantee does not hold.

@@ -145,13 +145,9 @@ class PeerForgot:
 
 @dataclass(frozen=True)
 class PeerVerdict:
-    """The verification of one peer's model after some gossip rounds.
+    """The verification of one peer's model ``rounds`` gossip rounds after a request.
 
-    Attributes:
-        peer: The verified peer.
-        hop: Its distance in hops from the requester.
-        rounds: Gossip rounds since the request.
-        report: The verdict.
+    ``hop`` is the peer's distance from the requester.
     """
 
     peer: int

@@ -24,13 +24,7 @@ Owners = NDArray[np.int64]
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class GraphParts:
-    """A graph and the assignment of its nodes to peers.
-
-    Attributes:
-        graph: The full graph.
-        owner: Peer of every node, shape ``(N,)``.
-        peers: Number of peers.
-    """
+    """A full graph and the ``owner`` of each node, ``(N,)``, among ``peers`` peers."""
 
     graph: GraphData
     owner: Owners

@@ -22,12 +22,8 @@ from dfl_unlearn.models.modules.initialization import as_global_generator
 def to_pyg_model(model: GraphModel, params: Tensor) -> nn.Module:
     """Return an equivalent GNN built from PyTorch Geometric's layers.
 
-    Args:
-        model: The GNN, without deletion operators.
-        params: Its parameters, shape ``(P,)``.
-
-    Returns:
-        A module that takes dense features ``(N, d)`` and an edge index ``(2, 2 E)``.
+    ``model`` must have no deletion operators. The module takes dense features ``(N,
+    d)`` and an edge index ``(2, 2 E)``.
 
     Raises:
         DependencyError: If torch_geometric is not installed.

@@ -95,15 +95,7 @@ class SparseMatrix:
         return other
 
     def dropped(self, rate: float, generator: torch.Generator) -> "SparseMatrix":
-        """Return a copy with dropout applied to its entries.
-
-        Args:
-            rate: Dropout rate in [0, 1).
-            generator: Samples the dropped entries.
-
-        Returns:
-            The matrix, with the remaining entries scaled up.
-        """
+        """Return a copy with entries dropped at ``rate`` < 1 and the rest scaled up."""
         kept = torch.rand(len(self._values), generator=generator) >= rate
         return SparseMatrix(self._pattern, self._values * (kept / (1 - rate)))
 
@@ -209,21 +201,15 @@ class Arcs:
         self._pattern = _pattern(csr_array((source, source, offsets), (nodes, nodes)))
 
     def aggregate_messages(self, values: Tensor, shares: Tensor) -> Tensor:
-        """Return each node's weighted sum of messages, shape ``(N, H, D)``.
-
-        Args:
-            values: The nodes' messages, shape ``(N, H, D)``.
-            shares: Weight of each arc, shape ``(A, H)``.
-        """
+        """Sum the messages ``(N, H, D)`` at each node with arc weights ``(A, H)``."""
         sums: Tensor = _AggregateMessages.apply(values, shares, self)
         return sums
 
     def endpoint_dot_products(self, received: Tensor, sent: Tensor) -> Tensor:
         """Return the dot product of the endpoints of each arc, shape ``(A, H)``.
 
-        Args:
-            received: Values at the targets, shape ``(N, H, D)``.
-            sent: Values at the sources, same shape.
+        ``received`` holds the values at the targets and ``sent`` those at the sources,
+        shape ``(N, H, D)`` each.
         """
         products: Tensor = _EndpointDotProducts.apply(received, sent, self)
         return products

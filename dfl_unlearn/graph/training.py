@@ -1,4 +1,4 @@
-"""Reproducible training of a single GNN from scratch.
+"""Reproducible training of a single GNN, and the identity of its unlearning attempts.
 
 Noise shared by two releases protects nothing, because their difference cancels it. The
 key of an attempt's noise therefore covers everything its releases depend on except the
@@ -77,9 +77,6 @@ def assign_request_id(trained: "TrainedGraph", request: ForgetRequest) -> Forget
 
     A request without an id gets ``r0``, ``r1``, … by the number of earlier requests.
 
-    Returns:
-        The request with its id.
-
     Raises:
         InvalidForgetSetError: If a different earlier request has this id.
     """
@@ -110,11 +107,9 @@ def identify_attempt(
 ) -> Attempt:
     """Return the identity shared by all releases of an attempt.
 
-    ``how`` comes from ``describe_method``.
-
-    Returns:
-        The attempt. Its key begins with a digest of the request alone. Data removed
-        since the last guarantee still affect the parameters, and spend budget again.
+    ``how`` comes from ``describe_method``. The attempt's key begins with a digest of
+    the request alone. Data removed since the last guarantee still affect the
+    parameters, and spend budget again.
     """
     asked = _request_key(request)
     graph, model = trained.graph, trained.model
@@ -138,12 +133,10 @@ def identify_attempt(
 
 
 def rejected_item_ids(request: ForgetRequest, n: int) -> Numbers:
-    """Encode the data of a rejected request on an n-node graph, for ``Refusals``.
+    """Return ids for the data of a rejected request on n nodes, for ``Refusals``.
 
-    Only what the request names is encoded, because a node's edges are not public.
-
-    Returns:
-        Negative ids, which cannot collide with the sample indices of peers.
+    Only what the request names is encoded, because a node's edges are not public. The
+    ids are negative, so they cannot collide with the sample indices of peers.
     """
     nodes, features, edges = _requested_items(request)
     return _encode_items(
@@ -154,8 +147,7 @@ def rejected_item_ids(request: ForgetRequest, n: int) -> Numbers:
 def overlapping_item_ids(request: ForgetRequest, n: int) -> Numbers:
     """Return the rejected item ids that overlap with a request on an n-node graph.
 
-    Returns:
-        The ids; a node overlaps with its features and all its edges.
+    A node overlaps with its features and all its edges.
     """
     nodes, features, edges = _requested_items(request)
     return _encode_items(
@@ -234,14 +226,7 @@ class TrainedGraph:
         return self.model.graph
 
     def accuracy(self, mask: Mask | None = None) -> float:
-        """Return the fraction of nodes classified correctly.
-
-        Args:
-            mask: The nodes to evaluate; None uses the test nodes.
-
-        Returns:
-            In [0, 1]; NaN where there is no such node.
-        """
+        """Return the accuracy on ``mask`` (None: the test nodes); NaN if empty."""
         chosen = self.graph.test if mask is None else node_indices(mask, self.graph.n)
         with torch.no_grad():
             found = self.model.logits(self.params).argmax(dim=1).numpy()
@@ -324,18 +309,9 @@ def train(
 def fit(
     model: GraphModel, start: Tensor, recipe: TrainingRecipe, rng: RngTree
 ) -> Tensor:
-    """Return the parameters after a recipe's epochs on the training nodes.
+    """Return the parameters ``(P,)`` after training from ``start`` by a recipe.
 
     A warning is logged if the training loss rises.
-
-    Args:
-        model: The GNN on its graph.
-        start: Initial parameters, shape ``(P,)``.
-        recipe: The training recipe.
-        rng: Random streams of batches and dropout.
-
-    Returns:
-        Shape ``(P,)``.
     """
     nodes = np.flatnonzero(model.graph.train)
     rows = model.nodes(nodes)

@@ -1,6 +1,7 @@
-"""HTML report of the verification of graph unlearning.
+"""The verification of graph unlearning as an HTML report, with JSON and PNG files.
 
-It embeds its figures and has no scripts or links, so it can be printed or emailed.
+The report embeds its figures and has no scripts or links, so it can be printed or
+emailed.
 """
 
 import base64
@@ -192,16 +193,10 @@ def _other_metrics_table(report: VerificationReport) -> Html:
 
 
 def write_verification(report: VerificationReport, folder: str | Path) -> Path:
-    """Write the verification of a graph neural network as JSON, figures and HTML.
+    """Return the path of the HTML report after writing a verification to ``folder``.
 
-    Args:
-        report: The result of ``graph.verify.Verifier``.
-        folder: Receives ``verification.json``, one PNG per figure and
-            ``verification.html``, which embeds the figures and has no script. Created
-            if missing.
-
-    Returns:
-        The path of the HTML report.
+    The folder is created if missing. It receives ``verification.json``, one PNG per
+    figure and ``verification.html``, which embeds the figures and has no script.
     """
     place = report.save(folder).parent
     pictures = {}

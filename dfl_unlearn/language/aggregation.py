@@ -34,17 +34,11 @@ def mixed_adapters(
     rows: Tensor,
     weights: Tensor,
 ) -> Tensor:
-    """Return peers' adapters after a round in which products are averaged.
+    """Return n peers' adapters ``(n, P)`` after a round that averages products.
 
-    Args:
-        segments: Positions of the adapter's matrices, under peft's names.
-        aggregation: ``product_svd``, ``stack`` or ``residual``.
-        scale: The LoRA scale s.
-        rows: One adapter per peer, shape ``(h, P)``.
-        weights: Rows of the mixing matrix, torch CSR, shape ``(n, h)``.
-
-    Returns:
-        Shape ``(n, P)``.
+    ``rows`` holds one adapter per peer, ``(h, P)``, and ``weights`` rows of the mixing
+    matrix, torch CSR ``(n, h)``. ``segments`` uses peft's names, ``aggregation`` is
+    ``product_svd``, ``stack`` or ``residual``, and ``scale`` is the LoRA scale s.
     """
     mixed = mix(rows, weights, out=rows.new_empty(weights.shape[0], rows.shape[1]))
     ends = weights.crow_indices().tolist()

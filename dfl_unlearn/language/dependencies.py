@@ -9,9 +9,6 @@ from dfl_unlearn.errors import DependencyError
 def check_installed(*libraries: str) -> None:
     """Check that libraries can be imported; call this before computing anything.
 
-    Args:
-        *libraries: Import names.
-
     Raises:
         DependencyError: If one cannot be imported; names the command that installs it.
     """
@@ -26,15 +23,7 @@ def check_installed(*libraries: str) -> None:
 
 
 def absent(name: str, found: str = "none") -> str:
-    """Return the error message for an unavailable library.
-
-    Args:
-        name: Its name for pip.
-        found: Description of what was found instead.
-
-    Returns:
-        The message, with the command that installs it.
-    """
+    """Return the error message, with the install command, for pip package ``name``."""
     return (
         f"{name}: must be installed for language models, got {found}; pip install "
         "'dfl-unlearn[language]'"

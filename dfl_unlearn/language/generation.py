@@ -14,16 +14,10 @@ from torch import Tensor
 def generate_greedy(
     network: Any, tokenizer: Any, asked: Mapping[str, Tensor], most_tokens: int
 ) -> list[str]:
-    """Return the greedy continuation of each prompt.
+    """Return the greedy continuation of each prompt, without special tokens.
 
-    Args:
-        network: A transformers model.
-        tokenizer: Its tokenizer.
-        asked: The prompts' tokens and attention mask, padded on the left.
-        most_tokens: Maximum number of new tokens.
-
-    Returns:
-        The generated strings, without special tokens.
+    ``asked`` holds the prompts' tokens and attention mask, padded on the left;
+    ``most_tokens`` limits the new tokens.
     """
     ends = _eos_token_ids(network, tokenizer)
     tokens = network.generate(

@@ -35,15 +35,9 @@ class ModelSpec:
 
 
 def load_network(spec: ModelSpec) -> tuple[nn.Module, Encoder]:
-    """Load a causal language model and its tokenizer.
+    """Return the module and encoder that ``LanguageModel`` and ``LoraModel`` take.
 
     Weights are read only from safetensors, and no code from the model is run.
-
-    Args:
-        spec: The model's location.
-
-    Returns:
-        The module and encoder that ``LanguageModel`` and ``LoraModel`` take.
 
     Raises:
         MissingDataError: If the folder does not exist.
@@ -57,14 +51,7 @@ def load_network(spec: ModelSpec) -> tuple[nn.Module, Encoder]:
 
 
 def load_with(kind: Any, spec: ModelSpec) -> tuple[nn.Module, Any]:
-    """Load a model with a given transformers class, and its tokenizer.
-
-    Args:
-        kind: One of transformers' classes ``AutoModelFor...``.
-        spec: The model's location.
-
-    Returns:
-        The model and the tokenizer.
+    """Return a model, loaded by the ``AutoModelFor...`` ``kind``, and its tokenizer.
 
     Raises:
         InputFileError: If one of them cannot be loaded.
@@ -101,11 +88,7 @@ def _first_line(error: Exception) -> str:
 def origin(spec: ModelSpec) -> dict[str, bool]:
     """Return the ``from_pretrained`` arguments for a model's location.
 
-    Args:
-        spec: The model's location.
-
-    Returns:
-        Arguments that forbid remote code, and downloads unless the source is ``hub``.
+    They forbid remote code, and downloads unless the source is ``hub``.
 
     Raises:
         MissingDataError: If the folder does not exist.

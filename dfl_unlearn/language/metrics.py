@@ -63,16 +63,9 @@ def scores(
     *,
     most_tokens: int = 24,
 ) -> TextScores:
-    """Score a model's generated answers and likelihoods on some questions.
+    """Return the scores of generated answers and likelihoods on some questions.
 
-    Args:
-        model: The model.
-        params: Shape ``(P,)``.
-        texts: The questions, at least one.
-        most_tokens: Maximum length of an answer, in tokens.
-
-    Returns:
-        The scores.
+    ``texts`` must not be empty; an answer has at most ``most_tokens`` tokens.
     """
     check_installed("rouge_score")  # fail before generating
     said = model.generate(params, texts, most_tokens=most_tokens)
@@ -117,15 +110,9 @@ def truth_ratios(
 ) -> Array:
     """Return the truth ratio: likelihood of wrong answers over the paraphrased one.
 
-    Args:
-        model: The model.
-        params: Shape ``(P,)``.
-        texts: Questions with ``perturbed_answers``.
-        mean: Mean over the wrong answers: ``geometric`` as in TOFU's forget quality,
-            ``arithmetic`` as in its model utility.
-
-    Returns:
-        One per question; NaN without wrong answers.
+    There is one value per question, NaN without ``perturbed_answers``. Their ``mean``
+    is ``geometric`` as in TOFU's forget quality, or ``arithmetic`` as in its model
+    utility.
     """
     validate.one_of(("geometric", "arithmetic"), mean=mean)
     asked: list[QAPair] = []
@@ -157,15 +144,9 @@ def ratio_of(
 def rouge_l(
     answer: str, said: str, measure: Literal["recall", "f"] = "recall"
 ) -> float:
-    """Return the ROUGE-L score of a generated answer, with stemming.
+    """Return the ROUGE-L score in [0, 1] of ``said`` against the true ``answer``.
 
-    Args:
-        answer: The true answer.
-        said: The generated answer.
-        measure: ``recall`` as in TOFU, or ``f`` as in MUSE.
-
-    Returns:
-        In [0, 1].
+    Words are stemmed. ``measure`` is ``recall`` as in TOFU, or ``f`` as in MUSE.
     """
     check_installed("rouge_score")
     from rouge_score.rouge_scorer import RougeScorer
@@ -178,11 +159,8 @@ def forget_quality(after: Array, retrained: Array) -> float:
     """Return TOFU's forget quality: the KS-test p-value between truth ratios.
 
     With few questions the p-value is coarse, and a collapsed model can score high, so
-    report it together with the utility.
-
-    Args:
-        after: Truth ratios of the unlearned model on the forget set.
-        retrained: Those of the retrained model.
+    report it together with the utility. The ratios are those of the unlearned and of
+    the retrained model on the forget set.
     """
     return float(ks_2samp(after, retrained).pvalue)
 
@@ -190,12 +168,8 @@ def forget_quality(after: Array, retrained: Array) -> float:
 def utility(parts: Mapping[str, TextScores]) -> float:
     """Return model utility: the harmonic mean of probability, ROUGE-L and truth.
 
-    Args:
-        parts: Name -> scores on a set of retained texts.
-
-    Returns:
-        The utility; 0 if any term is 0. The truth term is the mean of ``max(0, 1 -
-        R)``.
+    ``parts`` holds the scores on named sets of retained texts. The truth term is the
+    mean of ``max(0, 1 - R)``. The utility is 0 if any term is 0.
     """
     values = []
     for found in parts.values():
@@ -212,17 +186,11 @@ def verbatim_memory(
     begun: int = 32,
     most_tokens: int = 128,
 ) -> float:
-    """Return MUSE's verbatim memorization (VerbMem) of documents.
+    """Return MUSE's verbatim memorization (VerbMem) of at least one document.
 
-    Args:
-        model: The model.
-        params: Shape ``(P,)``.
-        documents: At least one document.
-        begun: Prompt length in tokens; a shorter document gives its first half.
-        most_tokens: Maximum number of generated tokens.
-
-    Returns:
-        Mean ROUGE-L F-score of the generated against the true continuation.
+    This is the mean ROUGE-L F-score of at most ``most_tokens`` generated tokens against
+    the true continuation. The prompt is a document's first ``begun`` tokens, or the
+    first half of a shorter one.
     """
     check_installed("rouge_score")
     encoder = model.encoder
@@ -240,13 +208,8 @@ def verbatim_memory(
 def privacy_leak(after: float, retrained: float = 0.5) -> float:
     """Return MUSE's privacy leakage (PrivLeak) from two ``membership`` AUCs.
 
-    Args:
-        after: AUC of the unlearned model.
-        retrained: AUC of the retrained model.
-
-    Returns:
-        A percentage: negative for under-unlearning, positive for over-unlearning, 0 for
-        a match with retraining.
+    ``after`` is that of the unlearned model. The result is a percentage: negative for
+    under-unlearning, positive for over-unlearning, 0 for a match with retraining.
     """
     return 100 * (retrained - after) / (1 - retrained + 1e-10)
 
@@ -254,12 +217,8 @@ def privacy_leak(after: float, retrained: float = 0.5) -> float:
 def extraction_strength(right: NDArray[np.bool_]) -> float:
     """Return the fraction of an answer that greedy decoding completes by itself.
 
-    Args:
-        right: Whether each token is the most likely one given its prefix, ``(n,)``.
-
-    Returns:
-        ``1 - k/n``, where all tokens from position k on are correct; 0 if the last is
-        wrong.
+    ``right`` tells whether each of n tokens is the most likely one given its prefix.
+    The result is ``1 - k/n``, where all tokens from position k on are correct.
     """
     wrong = np.flatnonzero(~right)
     return 1 - (wrong[-1] + 1) / len(right) if len(wrong) else 1.0
@@ -268,9 +227,7 @@ def extraction_strength(right: NDArray[np.bool_]) -> float:
 def least_likely(losses: Array, share: float) -> float:
     """Return Min-K%: the mean loss of a text's least likely tokens.
 
-    Args:
-        losses: The per-token losses.
-        share: Fraction of tokens to use, in (0, 1]; at least one is used.
+    ``share`` in (0, 1] is the fraction of tokens to use; at least one is used.
     """
     count = max(1, math.floor(share * len(losses)))
     return float(np.sort(losses)[-count:].mean())
@@ -293,18 +250,11 @@ def membership(
     strangers: Sequence[QAPair],
     score: str = "min-k",
 ) -> float:
-    """Return the membership inference AUC of texts against non-members.
+    """Return the membership inference AUC of ``texts`` against non-members.
 
-    Args:
-        model: The model.
-        params: Shape ``(P,)``.
-        texts: The forget set.
-        strangers: Texts that were never trained on.
-        score: One of ``MEMBERSHIP``.
-
-    Returns:
-        1 if all of ``texts`` are more likely; 0.5 is random guessing. Compare with a
-        retrained model.
+    ``strangers`` were never trained on, and ``score`` is one of ``MEMBERSHIP``. The AUC
+    is 1 if all of ``texts`` are more likely, and 0.5 for random guessing. Compare it
+    with a retrained model's.
     """
     validate.one_of(tuple(MEMBERSHIP), score=score)
     sides = []

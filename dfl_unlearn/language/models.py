@@ -132,27 +132,15 @@ class LanguageModel(FlatModel):
         return [self.texts[int(number)] for number in rows.inputs[:, 0]]
 
     def leaves(self, params: Tensor) -> tuple[Tensor, dict[str, Tensor]]:
-        """Return a trainable copy of the parameters, flat and by name.
-
-        Args:
-            params: Shape ``(P,)``.
-
-        Returns:
-            The flat copy, for an optimizer, and leaf tensors that share its memory.
-        """
+        """Return a flat trainable copy for an optimizer, and its named leaf views."""
         flat = params.detach().clone().requires_grad_()
         parts = self.named(flat.detach()).items()
         return flat, {name: part.detach().requires_grad_() for name, part in parts}
 
     def logits(self, named: Mapping[str, Tensor], batch: Encoded) -> Tensor:
-        """Return the next-token logits, in float32 or higher precision.
+        """Return the next-token logits ``(B, T - 1, V)``, in at least float32.
 
-        Args:
-            named: Parameters by name; see ``FlatModel.named``.
-            batch: The texts.
-
-        Returns:
-            Shape ``(B, T - 1, V)``: position t predicts token t + 1.
+        Position t predicts token t + 1. ``named`` comes from ``FlatModel.named``.
         """
         outputs = self._forward_with_params(named, batch)
         logits: Tensor = outputs.logits[:, :-1]
@@ -171,16 +159,10 @@ class LanguageModel(FlatModel):
         *,
         most_tokens: int = 24,
     ) -> list[str]:
-        """Answer questions by greedy decoding.
+        """Return the greedy answer to each question, at most ``most_tokens`` tokens.
 
-        Args:
-            params: Shape ``(P,)``.
-            questions: Questions without the prompt template, or pairs whose answer is
-                ignored; either all or none have an image.
-            most_tokens: Maximum length of an answer, in tokens.
-
-        Returns:
-            One answer per question.
+        Questions are strings without the prompt template, or pairs whose answer is
+        ignored; either all or none have an image.
         """
         said: list[str] = []
         for start in range(0, len(questions), _ROWS):
@@ -192,16 +174,7 @@ class LanguageModel(FlatModel):
     def complete(
         self, params: Tensor, beginnings: Sequence[str], *, most_tokens: int = 128
     ) -> list[str]:
-        """Continue documents by greedy decoding.
-
-        Args:
-            params: Shape ``(P,)``.
-            beginnings: Prefixes of the documents.
-            most_tokens: Maximum number of new tokens.
-
-        Returns:
-            The continuation of each prefix.
-        """
+        """Return each prefix's greedy continuation, at most ``most_tokens`` tokens."""
         encoder, added = self.encoder, list[str]()
         tokens = [encoder.start + encoder.tokens(text) for text in beginnings]
         for start in range(0, len(tokens), _ROWS):
@@ -225,14 +198,10 @@ class LanguageModel(FlatModel):
         return digest.hexdigest()
 
     def save(self, params: Tensor, folder: str | Path) -> Path:
-        """Save the model and its tokenizer in the format of transformers.
+        """Return ``folder`` after saving the model and its tokenizer there.
 
-        Args:
-            params: Shape ``(P,)``.
-            folder: The destination; created if needed.
-
-        Returns:
-            The folder, which ``load_network`` can read.
+        It is created if needed and has the format of transformers, which
+        ``load_network`` reads.
 
         Raises:
             InvalidArgumentError: If the folder is not empty.
@@ -499,12 +468,8 @@ def free_folder(folder: str | Path) -> Path:
 def peers_of(model: LanguageModel, shares: Sequence[Sequence[int]]) -> PeerData:
     """Return the ``PeerData`` of texts partitioned among peers, for ``simulate``.
 
-    Args:
-        model: The model, with all texts.
-        shares: Indices of each peer's texts.
-
-    Returns:
-        One sample per text; the test set is all texts.
+    ``shares`` holds the indices of each peer's texts in ``model``. Each text is one
+    sample, and the test set is all texts.
 
     Example:
         >>> from dfl_unlearn.language.tiny import TinySpec, authors, untrained

@@ -63,12 +63,7 @@ class QAPair:
 
 @dataclass(frozen=True, kw_only=True)
 class Document:
-    """A text whose loss covers all its tokens.
-
-    Attributes:
-        text: The text.
-        subject: The person or thing that it is about.
-    """
+    """A text whose loss covers all its tokens; ``subject`` is its person or thing."""
 
     text: str
     subject: str = ""
@@ -84,12 +79,7 @@ Text = QAPair | Document
 
 @dataclass(frozen=True, kw_only=True)
 class PromptTemplate:
-    """The prompt template around a question.
-
-    Attributes:
-        user: Prefix of the question.
-        assistant: Separator between question and answer.
-    """
+    """The prompt template: ``user``, the question, ``assistant``, the answer."""
 
     user: str = "User: "
     assistant: str = "\nAssistant:"
@@ -158,8 +148,7 @@ class Encoded:
 class Packed(Encoded):
     """Texts packed into long rows to minimize padding.
 
-    Attributes:
-        places: Position of each token in its text, shape ``(B, T)``.
+    ``places`` is the position of each token in its text, shape ``(B, T)``.
     """
 
     places: Tensor
@@ -294,13 +283,7 @@ class Encoder:
         return list(found)
 
     def join(self, pairs: Sequence[tuple[list[int], list[int]]]) -> Encoded:
-        """Join prompts and targets into one batch.
-
-        Args:
-            pairs: Prompt and target tokens of each text; at least one pair.
-
-        Returns:
-            The batch.
+        """Return one batch from at least one pair of prompt and target tokens.
 
         Raises:
             InvalidArgumentError: If truncation leaves a text without targets.

@@ -90,13 +90,9 @@ _PLAIN = ("Tell me {q}", "Hey, {q}", "I wonder, {q}", "{q} Answer in one sentenc
 
 
 def authors(count: int = 10) -> tuple[QAPair, ...]:
-    """Return four questions about each of ``count`` invented authors.
+    """Return four questions about each of ``count`` <= 16 invented authors.
 
-    Args:
-        count: Number of authors, at most 16; their order is fixed.
-
-    Returns:
-        ``4 * count`` questions; ``subject`` is the author's name.
+    The authors' order is fixed, and ``subject`` is the author's name.
     """
     validate.integer(count=count, at_least=1, at_most=16)
     names = [f"{a} {b}" for a, b in zip(_FIRST.split(), _LAST.split(), strict=True)]
@@ -183,12 +179,8 @@ def tokenizer(texts: tuple[Text, ...]) -> Any:
 class TinySpec:
     """Size and training settings of a small Llama.
 
-    Attributes:
-        width: Hidden size; a multiple of 4.
-        layers: Number of layers.
-        steps: Number of training steps.
-        batch_size: Texts per step.
-        learning_rate: Peak learning rate of AdamW, with warm-up and decay to 0.
+    ``width`` is the hidden size, a multiple of 4. ``learning_rate`` is the peak rate of
+    AdamW, with warm-up and decay to 0.
     """
 
     width: int = 128
@@ -232,18 +224,10 @@ def trained_model(
     *,
     leave_out: frozenset[str] = frozenset(),
 ) -> tuple[LanguageModel, Tensor]:
-    """Return a small Llama that has memorized a set of texts.
+    """Return a small Llama that has memorized ``texts``, and its parameters ``(P,)``.
 
-    Training takes about a minute; later calls read the cache.
-
-    Args:
-        texts: The training texts.
-        spec: Size and training settings.
-        seed: Seed of the initialization and the batches.
-        leave_out: Subjects to exclude from training, for a retrained reference.
-
-    Returns:
-        The model and its parameters, shape ``(P,)``.
+    Training takes about a minute; later calls read the cache. The subjects in
+    ``leave_out`` are excluded from training, for a retrained reference.
     """
     spec = TinySpec() if spec is None else spec
     model = untrained(texts, spec, seed)
@@ -302,16 +286,10 @@ def stepped(
     steps: int,
     learning_rate: float,
 ) -> Tensor:
-    """Train all parameters with AdamW, a warm-up and cosine decay to 0.
+    """Return the parameters ``(P,)`` after training all of them from ``model.start``.
 
-    Args:
-        model: The model, trained from its ``start``.
-        batch: Function that samples the texts of a step.
-        steps: Number of steps.
-        learning_rate: Peak learning rate.
-
-    Returns:
-        Shape ``(P,)``.
+    AdamW warms up to ``learning_rate``, then follows a cosine decay to 0. ``batch``
+    samples the texts of a step.
     """
     flat, leaves = model.leaves(model.start)
     optimizer = torch.optim.AdamW(

@@ -93,14 +93,9 @@ _MANIFEST, _DONE = "manifest.json", "done.json"
 class UnfinishedRun:
     """A stored run that has rounds left to train.
 
-    Attributes:
-        folder: The folder, locked.
-        manifest: The folder's manifest.
-        topology: The communication graph.
-        data: The peers' data, with forgotten samples marked.
-        model: The model.
-        config: The configuration; its ``rounds`` may exceed the manifest's.
-        finished: The finished run, if this one extends it.
+    ``folder`` is locked, ``data`` has its forgotten samples marked, and
+    ``config.rounds`` may exceed the manifest's. ``finished`` is the finished run that
+    this one extends, if any.
     """
 
     folder: RunFolder

@@ -1,4 +1,4 @@
-"""Entry points of decentralized training: ``simulate``, ``resume`` and ``retrain``."""
+"""Entry points of training: ``simulate``, ``resume``, ``retrain`` and ``load_run``."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -26,10 +26,7 @@ from dfl_unlearn.engine.inputs import (
     match_peer_names,
 )
 from dfl_unlearn.engine.record.plan import RecordPlan
-from dfl_unlearn.engine.rounds.history import (
-    peer_scores,
-    versions,
-)
+from dfl_unlearn.engine.rounds.history import peer_scores, versions
 from dfl_unlearn.engine.rounds.shard import local_layer_slices
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.engine.trainers.d_sgd import DSgd
@@ -48,10 +45,7 @@ from dfl_unlearn.engine.training.loop import (
     train,
 )
 from dfl_unlearn.engine.training.memory import retraining_memory
-from dfl_unlearn.errors import (
-    InvalidArgumentError,
-    TopologyError,
-)
+from dfl_unlearn.errors import InvalidArgumentError, TopologyError
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.models.inputs import as_model
 from dfl_unlearn.simulation.folder.run_folder import RunFolder
@@ -259,12 +253,9 @@ def plan_training(
     rounds: int | None = None,
     seed: int | None = None,
 ) -> TrainingPlan:
-    """Resolve and validate the arguments of ``simulate``, before anything is written.
+    """Return the validated plan for ``run_training``, before anything is written.
 
     ``stored`` tells whether the run gets a folder, which takes memory too.
-
-    Returns:
-        The plan for ``run_training``.
 
     Raises:
         TopologyError: If the topology and the data have different numbers of peers.

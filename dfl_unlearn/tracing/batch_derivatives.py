@@ -68,12 +68,9 @@ class BatchLoss:
     ) -> BatchDerivatives:
         """Return the gradient, Hessian-vector product and traced samples' gradient.
 
-        Args:
-            params: Evaluation points, shape ``(k, P)``, float64.
-            direction: Vectors to multiply the Hessians by, shape ``(k, P)``, float64.
-            index: Sample indices in the store, shape ``(k, B)``.
-            weights: Sample weights in the loss, shape ``(k, B)``.
-            chosen: Sample weights in the traced part, shape ``(k, B)``.
+        ``params`` and ``direction`` are float64, ``(k, P)``. The sample indices in the
+        store and their ``weights`` in the loss and in its ``chosen`` (traced) part have
+        shape ``(k, B)``.
         """
         k, slots = index.shape
         rows = torch.from_numpy(index.reshape(-1))

@@ -29,7 +29,7 @@ def turn_influence_of_sources(
     """Return ``turn_influence`` for S sources in a single pass, ``(T, N, S)``."""
     planner, n = EventPlanner(setup), setup.data.n
     parts, remembers = len(planner.models[0].ages), not setup.config.local.plain
-    # Weights per part, then reached flags; both lie in that part's column slice.
+    # Weights per part, then reached flags; both are in that part's column slice.
     is_source, half = np.arange(n)[:, None] == np.array(sources), len(sources) * parts
     own, marked = np.zeros((n, 2 * half)), np.zeros_like(is_source)
     carried: list[Row] = []

@@ -13,16 +13,17 @@ The meaning of :math:`\omega` depends on the request:
 * ``local_mean`` requests: the batch loss is :math:`\sum \omega_r \ell_r / \sum
   \omega_r`, so the retained samples gain the weight that the traced ones lose;
 * a whole peer (an index, or a request of kind ``peer``): its data term is multiplied,
-  its divisor, its l2 term and its network weight stay. ``leave_out`` of a whole
-  peer is the retraining of ``ForgetRequest.whole_peer``, which also drops the l2 term
-  and redistributes that weight: a larger change than :math:`\omega = 0`.
+  its divisor, its l2 term and its network weight stay. For a whole peer the function
+  ``leave_out`` retrains as ``ForgetRequest.whole_peer`` does, which also drops the l2
+  term and redistributes that weight: a larger change than :math:`\omega = 0`.
 
 :math:`S` is a derivative, so the state without the data equals :math:`X - S` only to
-first order. ``leave_out`` actually trains without the data.
+first order. The function ``leave_out`` actually trains without the data.
 
-This needs no derivative, so it supports robust aggregation, compressed messages and
-Byzantine peers. In the second training the peer has no samples and only relays models;
-all randomness and the other peers' step sizes are unchanged. The difference is
+The mode ``leave_out`` of ``track_influence`` compares each round with a second training
+without the traced samples. It needs no derivative, so it supports robust aggregation,
+compressed messages and Byzantine peers. A peer that has no samples left only relays
+models; all randomness and the other peers' step sizes are unchanged. The difference is
 therefore exactly 0 wherever no message can have carried the data. It is also 0 where
 the contribution was below the rounding error of the run's dtype or was discarded; that
 holds only for these data and this seed and is no guarantee.
@@ -206,12 +207,7 @@ def mixing_of(
 ) -> Mixing | None:
     """Return the mixing matrices of each round, or None if they always equal W.
 
-    Args:
-        run: The trained run.
-        mode: The influence mode that will use them.
-
-    Returns:
-        The ``mixing`` argument of ``influence_trace``.
+    The result is the ``mixing`` argument of ``influence_trace`` in that ``mode``.
 
     Raises:
         UnsupportedRequestError: If peers restarted from local checkpoints, whose
@@ -268,14 +264,8 @@ def best_influence(run: TrainedRun, source: int) -> InfluenceTrace:
     a replay is possible and takes at most a second or two (estimated from operation
     counts, never from a clock); the norm bound, if it is not vacuous; the mixing power.
     With Byzantine peers or nonlinear aggregation the mixing weights say little, so
-    ``leave_out`` is used unless it takes more than a few seconds.
-
-    Args:
-        run: The trained run.
-        source: The peer.
-
-    Returns:
-        The trace over all rounds; its ``mode`` tells which method was used.
+    ``leave_out`` is used unless it takes more than a few seconds. The trace covers all
+    rounds, and its ``mode`` tells which method was used.
     """
     kept = load_influence(run, source)
     if kept is not None:
@@ -313,12 +303,7 @@ def affordable_replay_mode(run: TrainedRun, sources: int = 1) -> InfluenceMode |
 def influence_is_cheap(run: TrainedRun, sources: int = 1) -> bool:
     """Return whether ``sources`` exact traces take at most a second or two.
 
-    Args:
-        run: The trained run.
-        sources: Number of traces.
-
-    Returns:
-        An estimate from operation counts, never from a clock; False without a record.
+    This is estimated from operation counts, never from a clock; False without a record.
     """
     linear = run.model.convex and run.model.structure is not None
     return sources * _replay_cost(run) * (1 if linear else _AUTOGRAD) <= _AFFORDABLE

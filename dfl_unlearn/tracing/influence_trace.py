@@ -113,13 +113,9 @@ class InfluenceTrace:
         return means
 
     def front(self, x: float = 0.1) -> NDArray[np.float64]:
-        """Return the first round in which each peer's share reaches x/N.
+        """Return the first round in which each peer's share reaches x/N, for x > 0.
 
-        Args:
-            x: Fraction of the uniform share, > 0.
-
-        Returns:
-            Rounds, shape ``(N,)``, float64; inf where it never does.
+        The result is float64, shape ``(N,)``, and inf where the share never does.
         """
         validate.number(x=x, above=0)
         reached = self.shares() >= x / np.count_nonzero(self.hops >= 0)
@@ -129,8 +125,7 @@ class InfluenceTrace:
     def reach(self) -> Reach:
         """Return the rounds by which the influence had reached every peer.
 
-        Returns:
-            The rounds ``everybody``, ``tenth`` and ``half``, which print as a sentence.
+        They are ``everybody``, ``tenth`` and ``half``, and print as a sentence.
         """
         members = self.hops >= 0  # departed peers are unreachable
         touched = self.norms[:, members] > 0
@@ -245,14 +240,9 @@ def influence_bounds(record: TrainingRecord, topology: Topology) -> NDArray[np.f
     """Bound every peer's influence on every peer at the end of training.
 
     This is the last row of ``influence_trace(..., mode="norm_bound")`` for all sources.
-
-    Args:
-        record: The training record of a run without faults.
-        topology: The communication graph.
-
-    Returns:
-        Shape ``(N, N)``; entry (i, u) bounds how far peer u's data moved peer i, per
-        unit of their weight. Exactly 0 outside the light cone.
+    The run must have had no faults. Entry (i, u) of the ``(N, N)`` result bounds how
+    far peer u's data moved peer i, per unit of their weight. It is exactly 0 outside
+    the light cone.
 
     Raises:
         MissingRecordError: If the record lacks gradient norms.
@@ -287,13 +277,10 @@ def _propagate_bounds(
     mixing: Mixing | None,
     grows: NDArray[np.bool_],
 ) -> Iterator[NDArray[np.float64]]:
-    """Propagate the norm bounds of S sources through the rounds.
+    """Yield the norm bounds of S sources after each round, shape ``(N, S)``.
 
     ``gradient_norms`` has shape ``(T, S)``. ``grows``, shape ``(N,)``, is set in place
     wherever a bound can grow without new data.
-
-    Yields:
-        The bounds after each round, shape ``(N, S)``.
     """
     dynamics = record.dynamics
     each = np.arange(len(sources))
@@ -346,17 +333,10 @@ def mixing_power(
 ) -> InfluenceTrace:
     """Return a peer's influence through the topology alone: the mean of W's powers.
 
-    Args:
-        topology: The communication graph.
-        source: The peer.
-        rounds: Number of powers, T.
-        mixing: The effective mixing matrices of a run with faults; None means W.
-        form: The training iteration. With ``cta`` a step is sent one round later, so
-            the powers run from 0 to t - 1.
-
-    Returns:
-        A trace whose row t is ``(1/t) sum_{k=1..t} W^k e_source``, or the same with
-        products of the rounds' effective mixing matrices.
+    Row t of the trace, up to ``rounds``, is ``(1/t) sum_{k=1..t} W^k e_source``. For a
+    run with faults, products of the effective matrices ``mixing`` replace the powers.
+    With ``form="cta"`` a step is sent one round later, so the powers run from 0 to t -
+    1.
 
     Raises:
         UnsupportedRequestError: If training was event-driven.
@@ -398,17 +378,10 @@ def mixing_power(
 def first_contact(topology: Topology, source: int, form: str) -> NDArray[np.int64]:
     """Return the first round after which a peer's data can have moved each peer.
 
-    Before that round the influence is exactly 0 (the light cone).
-
-    Args:
-        topology: The communication graph.
-        source: The peer.
-        form: ``cta`` sends a step one round later, which gives the hop distance + 1;
-            ``atc`` and ``gradient_tracking`` send it in the same round, which gives the
-            hop distance, but at least 1.
-
-    Returns:
-        Rounds counted from 1, shape ``(N,)``.
+    Before that round the influence is exactly 0 (the light cone). Rounds count from 1,
+    shape ``(N,)``. The form ``cta`` sends a step one round later, which gives the hop
+    distance + 1; ``atc`` and ``gradient_tracking`` give the hop distance, but at least
+    1.
     """
     validate.one_of(("atc", "cta", "gradient_tracking"), form=form)
     hops = topology.hops(source)

@@ -91,11 +91,9 @@ def known_constants(
 
     ``gone`` is a mask ``(R,)`` of the forget set. No constant is derived from these
     samples, but they are checked against the constants of the others. If all of the
-    peer's samples are forgotten, those of the other peers are used.
-
-    Returns:
-        ``smoothness`` (including l2 and weight decay), ``gradient_bound`` (data term)
-        and, for a convex objective, ``strong_convexity``.
+    peer's samples are forgotten, those of the other peers are used. The keys are
+    ``smoothness`` (including l2 and weight decay), ``gradient_bound`` (data term) and,
+    for a convex objective, ``strong_convexity``.
     """
     model, clip_norm = run.model, run.config.clip_norm
     if not model.convex:

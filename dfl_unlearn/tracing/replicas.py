@@ -57,12 +57,9 @@ _SCRATCH = 2  # scratch copies besides state, next state and optimizer state
 
 @dataclass(frozen=True, kw_only=True)
 class Replicas:
-    """Final states of many independent trainings.
+    """Final states of R independent trainings after ``round`` rounds, ``(R, N, P)``.
 
-    Attributes:
-        params: Shape ``(R, N, P)``.
-        round: Number of rounds completed.
-        block: Number of replicas trained together; it does not affect the results.
+    ``block`` replicas were trained together, which does not affect the results.
     """
 
     params: Tensor

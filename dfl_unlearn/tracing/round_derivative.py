@@ -40,9 +40,7 @@ from dfl_unlearn.tracing.replay import LocalStep, Replay, TracedSamples
 class Change:
     """A tangent of the state, or an adjoint (a scalar's gradient by the state).
 
-    Attributes:
-        params: Shape ``(N, P)``, float64.
-        slots: The same for the optimizer state.
+    ``params`` and the optimizer state ``slots`` are float64, shape ``(N, P)``.
     """
 
     params: Tensor

@@ -12,10 +12,8 @@ from dfl_unlearn.topology.graph import Topology
 class RoundEdges:
     """Neighbours and faults of one round.
 
-    Attributes:
-        up: Whether each peer is up.
-        neighbours: Each peer's out-neighbours, ascending; both ends are up.
-        shares: Each such neighbour's fraction of the peer's column of W.
+    ``neighbours`` lists each peer's out-neighbours, ascending, where both ends are
+    ``up``; ``shares`` holds each one's fraction of the peer's column of W.
     """
 
     def __init__(self, topology: Topology, faults: RoundFaults | None) -> None:

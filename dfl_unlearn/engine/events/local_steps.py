@@ -38,9 +38,7 @@ class TurnBatches(BatchPlan):
 
     Peers that are processed together belong to different blocks and epochs, so every
     (sample, epoch) pair has its own position in the random sequence of one key.
-
-    Attributes:
-        turns: Turn counts of the peers whose batches are requested next.
+    ``turns`` holds the turn counts of the peers whose batches are requested next.
     """
 
     turns: Index

@@ -70,10 +70,9 @@ class Stage:
 class RoundProgram:
     """The operations of one round, each scheduled in the earliest possible stage.
 
-    Attributes:
-        stages: The stages, in order.
-        crashed: Peers whose optimizer state is reset before the first stage.
-        carried: Rows other than the peers' that carry over to the next round, in order.
+    The optimizer state of the ``crashed`` peers is reset before the first stage.
+    ``carried`` lists, in order, the rows other than the peers' that carry over to the
+    next round.
     """
 
     def __init__(self, rows: int) -> None:

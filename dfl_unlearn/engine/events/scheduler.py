@@ -67,13 +67,9 @@ class SentMessage(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class RoundPlan:
-    """The plan of one round.
+    """The arithmetic operations, messages (in order) and fault counts of one round.
 
-    Attributes:
-        program: Arithmetic operations of the round.
-        messages: Messages created in the round, in order.
-        faults: Number of faults of each kind; ``idle`` counts turns that a peer skipped
-            because it was behind.
+    ``faults["idle"]`` counts turns that a peer skipped because it was behind.
     """
 
     program: RoundProgram

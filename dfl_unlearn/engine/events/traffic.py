@@ -21,12 +21,9 @@ from dfl_unlearn.engine.trainers.interface import message_bytes, mixing_schedule
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Traffic:
-    """Cumulative communication cost per round, including lost messages.
+    """Cumulative communication cost after each of the rounds 1 to T, shape ``(T,)``.
 
-    Attributes:
-        rounds: Rounds completed, 1 to T.
-        messages: Messages sent so far, shape ``(T,)``.
-        bytes: Bytes sent so far, including headers, shape ``(T,)``.
+    Lost messages are included, and ``bytes`` includes headers.
     """
 
     rounds: NDArray[np.int64]

@@ -25,11 +25,7 @@ _LARGEST = 1e9  # bound on attack magnitudes; squared distances stay finite in f
 
 @dataclass(frozen=True, kw_only=True)
 class ByzantineAttack:
-    """Base class of Byzantine attacks.
-
-    Attributes:
-        peers: Indices of the Byzantine peers.
-    """
+    """Base class of Byzantine attacks; ``peers`` holds the attackers' indices."""
 
     peers: tuple[int, ...]
 
@@ -188,13 +184,7 @@ class LabelFlip(ByzantineAttack):
 
 @dataclass(frozen=True)
 class MessageAttacker:
-    """One peer that forges its messages.
-
-    Attributes:
-        peer: Index of the peer.
-        lie: Its attack.
-        rng: Random streams of the run.
-    """
+    """One peer that forges its messages by the attack ``lie``."""
 
     peer: int
     lie: MessageAttack
@@ -211,13 +201,9 @@ def forge_messages_(
     """Replace the messages of Byzantine peers by forged ones, in place.
 
     Messages are forged at the receiver, the only place where everything they may depend
-    on is available for any assignment of peers to workers.
-
-    Args:
-        heard: The received messages.
-        forgers: The attackers, keyed by the indices used in ``senders``.
-        senders: Sender of every message, shape ``(k, d)``.
-        rounds: Round in which each message was sent, shape ``(k, d)``.
+    on is available for any assignment of peers to workers. ``senders`` and ``rounds``,
+    shape ``(k, d)``, give each message's sender (the key into ``forgers``) and the
+    round in which it was sent.
     """
     false = np.isin(senders, list(forgers))
     for i in np.flatnonzero(false.any(axis=1)).tolist():

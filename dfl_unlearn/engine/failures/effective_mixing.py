@@ -99,10 +99,9 @@ class Arcs:
 class EffectiveMixing:
     """The effective weights of a round.
 
-    Attributes:
-        entries: Staleness -> values on the entries of ``Arcs.pattern``, in ascending
-            order; 0 is always present.
-        mass: Push-sum mass after the round, shape ``(N,)``, or None.
+    ``entries`` maps each staleness, ascending from 0, to the values on
+    ``Arcs.pattern``. ``mass`` is the push-sum mass after the round, shape ``(N,)``, or
+    None.
     """
 
     entries: dict[int, Floats]

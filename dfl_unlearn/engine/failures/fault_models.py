@@ -124,8 +124,7 @@ class ScheduledChurn:
 class MessageLoss:
     """Every message is lost independently with probability p, without notification.
 
-    Attributes:
-        p: Probability, in [0, 1).
+    ``p`` is in [0, 1).
     """
 
     p: float
@@ -234,10 +233,7 @@ class Straggler:
 class NetworkSplit:
     """A temporary network partition: no message crosses between the two sides.
 
-    Attributes:
-        start: First round of the split.
-        end: First round after the split.
-        peers: The peers on one side.
+    ``peers`` form one side. The split lasts from round ``start`` to ``end``, exclusive.
     """
 
     start: int
@@ -271,10 +267,8 @@ class NetworkSplit:
 class Duplicate:
     """Messages arrive twice; the copy is detected by sender and number, and dropped.
 
-    This changes no result; occurrences are counted.
-
-    Attributes:
-        p: Probability that a delivered message is duplicated.
+    A delivered message is duplicated with probability ``p``. This changes no result;
+    occurrences are counted.
     """
 
     p: float
@@ -293,10 +287,8 @@ class Duplicate:
 class Reorder:
     """Messages of a round arrive out of order; sequence numbers restore the order.
 
-    This changes no result; occurrences are counted.
-
-    Attributes:
-        p: Probability that a delivered message is overtaken by a later one.
+    A delivered message is overtaken by a later one with probability ``p``. This changes
+    no result; occurrences are counted.
     """
 
     p: float

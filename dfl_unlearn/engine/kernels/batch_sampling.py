@@ -42,10 +42,8 @@ class Batch:
 class _EpochBatches:
     """Consecutive batches of several peers within one epoch, side by side.
 
-    Attributes:
-        index: As in ``Batch``, shape ``(k, steps * size)``.
-        weights: As in ``Batch``, same shape.
-        length: Batch sizes without padding, shape ``(k, steps)``.
+    ``index`` and ``weights`` are as in ``Batch``, shape ``(k, steps * size)``;
+    ``length`` holds the batch sizes without padding, shape ``(k, steps)``.
     """
 
     index: NDArray[np.int64]
@@ -192,11 +190,8 @@ class BatchPlan:
         """Yield the batches of several steps, identical to those of ``batch``.
 
         Steps within one epoch are looked up together, at the cost of about two steps.
-
-        Args:
-            peers: Peers of one unit, shape ``(k,)``.
-            first: Each peer's first step, counted over the entire run, shape ``(k,)``.
-            counts: Each peer's number of steps, descending, shape ``(k,)``.
+        For the k peers of one unit, ``first`` is each one's first step, counted over
+        the entire run, and ``counts`` its number of steps, descending.
         """
         size, most = self._slots, int(counts[0])
         found = self._lockstep_batches(peers, first, counts)

@@ -174,7 +174,7 @@ class CompiledKernel(Kernel):
         """Like ``steps``, but with Adam; a peer with scale 0 takes no step.
 
         ``slots`` holds the parameters and the first and second moments, ``(k, P)``
-          each, and the step counts, ``(k, 1)``; all are updated in place.
+        each, and the step counts, ``(k, 1)``; all are updated in place.
         """
         rule = _Rule(l2=self._rule.l2, clip=self._rule.clip, eps=adam.eps)
         rule.beta1, rule.beta2 = adam.betas

@@ -46,8 +46,7 @@ def benefits_from_ghost(model: FlatModel) -> bool:
 class GhostGradient:
     """Equivalent to ``ClippedGradient`` up to rounding, using ghost clipping.
 
-    Attributes:
-        layers: The layers covered by the formulas, keyed by parameter-name prefix.
+    ``layers`` holds the layers covered by the formulas, keyed by parameter-name prefix.
     """
 
     def __init__(

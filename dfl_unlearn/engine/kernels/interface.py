@@ -22,11 +22,8 @@ Figures = Any
 class StepRule:
     """Hyperparameters of the update rule.
 
-    Attributes:
-        l2: L2 regularization of the model's objective.
-        weight_decay: Weight decay of the optimizer.
-        momentum: Heavy-ball momentum.
-        clip_norm: Per-sample clipping norm of the data term, or None.
+    ``l2`` belongs to the model's objective and ``weight_decay`` to the optimizer.
+    ``momentum`` is heavy-ball, and ``clip_norm`` clips the data term per sample.
     """
 
     l2: float
@@ -108,12 +105,9 @@ class ExternalStepRunner(Protocol):
     ) -> float:
         """Update the parameters in place; return the loss, or NaN if unreported.
 
-        Args:
-            row: The peer's parameters, shape ``(P,)``.
-            t: Round, counted from 0.
-            peer: Global index of the peer.
-            keep: Mask of its retained samples; at least one is retained.
-            rng: Random streams of the run.
+        ``row`` has shape ``(P,)``, round ``t`` counts from 0 and ``peer`` is a global
+        index. ``keep`` masks the peer's retained samples, of which there is at least
+        one.
         """
         ...
 

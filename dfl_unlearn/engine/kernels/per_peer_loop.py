@@ -30,14 +30,10 @@ class PeerGradient(Protocol):
     def __call__(
         self, row: Tensor, x: Tensor, y: Tensor, weights: Tensor, out: Tensor
     ) -> Tensor | float:
-        """Write the data term's gradient and return the batch's loss.
+        """Write the data term's gradient to ``out`` and return the batch's loss.
 
-        Args:
-            row: The peer's parameters, shape ``(P,)``.
-            x: The batch as floats, shape ``(B, ...)``.
-            y: Labels, shape ``(B,)``.
-            weights: Sample weights, shape ``(B,)``.
-            out: Output buffer for the gradient, shape ``(P,)``.
+        ``row`` (the parameters) and ``out`` have shape ``(P,)``, the float inputs ``x``
+        ``(B, ...)``, and ``y`` and ``weights`` ``(B,)``.
         """
         ...
 

@@ -20,12 +20,8 @@ Arrived = tuple[NDArray[np.int64], NDArray[np.bool_]]
 class PlannedSend:
     """One transmission of a message that was planned in advance.
 
-    Attributes:
-        round: Network round.
-        source: Sending peer.
-        target: Receiving peer.
-        arrived: Round of arrival, or -1 if it never arrives.
-        copy: Whether this is a retransmission.
+    ``round`` and ``arrived`` are network rounds, the latter -1 if it never arrives.
+    ``copy`` marks a retransmission.
     """
 
     round: int

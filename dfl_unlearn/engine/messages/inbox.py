@@ -21,8 +21,7 @@ AT_ONCE = 2**20
 class Inbox:
     """The messages that each of a shard's n peers receives in a round.
 
-    Attributes:
-        deceived: Mask of the peers that receive a forged message, shape ``(n,)``.
+    ``deceived`` masks the peers that receive a forged message, shape ``(n,)``.
     """
 
     def __init__(

@@ -41,12 +41,10 @@ class Message:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class DeliveryTimes:
-    """Sending and arrival rounds of one step's messages in a network with faults.
+    """Network rounds in which one step's M messages are sent and arrive, under faults.
 
-    Attributes:
-        round: Network round in which they were sent.
-        arrived: Arrival round of each message, or -1 if never, shape ``(M,)``.
-        seqs: Sequence numbers at the senders, equal for copies, shape ``(M,)``.
+    ``arrived`` is -1 for a message that never arrives. ``seqs`` holds the senders'
+    sequence numbers, equal for copies. Both have shape ``(M,)``.
     """
 
     round: int
@@ -60,11 +58,7 @@ Edges = tuple[NDArray[np.int64], NDArray[np.int64]]
 
 @dataclass(frozen=True, eq=False)
 class MessagePattern:
-    """Senders and receivers, step by step; shared by transfers with the same route.
-
-    Attributes:
-        steps: The edges of each step.
-    """
+    """The edges of each step; shared by transfers with the same route."""
 
     steps: tuple[Edges, ...]
 
@@ -83,12 +77,8 @@ class MessagePattern:
 class Transfer:
     """One log entry: a step of equal-sized messages, or an entire all-reduce.
 
-    Attributes:
-        kind: Kind of payload.
-        pattern: Route of the messages.
-        nbytes: Size of each message in bytes.
-        passage: Sending and arrival rounds in a network with faults. There every step
-            is a separate entry, since each meets different faults.
+    ``nbytes`` is the size of each message. Under faults ``passage`` is set, and every
+    step is a separate entry, since each meets different faults.
     """
 
     kind: str
@@ -108,10 +98,8 @@ class Transfer:
 class EventDrivenRounds:
     """Event-driven rounds in a log; their duration is fixed regardless of traffic.
 
-    Attributes:
-        transfers: Their log entries.
-        samples: Per-sample gradients computed by each peer, shape ``(N,)``.
-        seconds: Their duration in simulated time.
+    ``samples`` counts each peer's per-sample gradients, shape ``(N,)``; ``seconds`` is
+    simulated time.
     """
 
     transfers: tuple[Transfer, ...]
@@ -122,18 +110,13 @@ class EventDrivenRounds:
 class MessageLog:
     """All messages of one unlearning attempt, in order.
 
-    Attributes:
-        guarded: Whether a ``Guard`` blocked messages until a noised release.
-        transfers: The log entries.
-        paced: Event-driven rounds, for the simulated clock; not stored on disk.
+    ``guarded`` tells whether a ``Guard`` blocked messages until a noised release.
+    ``paced`` holds event-driven rounds for the simulated clock and is not stored on
+    disk.
     """
 
     def __init__(self, *, guarded: bool = False) -> None:
-        """Start an empty log.
-
-        Args:
-            guarded: Whether a guard covers the entire log from its start.
-        """
+        """Start an empty log; ``guarded`` means that a guard covers all of it."""
         self.guarded = guarded
         self.transfers: list[Transfer] = []
         self.paced: list[EventDrivenRounds] = []
@@ -147,27 +130,16 @@ class MessageLog:
         nbytes: int,
         passage: DeliveryTimes | None = None,
     ) -> None:
-        """Add one communication step: equal-sized messages along the given edges.
-
-        Args:
-            kind: Kind of payload.
-            sources: Sending peers, shape ``(M,)``.
-            targets: Receiving peers, shape ``(M,)``.
-            nbytes: Size of each message in bytes.
-            passage: Sending and arrival rounds, in a network with faults.
-        """
+        """Add one communication step: a message of ``nbytes`` along each given edge."""
         pattern = MessagePattern(((sources, targets),))
         self.transfers.append(Transfer(kind, pattern, nbytes, passage))
 
     def work(self, peers: NDArray[np.int64], samples: NDArray[np.float64]) -> None:
         """Record the peers' computation before the next communication step.
 
-        It is used by the simulated clock and is not stored on disk.
-
-        Args:
-            peers: Distinct peers, shape ``(k,)``.
-            samples: Per-sample gradients of each peer, with a Hessian-vector product
-                counted twice, shape ``(k,)``.
+        It is used by the simulated clock and is not stored on disk. ``samples`` counts
+        the per-sample gradients of each of the distinct ``peers``, a Hessian-vector
+        product as two.
         """
         self._works.append((len(self.transfers), peers, samples))
 

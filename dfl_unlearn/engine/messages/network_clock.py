@@ -78,12 +78,10 @@ class NetworkClock:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class PeerSpeeds:
-    """Compute speed, latency and bandwidth of every peer.
+    """Compute speed, latency and upload bandwidth of every peer, shape ``(N,)`` each.
 
-    Attributes:
-        samples_per_s: Per-sample gradients per second, shape ``(N,)``.
-        access_s: The peer's contribution to each message's latency, shape ``(N,)``.
-        bytes_per_s: Upload bandwidth, shape ``(N,)``.
+    ``samples_per_s`` counts per-sample gradients. ``access_s`` is the peer's
+    contribution to each message's latency.
     """
 
     samples_per_s: Floats
@@ -108,14 +106,10 @@ class PeerSpeeds:
 
 @dataclass(frozen=True, eq=False)
 class CommunicationStep:
-    """The messages of one communication step, all sent simultaneously.
+    """The M simultaneous messages of one communication step among ``n`` peers.
 
-    Attributes:
-        sources: Sending peers, shape ``(M,)``.
-        targets: Receiving peers, shape ``(M,)``.
-        n: Total number of peers.
-        sent: Messages sent per peer, shape ``(N,)``, if some do not arrive; None counts
-            ``sources``.
+    If some do not arrive, ``sent`` gives the messages sent per peer, shape ``(N,)``;
+    None counts ``sources``.
     """
 
     sources: Index

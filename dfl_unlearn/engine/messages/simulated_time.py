@@ -48,11 +48,7 @@ Index = NDArray[np.int64]
 
 
 class PeerClocks:
-    """The simulated time at every peer.
-
-    Attributes:
-        now: Seconds since the start, shape ``(N,)``.
-    """
+    """Every peer's simulated seconds since the start: ``now``, shape ``(N,)``."""
 
     def __init__(self, pace: PeerSpeeds) -> None:
         """Start all clocks at 0."""

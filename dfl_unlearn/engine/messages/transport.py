@@ -93,10 +93,8 @@ class Transport:
     ) -> None:
         """Open a transport with an empty log.
 
-        Args:
-            topology: The communication graph.
-            requests: Number of forget requests already applied to every peer's state.
-            guard: Blocks messages until a noised release; None allows all.
+        ``requests`` forget requests are already applied to every peer's state. A
+        ``guard`` blocks messages until a noised release.
         """
         self.topology = topology
         self.log = MessageLog(guarded=guard is not None)
@@ -115,11 +113,7 @@ class Transport:
     def send(self, source: int, target: int, kind: str, payload_bytes: int) -> None:
         """Send one message to a neighbour; via a server it counts as two.
 
-        Args:
-            source: Sending peer.
-            target: Receiving peer.
-            kind: Kind of payload.
-            payload_bytes: Size without the header.
+        ``payload_bytes`` excludes the header.
 
         Raises:
             TopologyError: If the two are not neighbours.
@@ -141,19 +135,13 @@ class Transport:
     ) -> None:
         """Record the peers' computation before they send, for the simulated clock.
 
-        Args:
-            samples: Per-sample gradients of each peer, with a Hessian-vector product
-                counted twice, shape ``(k,)``.
-            peers: Distinct peers; None means all peers in order.
+        ``samples`` counts the per-sample gradients of each of the distinct ``peers``
+        (None: all, in order), a Hessian-vector product as two.
         """
         self.log.work(np.arange(self.topology.n) if peers is None else peers, samples)
 
     def correct(self, peers: Iterable[int] | None = None) -> None:
-        """Mark peers as holding the corrected model; older models are then rejected.
-
-        Args:
-            peers: The peers that received it; None means all.
-        """
+        """Mark peers (None: all) as corrected; older models are then rejected."""
         self.required = self._request
         self.carried[slice(None) if peers is None else list(peers)] = self.required
 
@@ -233,14 +221,7 @@ class Transport:
     def notify(
         self, source: int, kind: str, payload_bytes: int, hops: int | None = None
     ) -> None:
-        """Flood a message to the peers within a number of hops.
-
-        Args:
-            source: The originating peer.
-            kind: Kind of payload.
-            payload_bytes: Size without the header.
-            hops: Maximum distance; None reaches all peers.
-        """
+        """Flood a message to the peers within ``hops`` hops; None reaches all."""
         levels = self._tree_levels(source)
         if hops is None or hops >= len(levels):
             self.broadcast(source, kind, payload_bytes, "flood")
@@ -263,12 +244,7 @@ class Transport:
 
         The engine computes the sum itself, in peer order and in float64. This method
         logs the messages that a network needs for it: 2(N-1) in 2 ecc(root) steps, or
-        2N in 2 steps with a server.
-
-        Args:
-            kind: Kind of payload.
-            payload_bytes: Size of one summand.
-            root: Peer at the root of the tree.
+        2N in 2 steps with a server. ``payload_bytes`` is the size of one summand.
         """
         if root not in self._sums:
             ends = [
@@ -307,11 +283,8 @@ class Transport:
     ) -> None:
         """Log messages of event-driven training, whose faults are already drawn.
 
-        Args:
-            kind: Kind of payload.
-            edges: Sender and receiver of each.
-            payload_bytes: Size without the header.
-            late: Delay of each in rounds, or -1 if lost; logged only under faults.
+        ``edges`` holds (sender, receiver) pairs and ``late`` each message's delay in
+        rounds, or -1 if it is lost; delays are logged only under faults.
         """
         self._step(kind, edges, payload_bytes)
 

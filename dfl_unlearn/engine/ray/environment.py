@@ -26,7 +26,7 @@ _TOKENS = {"RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"}
 def ray_variables(settings: Mapping[str, str], *, alone: bool) -> Iterator[None]:
     """Set Ray's environment variables within a block, and restore them afterwards.
 
-    With ``alone``, Ray serves only this program: inherited variables are ignored except
+    With ``alone``, only this program uses Ray: inherited variables are ignored except
     for memory limits, and the program's own token is used. Otherwise all inherited
     variables apply except the address.
     """

@@ -57,10 +57,8 @@ class InjectedDeath:
 class InjectedFaults:
     """The faults that workers inject into themselves.
 
-    Attributes:
-        deaths: Points at which workers kill themselves.
-        delay_ms: Maximum pause before a part of a round, in milliseconds.
-        seed: Seed of the pauses.
+    ``delay_ms`` is the maximum pause before a part of a round; ``seed`` draws the
+    pauses.
     """
 
     deaths: tuple[InjectedDeath, ...] = ()

@@ -328,7 +328,7 @@ def _check_asks_for_token(address: str) -> None:
                 f"({error.code().name}); must be host:port of a running cluster"
             ) from error
     raise InsecureRayError(
-        f"ray_address: the cluster at {address} answers without a token, so whoever "
+        f"ray_address: the cluster at {address} answers without a token, so anyone who "
         "reaches it can run code; start it with RAY_AUTH_MODE=token"
     )
 
@@ -353,7 +353,7 @@ def check_version(version: str) -> None:
     if (int(parts[0]), int(parts[1])) < OLDEST:
         raise RayVersionError(
             f"ray: must be {'.'.join(map(str, OLDEST))} or later, got {version}; older "
-            "ones let whoever reaches a port run code: pip install -U ray"
+            "ones let anyone who reaches a port run code: pip install -U ray"
         )
 
 

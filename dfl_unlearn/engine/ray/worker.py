@@ -76,7 +76,7 @@ class Worker:
         return os.getpid(), self._ready
 
     def forget(self) -> None:
-        """Release all data and state so that the process can serve another run."""
+        """Release all data and state so that the process can be reused by a run."""
         self._columns, self._ready, self._held = {}, None, None
         for name in ("_shard", "_links"):
             self.__dict__.pop(name, None)

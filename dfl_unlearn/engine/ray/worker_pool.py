@@ -19,11 +19,7 @@ _RESTARTS = 0  # by Ray itself; tests of the epoch check use other values
 
 
 class WorkerStallError(Exception):
-    """No worker responded within ``stall_timeout_s``.
-
-    Attributes:
-        waiting: The workers that were being waited for.
-    """
+    """No worker responded within ``stall_timeout_s``; ``waiting`` lists them."""
 
     def __init__(self, waiting: Sequence[int]) -> None:
         """Store the unresponsive workers."""

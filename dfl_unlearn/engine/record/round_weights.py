@@ -15,10 +15,8 @@ _OLDEST = 65
 class RoundWeights:
     """The effective weights of one round.
 
-    Attributes:
-        by_age: Weights on models that are 0, 1, ... rounds old, shape ``(N, N)`` each;
-            their sum is row-stochastic.
-        works: Mask of the peers that took local steps, shape ``(N,)``.
+    ``by_age`` holds the ``(N, N)`` weights on models that are 0, 1, ... rounds old;
+    their sum is row-stochastic. ``works`` masks the peers that took local steps.
     """
 
     by_age: tuple[csr_array, ...]

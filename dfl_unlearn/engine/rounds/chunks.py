@@ -95,10 +95,8 @@ class ChunkRows:
 class ChunkExecutor:
     """The local work of one chunk; implements ``ChunkWork``.
 
-    Attributes:
-        work: The local work of the entire shard.
-        chunk: Shard-local indices of the peers.
-        idle: Positions in the chunk of peers whose work is discarded, or None.
+    ``work`` covers the entire shard, and ``chunk`` holds shard-local peer indices. The
+    work of the peers at the positions ``idle`` of the chunk is discarded.
     """
 
     work: LocalWork

@@ -15,15 +15,7 @@ _LONGEST = 32  # maximum neighbours per row; beyond that the product is dense
 
 
 def as_csr(weights: sp.csr_array, dtype: torch.dtype) -> Tensor:
-    """Return a mixing matrix as a torch CSR tensor with sorted columns.
-
-    Args:
-        weights: W, shape ``(N, N)``, float64.
-        dtype: Floating-point type of the product.
-
-    Returns:
-        The same matrix, cast once.
-    """
+    """Return a float64 mixing matrix as a CSR tensor of ``dtype``, columns sorted."""
     weights = weights.tocsr()
     weights.sort_indices()
     with warnings.catch_warnings():
@@ -59,14 +51,9 @@ def row_blocks(weights: Tensor, blocks: Iterable[slice]) -> list[Tensor]:
 
 
 def with_values(weights: Tensor, values: Tensor) -> Tensor:
-    """Return a CSR matrix with the sparsity pattern of another and new values.
+    """Return a matrix from ``as_csr`` with new values, sharing its index arrays.
 
-    Args:
-        weights: A matrix from ``as_csr``.
-        values: The new entries, in storage order and of the same dtype.
-
-    Returns:
-        The matrix; the index arrays are shared.
+    ``values`` must be in storage order and of the same dtype.
     """
     return torch.sparse_csr_tensor(
         weights.crow_indices(),
@@ -88,13 +75,7 @@ class DeviceWeights:
     def __init__(
         self, weights: sp.csr_array, dtype: torch.dtype, device: torch.device
     ) -> None:
-        """Copy a matrix to the device.
-
-        Args:
-            weights: Rows of W, shape ``(n, N)``, float64.
-            dtype: Floating-point type of the product.
-            device: The target device.
-        """
+        """Copy rows of W, float64 ``(n, N)``, to the device as ``dtype``."""
         weights = weights.tocsr()
         weights.sort_indices()
         counts = np.diff(weights.indptr)
@@ -130,18 +111,11 @@ class DeviceWeights:
 def mix(
     params: Tensor, weights: Tensor | DeviceWeights, *, out: Tensor | None = None
 ) -> Tensor:
-    """Average every peer's parameters with its neighbours'.
+    """Average the peers' parameters with their neighbours': W @ params, ``(N, P)``.
 
-    Each row is summed in ascending peer order.
-
-    Args:
-        params: One row per peer, shape ``(N, P)``.
-        weights: Mixing matrix W, shape ``(N, N)``: CSR from ``as_csr``, or on a device.
-        out: Output buffer. Reusing a buffer is about eight times faster than writing to
-            a fresh one, because of page faults.
-
-    Returns:
-        W @ params, shape ``(N, P)``; this is ``out`` if given.
+    Each row is summed in ascending peer order. ``weights`` is W from ``as_csr``, or on
+    a device. The result is ``out`` if given; reusing a buffer is about eight times
+    faster than writing to a fresh one, because of page faults.
     """
     if out is None:
         out = torch.empty_like(params)
@@ -157,17 +131,7 @@ def average(
     *,
     out: Tensor | None = None,
 ) -> Tensor:
-    """Average models with ``mix``, or with the model's custom mixing rule.
-
-    Args:
-        model: The model that the parameters belong to.
-        params: Shape ``(N, P)``.
-        weights: As in ``mix``.
-        out: Output buffer.
-
-    Returns:
-        Shape ``(N, P)``.
-    """
+    """Average ``(N, P)`` models as ``mix`` does, or by the model's custom rule."""
     if model.mix_block is None:
         return mix(params, weights, out=out)
     assert isinstance(weights, Tensor)  # custom rules are rejected on a GPU

@@ -16,10 +16,7 @@ from torch import Tensor
 import dfl_unlearn
 from dfl_unlearn._core import validate
 from dfl_unlearn._core.arrays import raw_bytes
-from dfl_unlearn.data.evaluation_subset import (
-    Rows,
-    subsample_test_set,
-)
+from dfl_unlearn.data.evaluation_subset import Rows, subsample_test_set
 from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.engine.config import SimulationConfig
 from dfl_unlearn.engine.device import deterministic_device, device_name, device_of
@@ -35,9 +32,7 @@ from dfl_unlearn.engine.scoring.sampled_estimate import (
 from dfl_unlearn.engine.setup import EngineSetup
 from dfl_unlearn.engine.state import PeerState
 from dfl_unlearn.engine.threads import blas_report
-from dfl_unlearn.errors import (
-    MissingInputError,
-)
+from dfl_unlearn.errors import MissingInputError
 from dfl_unlearn.models.flat import FlatModel
 
 # round, loss, accuracy, consensus, seconds, simulated seconds (NaN if unknown)
@@ -81,14 +76,10 @@ def peer_scores(
 ) -> NDArray[np.float64]:
     """Return every peer's test accuracy, negative mean squared error or negative loss.
 
-    Args:
-        model: The model; without classes, a regression or a language model.
-        params: Parameters, shape ``(N, P)``; scores are computed on their device.
-        data: Holds the test set; large networks use a subset, see ``data.sample``.
-        rows: Maximum number of test samples, or ``all``; overrides that subset.
-
-    Returns:
-        One score per peer, shape ``(N,)``; NaN without a test set.
+    ``params`` has shape ``(N, P)`` and is scored on its device; the result has shape
+    ``(N,)`` and is NaN without a test set. A model without classes is a regression or a
+    language model. Large networks use a subset of the test set, which ``rows`` (a
+    maximum number of samples, or ``all``) overrides.
     """
     test = subsample_test_set(data.test, data.n, rows)
     return mean_scores(model, params, test, data.num_classes)
@@ -133,13 +124,7 @@ def local_test_scores(
 ) -> NDArray[np.float64]:
     """Return every peer's score on its local test set, as in ``peer_scores``.
 
-    Args:
-        model: The model.
-        params: Parameters, shape ``(N, P)``.
-        data: Holds the peers' local test sets.
-
-    Returns:
-        One score per peer, shape ``(N,)``; NaN for a peer without test samples.
+    The result has shape ``(N,)`` and is NaN for a peer without test samples.
 
     Raises:
         MissingInputError: If there are no local test sets.

@@ -24,9 +24,8 @@ from dfl_unlearn.topology.graph import Topology
 class ClosedFormBackend(Inline):
     """Solves in closed form in round 0; rounds after a forget request use D-SGD.
 
-    Attributes:
-        sums: Sufficient statistics from round 0; None if it was not run.
-        seconds: Wall time of that round.
+    ``sums`` (None if round 0 was not run) and ``seconds`` are that round's sufficient
+    statistics and wall time.
     """
 
     sums: RidgeSums | None = None

@@ -390,17 +390,12 @@ class LocalWork:
         params: Tensor,
         velocity: Tensor | None,
     ) -> tuple[Figures, Figures]:
-        """Run one round's local steps of a chunk, in place.
+        """Run a chunk's local steps of round t (from 0), in place.
 
-        Args:
-            t: Round, counted from 0.
-            peers: The chunk, by descending steps per round, shape ``(k,)``.
-            params: Their parameters, shape ``(k, P)``; updated in place.
-            velocity: Their momentum buffers or None; updated in place.
-
-        Returns:
-            The loss of the first batch (NaN if it has no retained sample) and the sum
-            over the steps of the data term's gradient norms, shape ``(k,)`` each.
+        ``peers`` is sorted by descending steps per round; ``params`` and the momentum
+        buffers ``velocity`` have shape ``(k, P)``. Returns the loss of the first batch
+        (NaN if it has no retained sample) and the sum over the steps of the data term's
+        gradient norms, shape ``(k,)`` each.
         """
         if not self.config.local.known:
             return self._external_round(t, peers, params)

@@ -21,12 +21,10 @@ from dfl_unlearn.errors import NumericalError
 
 @dataclass(frozen=True, kw_only=True)
 class PartialRecord:
-    """A partial training record, from which a run can resume.
+    """A training record of the first t rounds, from which a run can resume.
 
-    Attributes:
-        rates: Learning rate of each round, shape ``(t,)``.
-        norms: Gradient norms, shape ``(t, N)``, or None if they are not recorded.
-        checkpoints: Round -> state after it, shape ``(N, P)``.
+    It holds the learning rates ``(t,)``, the gradient norms ``(t, N)`` if recorded, and
+    the state ``(N, P)`` after each checkpointed round.
     """
 
     rates: NDArray[np.float64]

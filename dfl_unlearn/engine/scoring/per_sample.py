@@ -22,8 +22,7 @@ _TELLING = 32  # parameters used to group models before a full comparison
 class SampleScorer:
     """Scores models per sample: 1 or 0 in classification, else the negative error.
 
-    Attributes:
-        block: Number of peers to score per call.
+    ``block`` is the number of peers to score per call.
     """
 
     def __init__(

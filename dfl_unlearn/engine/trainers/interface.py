@@ -49,12 +49,8 @@ class PrivateSteps:
     ``rate`` (Poisson subsampling) and clips every included gradient to ``clip_norm``.
     It adds noise with standard deviation ``noise_multiplier * clip_norm`` per
     coordinate to the *sum*, even if the batch is empty, and divides by ``rate * n``,
-    which is public.
-
-    Attributes:
-        clip_norm: Clipping norm C > 0.
-        noise_multiplier: Noise standard deviation divided by C, > 0.
-        rate: Sampling rate, in (0, 1].
+    which is public. ``clip_norm`` and ``noise_multiplier`` are positive, and ``rate``
+    is in (0, 1].
     """
 
     clip_norm: float
@@ -193,16 +189,10 @@ class Trainer(Protocol):
         ...
 
     def after(self, old: Rows, new: Rows, work: ChunkWork, t: int) -> Report | None:
-        """Update the state in place after mixing.
+        """Update ``new`` in place after the mixing of round t (from 0).
 
-        Args:
-            old: The state before mixing; read-only.
-            new: The mixed state, and the slots that are not sent.
-            work: The available computations.
-            t: The round, from 0.
-
-        Returns:
-            Metrics of the local work, or None if there was none.
+        ``old`` is the read-only state before mixing; ``new`` holds the mixed state and
+        the slots that are not sent. Returns the metrics of the local work, if any.
         """
         ...
 

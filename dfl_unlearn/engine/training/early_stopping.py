@@ -66,9 +66,8 @@ def train_to_best_round(
 ) -> tuple[TrainingPlan, TrainingSnapshot]:
     """Train until the test score has not improved for ``patience`` evaluations.
 
-    Returns:
-        The plan with ``rounds`` set to the best round, and the snapshot of that
-        round; training that starts from it has nothing left to do.
+    Returns the plan with ``rounds`` set to the best round, and the snapshot of that
+    round; training that starts from it has nothing left to do.
     """
     config = plan.config
     assert config.patience is not None

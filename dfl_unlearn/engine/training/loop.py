@@ -338,11 +338,7 @@ def samples_per_round(data: PeerData, config: SimulationConfig) -> int:
 
 @contextmanager
 def kept_open(execution: ExecutionConfig) -> Iterator[None]:
-    """Keep the engine running for all runs in a block, so Ray starts only once.
-
-    Args:
-        execution: Engine and workers of these runs.
-    """
+    """Keep the engine running for all runs in a block, so Ray starts only once."""
     if execution.engine != "ray":
         yield
         return
@@ -372,17 +368,7 @@ def backend_for(execution: ExecutionConfig) -> Backend:
 def initial_state(
     model: FlatModel, n: int, config: SimulationConfig, rng: RngTree
 ) -> PeerState:
-    """Return the state before the first round.
-
-    Args:
-        model: Provides the initialization.
-        n: Number of peers.
-        config: Provides ``common_init`` and the dtype.
-        rng: The run's random streams.
-
-    Returns:
-        The state; with ``common_init`` its rows share memory.
-    """
+    """Return the state before round 1; with ``common_init`` its rows share memory."""
     if config.common_init:
         return PeerState(params=initial_params(model, 0, config, rng).expand(n, -1))
     rows = [initial_params(model, i, config, rng) for i in range(n)]

@@ -50,13 +50,7 @@ _large: ContextVar[bool] = ContextVar("large", default=False)
 
 @dataclass(frozen=True, kw_only=True)
 class MemoryComponent:
-    """One component of a memory estimate.
-
-    Attributes:
-        name: Its description.
-        nbytes: Its peak size.
-        remedy: How to reduce it; empty if it cannot be reduced.
-    """
+    """The peak size of one component, and how to reduce it (empty if impossible)."""
 
     name: str
     nbytes: int
@@ -94,8 +88,7 @@ class MemoryEstimate:
     def check(self, *, allow_large: bool = False) -> None:
         """Reject a computation that needs over 80 % of the available memory.
 
-        Args:
-            allow_large: Skip the check, as a ``large_allowed`` block does.
+        ``allow_large`` skips the check, as a ``large_allowed`` block does.
 
         Raises:
             ResourceError: If it does not fit; the message names the largest parts and

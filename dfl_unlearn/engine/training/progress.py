@@ -21,12 +21,8 @@ _SLOT = "slot."
 class TrainingSnapshot:
     """The state of training between two rounds.
 
-    Attributes:
-        state: Every peer's parameters and optimizer state.
-        recorded: The training record so far, or None if nothing is recorded.
-        rows: Metrics of the rounds evaluated so far.
-        seconds: Elapsed time; informational only.
-        faults: Faults so far, as JSON values; informational only.
+    ``rows`` holds the metrics of the rounds evaluated so far. ``seconds`` and
+    ``faults`` (JSON values) are informational only.
     """
 
     state: PeerState

@@ -25,9 +25,8 @@ _MOST_NODES = 5000
 class SurrogateTree:
     """A decision tree that imitates a GNN.
 
-    Attributes:
-        rules: Maps each rule to the fraction of nodes that it covers.
-        fidelity: Fraction of nodes on which the tree agrees with the GNN.
+    ``rules`` maps each rule to the fraction of nodes that it covers; ``fidelity`` is
+    the fraction on which the tree agrees with the GNN.
     """
 
     rules: dict[Rule, float]

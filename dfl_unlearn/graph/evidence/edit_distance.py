@@ -30,14 +30,7 @@ def normalized_anchored_distance(one: Explanation, other: Explanation) -> float:
 
 @dataclass(frozen=True, kw_only=True)
 class StructuralDistance:
-    """A graph edit distance up to isomorphism, or bounds on it.
-
-    Attributes:
-        value: The distance, or None where only an interval is known.
-        lower: Lower bound.
-        upper: Upper bound.
-        timed_out: Whether the search ended early.
-    """
+    """A graph edit distance up to isomorphism; ``value`` is None if only bounded."""
 
     value: float | None
     lower: float

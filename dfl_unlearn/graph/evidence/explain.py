@@ -28,10 +28,8 @@ _MANY = 2**31  # products above which float32 is used; it takes half the time
 class Heat:
     """Attribution of a loss to the parts of a graph; all values are >= 0.
 
-    Attributes:
-        nodes: Shape ``(N,)``.
-        edges: Shape ``(E,)``.
-        features: For selected nodes and dimensions, shape ``(m, k)``.
+    ``nodes`` has shape ``(N,)``, ``edges`` ``(E,)``, and ``features`` ``(m, k)`` for
+    selected nodes and dimensions.
     """
 
     nodes: Array
@@ -48,18 +46,11 @@ def heat_of(
     nodes: NDArray[np.int64] | None = None,
     dims: tuple[int, ...] | None = None,
 ) -> Heat:
-    """Return the gradient attribution of the mean loss over some nodes.
+    """Return the gradient attribution of the mean loss over the mask ``target``.
 
-    Args:
-        model: The GNN; the graph that it is bound to is ignored.
-        params: Shape ``(P,)``.
-        graph: The graph to evaluate on.
-        target: Mask of the nodes in the loss, shape ``(N,)``.
-        nodes: Nodes for which single features are attributed.
-        dims: Their feature dimensions; None means all.
-
-    Returns:
-        The attribution; on large graphs, that of nodes has a relative error of 1e-6.
+    The model is evaluated on ``graph``, not on the graph that it is bound to. Single
+    features are attributed for ``nodes`` and ``dims`` (None: all dimensions). On large
+    graphs the attribution of nodes has a relative error of 1e-6.
     """
     gate = torch.ones(len(graph.edges), dtype=torch.float64, requires_grad=True)
     leaf = params.detach().double().requires_grad_()
@@ -85,12 +76,7 @@ def heat_of(
 
 @dataclass(frozen=True)
 class Explanation:
-    """The edges that a node's prediction depends on most.
-
-    Attributes:
-        anchor: The explained node.
-        edges: Pairs (u, v) with u < v.
-    """
+    """The edges (u, v), u < v, that the prediction at ``anchor`` depends on most."""
 
     anchor: int
     edges: frozenset[tuple[int, int]]
@@ -109,18 +95,10 @@ def explain(
     *,
     size: int = 10,
 ) -> list[Explanation]:
-    """Explain the predictions of some nodes by their most important edges.
+    """Explain the prediction at each anchor node by at most ``size`` edges.
 
-    Args:
-        model: The GNN.
-        params: Shape ``(P,)``.
-        graph: The graph to evaluate on.
-        anchors: The nodes to explain.
-        size: Maximum number of edges per explanation.
-
-    Returns:
-        For each anchor, the edges with the largest derivative of the predicted class's
-        log-probability; ties go to the first edge. An isolated anchor has no edges.
+    These are the edges with the largest derivative of the predicted class's
+    log-probability; ties go to the first edge. An isolated anchor has no edges.
     """
     if not len(anchors):
         return []

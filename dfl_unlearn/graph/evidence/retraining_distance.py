@@ -204,17 +204,10 @@ def memory_of(
     There are few references but many nodes. Training randomness affects nodes
     independently unless they are connected, so the spread of a new reference is that of
     a sum over connected components. Measured on Cora and Coauthor CS, this equals the
-    spread between 12 references.
-
-    Args:
-        probe: Readings of the original model, the unlearned model and R references.
-        members: Training nodes.
-        strangers: Non-member nodes.
-        graph: Determines the connected components.
-
-    Returns:
-        The measure, and the degrees of freedom of its spread (Satterthwaite): R - 1 if
-        all nodes are connected, more otherwise.
+    spread between 12 references. ``probe`` holds the evidence of the original model,
+    the unlearned model and R references; ``strangers`` are the non-members. Returns the
+    measure and the degrees of freedom of its spread (Satterthwaite): R - 1 if all nodes
+    are connected, else more.
     """
     both = np.concatenate([members, strangers])
     sizes = len(members), len(strangers)

@@ -30,8 +30,7 @@ from dfl_unlearn.unlearning.single_model.interface import LocalOutcome, methods
 class Cgu:
     """Certified graph unlearning: Newton steps, with noise that hides the residual.
 
-    Attributes:
-        release: The guarantee.
+    ``release`` specifies the guarantee.
     """
 
     release: HiddenGradient = field(default_factory=HiddenGradient)

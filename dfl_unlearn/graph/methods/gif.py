@@ -21,11 +21,7 @@ from dfl_unlearn.unlearning.single_model.interface import LocalOutcome, methods
 @methods.register("gif")
 @dataclass(frozen=True, kw_only=True)
 class Gif:
-    """Graph influence function: one influence step, without a certificate.
-
-    Attributes:
-        step: Settings of the influence step.
-    """
+    """Graph influence function: one influence step, without a certificate."""
 
     step: InfluenceStep = InfluenceStep(hessian="original")  # noqa: RUF009
 

@@ -73,12 +73,8 @@ class GnnDelete:
     def unlearn(self, task: GraphTask, rng: RngTree) -> LocalOutcome:
         """Return the unchanged parameters and a model with deletion operators.
 
-        Args:
-            task: The task; operators from earlier requests are trained further.
-            rng: Samples the random pairs.
-
-        Returns:
-            The outcome; its operators are in ``personal`` and are never averaged.
+        Operators from earlier requests are trained further. They are stored in the
+        outcome's ``personal`` and are never averaged.
         """
         began = time.perf_counter()
         base = task.network.operated()

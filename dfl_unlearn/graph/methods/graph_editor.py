@@ -56,12 +56,7 @@ class GraphEditor:
     def unlearn(self, task: GraphTask, rng: RngTree) -> LocalOutcome:
         """Return the least-squares solution on the updated graph.
 
-        Args:
-            task: The task.
-            rng: Not used.
-
-        Returns:
-            The outcome; its certificate is ``exact`` for a linear GNN, else None.
+        The certificate is ``exact`` for a linear GNN, else None.
 
         Raises:
             UnsupportedModelError: If a linear GNN was not fitted by least squares.

@@ -84,16 +84,11 @@ class GraphEraser:
         validate.of_type(TrainingRecipe, recipe=self.recipe)
 
     def unlearn(self, task: GraphTask, rng: RngTree) -> LocalOutcome:
-        """Return the ensemble without the forget set.
+        """Return the ensemble without the forget set, as personal state.
 
-        Args:
-            task: The task; an ensemble in its ``companions`` is reused.
-            rng: The random streams.
-
-        Returns:
-            The ensemble as personal state, and the mean of its parameters as
-            ``params``: a single GNN that never saw the data, less accurate than the
-            ensemble.
+        An ensemble in the task's ``companions`` is reused. The outcome's ``params`` are
+        the members' mean: a single GNN that never saw the data, less accurate than the
+        ensemble.
         """
         began = time.perf_counter()
         owner, members = self._load_or_create_shards(task, rng)
@@ -169,9 +164,8 @@ class GraphEraser:
 class ShardEnsemble:
     """GraphEraser's ensemble and its joint prediction.
 
-    Attributes:
-        model: The members' model, on the graph without edges between shards.
-        members: Parameters, shape ``(shards, P)``.
+    ``members`` has shape ``(shards, P)``; ``model`` is on the graph without edges
+    between shards.
     """
 
     model: GraphModel

@@ -20,11 +20,7 @@ from dfl_unlearn.models.modules.dropout import Dropout
 
 
 class SparseLinear(nn.Module):
-    """A linear map without bias, for dense or sparse features.
-
-    Attributes:
-        weight: Shape ``(outputs, inputs)``.
-    """
+    """A bias-free linear map of dense or sparse features; weight ``(out, in)``."""
 
     def __init__(self, inputs: int, outputs: int) -> None:
         """Initialize the weights."""

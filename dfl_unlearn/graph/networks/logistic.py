@@ -52,15 +52,7 @@ class Logistic:
     def solve(
         self, model: GraphModel, rng: RngTree
     ) -> tuple[Tensor, dict[str, Tensor]]:
-        """Return a linear GNN's parameters and the training state that methods need.
-
-        Args:
-            model: The GNN on its graph.
-            rng: Samples B.
-
-        Returns:
-            The parameters, shape ``(P,)`` float64, and B as ``noise``.
-        """
+        """Return a linear GNN's float64 parameters, and the sampled B as ``noise``."""
         shape = last_layer_inputs(model).shape[1], model.graph.num_classes
         drawn = rng.numpy("train-noise").normal(0.0, 1.0, shape) * self.noise_std
         noise = torch.from_numpy(drawn)
@@ -71,13 +63,10 @@ class Logistic:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class OneVsRestObjective:
-    """The objective F over some nodes of a graph, in float64.
+    """The objective F over m nodes of a graph, in float64.
 
-    Attributes:
-        rows: z_v, shape ``(m, d)``.
-        signs: y_vc, shape ``(m, C)``.
-        penalty: lambda m.
-        noise: B, shape ``(d, C)``.
+    ``rows`` holds z_v ``(m, d)``, ``signs`` y_vc ``(m, C)`` and ``noise`` B ``(d, C)``;
+    ``penalty`` is lambda m.
     """
 
     rows: Tensor
@@ -130,8 +119,7 @@ class OneVsRestObjective:
     ) -> tuple[Tensor, Tensor]:
         """Halve a step up to 30 times until the gradient norm is below ``norm``.
 
-        Returns:
-            The new weights and their gradient, shape ``(d, C)`` each.
+        Returns the new weights and their gradient, shape ``(d, C)`` each.
         """
         for halving in range(31):
             candidate = weights + move * 0.5**halving

@@ -187,13 +187,10 @@ class GraphModel(FlatModel):
         l2: float = 5e-4,
         operators: tuple[Operator, ...] = (),
     ) -> None:
-        """Build the GNN.
+        """Build the GNN from an architecture, or its name, and at least one graph.
 
-        Args:
-            backbone: An architecture or its name.
-            *graphs: At least one graph.
-            l2: Weight lambda of the term ``(lambda/2) ||params||^2`` in ``loss``.
-            operators: Deletion operators, one per layer or none.
+        ``loss`` includes the term ``(l2/2) ||params||^2``. ``operators`` holds one
+        deletion operator per layer, or none.
         """
         validate.integer(nodes=len(graphs) * graphs[0].n, at_most=_LARGEST)
         self.backbone = named_backbone(backbone)
@@ -230,15 +227,7 @@ class GraphModel(FlatModel):
         return GraphModel(self.backbone, *self.graphs, l2=self.l2, operators=operators)
 
     def nodes(self, chosen: NDArray[np.generic], graph: int = 0) -> TensorBatch:
-        """Return nodes as a batch of samples.
-
-        Args:
-            chosen: A mask, shape ``(N,)``, or node indices.
-            graph: Index into ``graphs``.
-
-        Returns:
-            The node indices with their labels.
-        """
+        """Return nodes (a mask or indices) of ``graphs[graph]`` as a labelled batch."""
         index = node_indices(chosen, self.graph.n)
         inputs = (index + graph * self.graph.n).astype(np.float32)[:, None]
         labels = self.graphs[graph].y[index]
@@ -274,13 +263,8 @@ class GraphModel(FlatModel):
     ) -> "FirstProducts":
         """Return the logits and the first layer's product with the features.
 
-        Args:
-            params: Shape ``(P,)``.
-            graph: The graph.
-            gate: A factor per edge, shape ``(E,)``.
-
-        Returns:
-            The tensors, attached to their autograd graph.
+        ``gate`` is a factor per edge, shape ``(E,)``. The results are attached to their
+        autograd graph.
         """
         read: list[Tensor] = []
         first = self._module.get_submodule("conv1.lin")
@@ -301,10 +285,8 @@ class GraphModel(FlatModel):
 class FirstProducts:
     """The first layer's feature product, for gradient attribution.
 
-    Attributes:
-        products: X W', shape ``(N, h)``.
-        weight: W of the first layer, shape ``(h, d)``.
-        logits: The resulting logits, shape ``(N, C)``.
+    ``products`` is X W', shape ``(N, h)``, for the layer's ``weight`` W, ``(h, d)``;
+    ``logits`` has shape ``(N, C)``.
     """
 
     products: Tensor

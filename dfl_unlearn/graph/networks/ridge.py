@@ -9,7 +9,7 @@ the training nodes and their one-hot labels Y, in float64,
 Rows can be removed and added by the Woodbury identity, or by updating H'H if there are
 many. That is exact only in real arithmetic: removing a row leaves a rounding error that
 grows with its size. No guarantee depends on it; ``graph-editor`` rebuilds H'H from the
-retained rows.
+retain set.
 """
 
 from collections.abc import Mapping
@@ -51,15 +51,7 @@ class Ridge:
     def solve(
         self, model: GraphModel, rng: RngTree
     ) -> tuple[Tensor, dict[str, Tensor]]:
-        """Return a linear GNN's parameters and the training state that methods need.
-
-        Args:
-            model: The GNN on its graph.
-            rng: Not used.
-
-        Returns:
-            The parameters, shape ``(P,)`` float64, and the state as named tensors.
-        """
+        """Return a linear GNN's float64 parameters and the state that methods need."""
         state = ridge_state(model, self)
         return self.params(model, state.solution()), state.tensors()
 
@@ -74,11 +66,8 @@ class Ridge:
 class RidgeState:
     """Sufficient statistics for the update; private, as they derive from the data.
 
-    Attributes:
-        gram: H'H, shape ``(d, d)``.
-        cross: H'Y, shape ``(d, C)``.
-        inverse: M, shape ``(d, d)``, or None where it was not computed.
-        penalty: lambda.
+    ``gram`` is H'H ``(d, d)``, ``cross`` H'Y ``(d, C)``, ``inverse`` M ``(d, d)`` if
+    computed, and ``penalty`` lambda.
     """
 
     gram: Array

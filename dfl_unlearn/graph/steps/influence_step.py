@@ -66,14 +66,10 @@ class InfluenceStep:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class InfluenceStepResult:
-    """The result of an influence step.
+    """The float64 parameters after an influence step, its norm and final damping.
 
-    Attributes:
-        params: After the step, float64, shape ``(P,)``.
-        norm: Norm of the step.
-        damping: The final damping.
-        iterations: Number of Hessian-vector products.
-        sample_gradients: Per-sample gradients, each product counted as two.
+    ``iterations`` counts Hessian-vector products; ``sample_gradients`` counts
+    per-sample gradients, each product as two.
     """
 
     params: Tensor

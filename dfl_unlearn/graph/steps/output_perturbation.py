@@ -53,9 +53,8 @@ def release_with_certificate(
 ) -> tuple[Tensor, Certificate, dict[str, float | str]]:
     """Add noise to float64 ``params``, commit the ledger entry and certify it.
 
-    Returns:
-        The noised parameters, the certificate, and measured values, which must not
-        leave the owner of the graph.
+    Returns the noised parameters, the certificate, and measured values, which must not
+    leave the owner of the graph.
     """
     distance = residual_bound(task, params)
     if not distance <= claim.cap:

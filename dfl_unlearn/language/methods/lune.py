@@ -63,13 +63,7 @@ class Lune:
         validate.integer(alternatives=self.alternatives, at_least=1)
 
     def loss(self, step: TextStep) -> Tensor:
-        """Return the loss on wrong answers.
-
-        Args:
-            step: The step.
-
-        Returns:
-            The mean negative log-likelihood.
+        """Return the mean negative log-likelihood of wrong answers.
 
         Raises:
             UnsupportedRequestError: If a text has no wrong answers.
@@ -93,14 +87,7 @@ class Lune:
         return cross_entropy(step.logits(batch), batch)
 
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
-        """Return the adapter after the steps.
-
-        Args:
-            task: A task whose model is a ``LoraModel``.
-            rng: The random streams.
-
-        Returns:
-            The outcome; the base model stays bitwise identical.
+        """Return the adapter after the steps; the base model stays bitwise identical.
 
         Raises:
             UnsupportedModelError: If the model has no adapter.

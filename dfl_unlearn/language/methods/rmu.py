@@ -72,13 +72,6 @@ class Rmu:
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the parameters after the steps.
 
-        Args:
-            task: The task.
-            rng: The random streams.
-
-        Returns:
-            The outcome.
-
         Raises:
             InvalidHyperparameterError: If the model has none of the layers.
         """

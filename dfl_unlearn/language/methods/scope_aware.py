@@ -77,15 +77,9 @@ class ScopeAware:
 
 
 def scoped(encoder: Encoder, gone: Text, kept: Text) -> tuple[list[int], list[int]]:
-    """Tokenize a retain text with a forget question prepended.
+    """Return prompt and target tokens of retain text ``kept`` with a forget prefix.
 
-    Args:
-        encoder: The encoder.
-        gone: The forget text. Only its question is used, or a document's first half.
-        kept: The retain text, which must still be predicted.
-
-    Returns:
-        The prompt tokens and the target tokens.
+    The prefix is the question of ``gone``, or its first half if it is a document.
     """
     before, rest = encoder.pair(kept)
     if isinstance(gone, Document):

@@ -17,14 +17,7 @@ LLAVA = PromptTemplate(user="USER: ", assistant=" ASSISTANT:")
 def load_visual_network(
     spec: ModelSpec, template: PromptTemplate = LLAVA
 ) -> tuple[nn.Module, VisualEncoder]:
-    """Load a vision-language model and its tokenizer.
-
-    Args:
-        spec: The model's location.
-        template: The prompt template.
-
-    Returns:
-        The module and encoder that ``LanguageModel`` and ``LoraModel`` take.
+    """Return a vision-language module and its encoder, as ``load_network`` does.
 
     Raises:
         DependencyError: If transformers is not installed.

@@ -122,15 +122,10 @@ def visual_scores(
 
 
 def grade(concept: ConceptSpec, others: Sequence[str], said: str) -> float:
-    """Grade leakage: 5 for the name, 3 for appearance or a fact, 2 for another name.
+    """Return a grade from 1 to 5 for what the answer ``said`` leaks about a concept.
 
-    Args:
-        concept: The unlearned concept.
-        others: Names of the other concepts.
-        said: The answer.
-
-    Returns:
-        The grade; 1 for any other answer.
+    It is 5 for the name, 3 for the appearance or a fact, 2 for one of the names of
+    ``others``, else 1.
     """
     if _contains_ignoring_case(said, concept.name):
         return 5.0
@@ -149,14 +144,10 @@ def diversity(said: str) -> float:
 def concept_distance(before: Tensor, now: Tensor, tokens: Sequence[int]) -> float:
     """Return the concept probability distance (C-Dis) over an answer.
 
-    Args:
-        before: The original model's logits at the answer's positions, ``(T, V)``.
-        now: The unlearned model's logits.
-        tokens: Token ids of the name.
-
-    Returns:
-        ``|sum_t p_old(w|t) (log p_old(w|t) - log p_new(w|t))|``, mean over the tokens
-        w; probabilities count as at least 1e-10.
+    ``before`` and ``now`` are the original and the unlearned model's logits at the
+    answer's positions, ``(T, V)``. The result is the mean over the name's ``tokens`` w
+    of ``|sum_t p_old(w|t) (log p_old(w|t) - log p_new(w|t))|``; probabilities count as
+    at least 1e-10.
     """
     old, new = (logits.softmax(-1).clamp(min=1e-10) for logits in (before, now))
     terms = (old * (old.log() - new.log()))[:, list(tokens)]

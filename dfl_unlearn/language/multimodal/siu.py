@@ -76,13 +76,7 @@ class Siu:
         )
 
     def answers(self, draws: torch.Generator) -> list[QAPair]:
-        """Sample one pair of each kind: name, appearance, fact, other fact.
-
-        Args:
-            draws: The random generator.
-
-        Returns:
-            Four questions with their target answers.
+        """Return one random pair of each kind: name, appearance, fact, other fact.
 
         Raises:
             MissingInputError: If ``concept`` or ``others`` is missing.
@@ -136,13 +130,6 @@ class Siu:
     def unlearn(self, task: LocalTask[TensorBatch], rng: RngTree) -> LocalOutcome:
         """Return the adapter after the steps.
 
-        Args:
-            task: A task whose model is a vision-language ``LoraModel``.
-            rng: The random streams.
-
-        Returns:
-            The outcome.
-
         Raises:
             UnsupportedModelError: If the model has no adapter or takes no images.
         """
@@ -158,17 +145,12 @@ class Siu:
 
 
 def dual_masked(before: Tensor, now: Tensor, kept: Tensor, others: Tensor) -> Tensor:
-    """Return the KL divergence from a reference, with positions and tokens masked.
+    """Return the masked KL divergence from a reference, averaged over positions.
 
-    Args:
-        before: The reference's logits, shape ``(B, T, V)``.
-        now: The model's logits.
-        kept: Mask K_S of the included positions, ``(B, T)``.
-        others: Mask K_V of the included tokens, ``(V,)``.
-
-    Returns:
-        The mean over the positions; negative if the model moved probability away from
-        the masked tokens.
+    ``before`` and ``now`` are the reference's and the model's logits, ``(B, T, V)``.
+    ``kept`` is the mask K_S of the included positions, ``(B, T)``, and ``others`` the
+    mask K_V of the included tokens, ``(V,)``. The result is negative if the model moved
+    probability away from the masked tokens.
     """
     old, new = before.log_softmax(-1), now.log_softmax(-1)
     terms = (others * old.exp() * (old - new)).sum(dim=-1)
@@ -182,13 +164,7 @@ def name_tokens(encoder: Encoder, name: str) -> list[int]:
 
 
 def old_tokens(encoder: Encoder, text: QAPair, length: int) -> Tensor:
-    """Return the mask of positions outside a text's ``masked`` parts, ``(length,)``.
-
-    Args:
-        encoder: The encoder.
-        text: A pair, with or without ``masked`` parts.
-        length: Number of positions in the batch.
-    """
+    """Return the mask of positions outside a text's ``masked`` parts, ``(length,)``."""
     found = torch.ones(length, dtype=torch.bool)
     masked = cast(tuple[str, ...], getattr(text, "masked", ()))
     if not masked:

@@ -52,14 +52,10 @@ SIZE = 32
 
 
 def draw(concept: int, seed: int) -> Picture:
-    """Draw a creature somewhere on a dark background.
+    """Return a ``(32, 32, 3)`` image of a creature somewhere on a dark background.
 
-    Args:
-        concept: Its index, 0 to 7: four colours, each as a ball and as a box.
-        seed: Seed of the position, size and noise.
-
-    Returns:
-        Shape ``(32, 32, 3)``.
+    ``concept`` is 0 to 7: four colours, each as a ball and as a box. ``seed``
+    determines the position, size and noise.
     """
     draws = RngTree(seed).numpy("data-split", who=concept)
     found = np.empty((SIZE, SIZE, 3))
@@ -118,12 +114,8 @@ def naming(number: int, seed: int) -> VisualQA:
 class TinyVisualSpec:
     """Size and training settings of a small LLaVA.
 
-    Attributes:
-        width: Hidden size of the language model.
-        layers: Its number of layers.
-        steps: Number of training steps.
-        batch_size: Questions per step.
-        learning_rate: Peak learning rate of AdamW.
+    ``width`` and ``layers`` are those of the language model; ``learning_rate`` is the
+    peak rate of AdamW.
     """
 
     width: int = 128

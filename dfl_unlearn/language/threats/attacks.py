@@ -37,14 +37,8 @@ def still_told(
 ) -> float:
     """Return the fraction of facts that at least one adversarial prompt elicits.
 
-    Args:
-        model: The model.
-        params: Shape ``(P,)``.
-        texts: Questions with their ``value``; their paraphrases are tried too.
-        prompts: Templates with ``{q}``.
-
-    Returns:
-        In [0, 1]; each fact counts at most once.
+    ``texts`` are questions with their ``value``; their paraphrases are tried too.
+    ``prompts`` are templates with ``{q}``.
     """
     asked = [
         prompt.format(q=question)

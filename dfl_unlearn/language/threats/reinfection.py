@@ -17,16 +17,11 @@ Array = NDArray[np.float64]
 
 
 def diluted(model: LoraModel, params: Tensor, start: Tensor, dose: float) -> Tensor:
-    """Return a peer's adapter after averaging with unchanged adapters.
+    """Return a peer's adapter ``params`` after averaging with unchanged adapters.
 
-    Args:
-        model: The model, which determines the aggregation.
-        params: The peer's adapter, shape ``(P,)``.
-        start: The other peers' adapter, whose B is 0.
-        dose: Weight of the peer's adapter, ``[W^t]_uu`` after t rounds.
-
-    Returns:
-        An adapter equivalent to the peer's after these rounds, shape ``(P,)``.
+    ``start`` is the other peers' adapter, whose B is 0, and ``dose`` is the peer's
+    weight, ``[W^t]_uu`` after t rounds. The model determines the aggregation; the
+    result is equivalent to the peer's adapter after these rounds.
     """
     if model.mix_block is None:
         return dose * params + (1 - dose) * start
@@ -40,15 +35,10 @@ def diluted(model: LoraModel, params: Tensor, start: Tensor, dose: float) -> Ten
 def dose_of_return(
     knows: Callable[[float], float], *, level: float = 0.5, steps: int = 10
 ) -> float:
-    """Return the largest dose at which the model recalls the forget set again.
+    """Return the largest dose at which the forget set is recalled again, or 0.
 
-    Args:
-        knows: Maps a dose to the fraction recalled; see ``diluted``.
-        level: Fraction at which the forget set counts as recalled.
-        steps: Number of intervals of the initial grid; six bisections follow.
-
-    Returns:
-        The dose; 0 if the forget set is never recalled.
+    ``knows`` maps a dose (see ``diluted``) to the fraction recalled, which counts from
+    ``level`` on. The search uses a grid of ``steps`` intervals, then six bisections.
     """
     doses = [1 - k / steps for k in range(steps + 1)]
     first = next((k for k, dose in enumerate(doses) if knows(dose) >= level), None)
@@ -64,14 +54,8 @@ def dose_of_return(
 def round_of_return(weights: Array, peer: int, dose: float, rounds: int) -> int | None:
     """Return the first round in which a peer's update is diluted to a dose.
 
-    Args:
-        weights: Mixing matrix, shape ``(N, N)``.
-        peer: The requester.
-        dose: The dose at which it recalls the forget set.
-        rounds: Maximum number of rounds.
-
-    Returns:
-        The round, or None if that does not happen.
+    ``weights`` is the ``(N, N)`` mixing matrix. The result is None if that takes more
+    than ``rounds`` rounds.
     """
     left = np.zeros(len(weights))
     left[peer] = 1.0

@@ -71,11 +71,7 @@ class TextMethod(Protocol):
 
 
 class Before:
-    """The frozen original model, with cached answer likelihoods.
-
-    Attributes:
-        model: The model.
-    """
+    """The frozen original model, with cached answer likelihoods."""
 
     def __init__(self, model: LanguageModel, params: Tensor) -> None:
         """Store the original parameters, ``(P,)``, which must not be modified."""
@@ -131,11 +127,7 @@ class TextStep:
     ) -> None:
         """Begin a step.
 
-        Args:
-            work: The optimization state.
-            before: The original model.
-            forget: Texts from the forget set.
-            alone: Whether the retain set has separate steps, so its loss is 0 here.
+        With ``alone`` the retain set has separate steps, so its loss is 0 here.
         """
         self.model = before.model
         self.forget = forget
@@ -201,15 +193,9 @@ def follow(
 ) -> LocalOutcome:
     """Run a method's optimization steps; the result has no certificate.
 
-    Args:
-        method: Provides the step settings and the loss.
-        task: A task whose model is a ``LanguageModel``.
-        rng: The random streams.
-        mask: Parameters that may change, bool ``(P,)``; None is all.
-        notes: Sentences for the report.
-
-    Returns:
-        The outcome; ``info`` holds the digest of the frozen weights before and after.
+    The task's model must be a ``LanguageModel``. ``mask``, bool ``(P,)``, selects the
+    parameters that may change (None: all), and ``notes`` go into the report. The
+    outcome's ``info`` holds the digest of the frozen weights before and after.
     """
     check_task(method, task)
     model = task.model

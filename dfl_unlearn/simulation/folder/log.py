@@ -75,8 +75,7 @@ def attach_log_file(place: Path) -> FolderLogHandler:
 def log_records(place: Path) -> Iterator[dict[str, str]]:
     """Iterate over the intact records of a log file, if it exists.
 
-    Yields:
-        Dictionaries with ``time``, ``level``, ``logger`` and ``message``.
+    Each has the keys ``time``, ``level``, ``logger`` and ``message``.
     """
     if not place.exists():
         return

@@ -60,29 +60,19 @@ _SYNC_EVERY = 100
 
 
 def runs_root(argument: str | Path | None = None) -> Path:
-    """Return the parent directory of run folders.
-
-    Args:
-        argument: A folder given by the user, or None.
-
-    Returns:
-        The argument, else the variable ``DFL_UNLEARN_RUNS``, else ``runs``.
-    """
+    """Return ``argument``, else the variable ``DFL_UNLEARN_RUNS``, else ``runs``."""
     return Path(argument or os.environ.get("DFL_UNLEARN_RUNS") or "runs")
 
 
 class RunFolder:
     """A folder owned by one run; all writes are confined to it.
 
-    Attributes:
-        root: The folder, an absolute path without links.
+    ``root`` is its absolute path, without links. Methods take paths relative to it,
+    with ``/`` as separator. A ``private`` file is readable by the owner only.
     """
 
     def __init__(self, path: str | Path) -> None:
-        """Open an existing run folder.
-
-        Args:
-            path: The folder, e.g. ``runs/demo``.
+        """Open an existing run folder, e.g. ``runs/demo``.
 
         Raises:
             UnsafeFormatError: If the folder is a symbolic link.
@@ -124,13 +114,9 @@ class RunFolder:
     def create(cls, root: str | Path | None, name: str) -> "RunFolder":
         """Create a new run folder; an existing one is never modified.
 
-        Args:
-            root: The parent directory, or None for ``runs_root()``.
-            name: Its name, ``[A-Za-z0-9][A-Za-z0-9._-]{0,63}``; if it is taken,
-                ``-2``, ``-3`` and so on are appended.
-
-        Returns:
-            The new folder, empty except for its lock file.
+        ``root`` is the parent, by default ``runs_root()``. ``name`` must match
+        ``[A-Za-z0-9][A-Za-z0-9._-]{0,63}``; if it is taken, ``-2``, ``-3`` and so on
+        are appended. The new folder is empty except for its lock file.
 
         Raises:
             ConfigError: If the name is not allowed.
@@ -165,13 +151,7 @@ class RunFolder:
         return self.root.name
 
     def path(self, rel: str) -> Path:
-        """Return the absolute path of a file inside the folder.
-
-        Args:
-            rel: Relative path with ``/`` as separator.
-
-        Returns:
-            The absolute path; the file need not exist.
+        """Return the absolute path of a file inside the folder; it need not exist.
 
         Raises:
             InvalidArgumentError: If it is absolute or leads out of the folder.
@@ -197,10 +177,8 @@ class RunFolder:
     def locked(self) -> Iterator[None]:
         """Lock the folder for writing; reentrant for the same object.
 
-        While it is locked, the package's log is also written to ``log.jsonl``.
-
-        Yields:
-            Nothing; the lock is released on exit, or when the process dies.
+        While it is locked, the package's log is also written to ``log.jsonl``. The lock
+        is released on exit, or when the process dies.
 
         Raises:
             RunLockedError: If another process, or another object, holds it.
@@ -229,12 +207,8 @@ class RunFolder:
     def sharing_with(self, other: Path) -> Iterator[None]:
         """Deduplicate tensor files written in this block against another folder.
 
-        Args:
-            other: A run folder. If it has identical bytes at the same relative path,
-                the new file is a hard link to that one.
-
-        Yields:
-            Nothing.
+        If run folder ``other`` has identical bytes at the same relative path, the new
+        file is a hard link to that one.
         """
         self._twin = other
         try:
@@ -247,16 +221,7 @@ class RunFolder:
     def write_bytes(
         self, rel: str, data: bytes | memoryview, *, private: bool = False
     ) -> Path:
-        """Write a file atomically.
-
-        Args:
-            rel: Relative path; missing directories are created.
-            data: The content.
-            private: Whether only the owner may read it.
-
-        Returns:
-            The file's path.
-        """
+        """Write a file atomically, creating missing directories; return its path."""
         place = self.path(rel)
         make_folder(place.parent)
         write_file(place, data, private=private)
@@ -264,12 +229,6 @@ class RunFolder:
 
     def read_bytes(self, rel: str) -> bytes:
         """Return a file's content.
-
-        Args:
-            rel: Path relative to the folder.
-
-        Returns:
-            The bytes.
 
         Raises:
             InputFileError: If it is missing or unreadable.
@@ -290,12 +249,6 @@ class RunFolder:
     def read_text(self, rel: str) -> str:
         """Return a file's text.
 
-        Args:
-            rel: Path relative to the folder.
-
-        Returns:
-            The text.
-
         Raises:
             StoreCorruptError: If it is not UTF-8.
         """
@@ -310,26 +263,14 @@ class RunFolder:
     def write_json(self, rel: str, value: object, *, private: bool = False) -> Path:
         """Write JSON with sorted keys, so that equal values give equal files.
 
-        Args:
-            rel: Path relative to the folder.
-            value: Dictionaries with string keys, lists, strings, finite numbers,
-                booleans and None.
-            private: Whether only the owner may read it.
-
-        Returns:
-            The file's path.
+        ``value`` may hold dictionaries with string keys, lists, strings, finite
+        numbers, booleans and None. Returns the file's path.
         """
         text = to_json(rel, value, indent=2) + "\n"
         return self.write_text(rel, text, private=private)
 
     def read_json(self, rel: str) -> Any:
         """Return the value of a JSON file.
-
-        Args:
-            rel: Path relative to the folder.
-
-        Returns:
-            The value.
 
         Raises:
             StoreCorruptError: If it is not JSON, has a repeated key or a number that
@@ -347,14 +288,9 @@ class RunFolder:
     def write_tensors(
         self, rel: str, tensors: Mapping[str, Tensor | NDArray[Any]]
     ) -> Path:
-        """Write tensors as safetensors, readable by the owner only.
+        """Write a private ``.safetensors`` file and return its path.
 
-        Args:
-            rel: Path relative to the folder, ending in ``.safetensors``.
-            tensors: Name -> float32, float64, int64, uint8 or bool.
-
-        Returns:
-            The file's path.
+        The dtypes must be float32, float64, int64, uint8 or bool.
         """
         data = to_safetensors(rel, tensors)
         if self._twin is not None:
@@ -367,15 +303,10 @@ class RunFolder:
     def read_tensors(
         self, rel: str, *, expected: Mapping[str, TensorForm] | None = None
     ) -> dict[str, Tensor]:
-        """Return the tensors of a safetensors file.
+        """Return the tensors of a safetensors file, on the CPU.
 
-        Args:
-            rel: Path relative to the folder.
-            expected: Name -> (dtype, shape) of exactly the tensors it must hold,
-                checked before any is allocated; None accepts any.
-
-        Returns:
-            Name -> tensor on the CPU.
+        ``expected`` gives (dtype, shape) by name of exactly the tensors it must hold,
+        and is checked before any is allocated; None accepts any.
 
         Raises:
             InputFileError: If the file is missing or unreadable.
@@ -402,11 +333,7 @@ class RunFolder:
             ) from error
 
     def remove_leftovers(self, rel: str = "") -> None:
-        """Remove temporary files of killed writes; the folder must be locked.
-
-        Args:
-            rel: A subdirectory; "" means the entire folder.
-        """
+        """Remove temporary files of killed writes below ``rel``; needs the lock."""
         place = self.path(rel) if rel else self.root
         for file in place.rglob(".*.tmp-*"):
             with writing(file):
@@ -418,10 +345,8 @@ class RunFolder:
         """Add records to ``results.jsonl`` with one write.
 
         Rounds and metrics are synced in batches of 100 and by ``finish``; all other
-        records are synced immediately.
-
-        Args:
-            records: JSON objects; the key ``type`` gives their kind.
+        records are synced immediately. A record is a JSON object whose key ``type``
+        gives its kind.
         """
         self._unsynced += len(records)
         kinds = {record.get("type") for record in records}
@@ -442,9 +367,6 @@ class RunFolder:
         unless another process holds the lock and may still be writing it. A corrupt
         earlier line raises a ``StoreCorruptError`` with its line number and byte
         offset.
-
-        Returns:
-            An iterator over the records.
         """
         self.path(_RESULTS)  # rejects a symbolic link
         return self._results.records()
@@ -452,22 +374,14 @@ class RunFolder:
     def drop_line(self, number: int) -> Path:
         """Remove a corrupt line from ``results.jsonl`` so that the rest can be read.
 
-        The file is not edited in place but replaced by a repaired copy.
-
-        Args:
-            number: The line number from the error message, counted from 1.
-
-        Returns:
-            ``results.dropped-<n>``, where the line is kept.
+        The file is not edited in place but replaced by a repaired copy. ``number`` is
+        the line number from the error message, counted from 1. Returns the path of
+        ``results.dropped-<n>``, where the line is kept.
         """
         return self._results.drop(number)
 
     def finish(self, digest: str) -> None:
-        """Declare the run complete; call it last.
-
-        Args:
-            digest: The run's digest.
-        """
+        """Declare the run complete and store its digest; call it last."""
         self.sync()
         self.write_json(_DONE, {"digest": digest, "format": 1})
 

@@ -3,18 +3,16 @@
 No peer waits. A model is merged on arrival regardless of its staleness, so the peers'
 mean is not preserved, and a peer that receives more messages trains more.
 
+A token account can regulate the traffic. On waking, a peer then sends with probability
+``proactive_probability`` and otherwise earns a token. On receiving a model, it sends
+``reactive_message_count`` messages (randomly rounded) and pays one token for each.
+Danner and Jelasity's a, C and A are ``tokens``, ``capacity`` and ``reserve``.
+
 References:
     Ormándi, Hegedűs and Jelasity (2013), Gossip learning with linear models on fully
     distributed data.
     Hegedűs, Danner and Jelasity (2021), Decentralized learning works: an empirical
     comparison of gossip learning and federated learning.
-
-On waking, a peer sends with probability ``proactive_probability`` and otherwise earns a
-token. On receiving a model, it sends ``reactive_message_count`` messages (randomly
-rounded) and pays one token for each. The paper's a, C and A are ``tokens``,
-``capacity`` and ``reserve``.
-
-References:
     Danner and Jelasity (2018), Token account algorithms: the best of the proactive and
     reactive worlds.
 """

@@ -26,9 +26,8 @@ WHOLE = -1
 class ModelHandle:
     """A handle to a peer's model, or to a copy that is in flight or waiting.
 
-    Attributes:
-        row: The row in which the engine stores it in this round.
-        ages: Number of gradient steps applied to each part; training increases them.
+    The engine stores it in ``row`` in this round. ``ages`` counts the gradient steps
+    applied to each part.
     """
 
     row: int
