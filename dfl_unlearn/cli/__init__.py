@@ -6,11 +6,13 @@ printed without a traceback, and the process exits with the code of their class.
 
 import errno
 import gc
+import inspect
 import sys
 from collections.abc import Sequence
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import typer
+from typer.core import TyperArgument, TyperCommand
 
 from dfl_unlearn import __version__
 from dfl_unlearn._core.signals import StoppedError, raise_on_signals
@@ -33,6 +35,18 @@ from dfl_unlearn.errors import DflUnlearnError, InvalidArgumentError, ResourceEr
 
 __all__ = ["app", "main"]
 
+
+class _Command(TyperCommand):
+    """A command that restores its arguments' help, which click 8.5 resets to None."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        declared = inspect.get_annotations(kwargs["callback"])
+        for param in self.params:
+            if isinstance(param, TyperArgument):
+                param.help = declared[param.name].__metadata__[0].help
+
+
 app = typer.Typer(
     name="dfl-unlearn",
     help="Simulate decentralized federated learning, unlearn a peer's data, and "
@@ -43,18 +57,18 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
 )
 
-app.command()(demo.demo)
-app.command()(run.run)
-app.command()(resume.resume)
-app.command()(unlearn.unlearn)
-app.command()(sweep.sweep)
-app.command()(flower.flower)
-app.command()(graph.graph)
-app.command()(language.language)
-app.command()(report.report)
-app.command()(audit.audit)
-app.command("list")(list_.list_)
-app.command()(ledger.ledger)
+app.command(cls=_Command)(demo.demo)
+app.command(cls=_Command)(run.run)
+app.command(cls=_Command)(resume.resume)
+app.command(cls=_Command)(unlearn.unlearn)
+app.command(cls=_Command)(sweep.sweep)
+app.command(cls=_Command)(flower.flower)
+app.command(cls=_Command)(graph.graph)
+app.command(cls=_Command)(language.language)
+app.command(cls=_Command)(report.report)
+app.command(cls=_Command)(audit.audit)
+app.command("list", cls=_Command)(list_.list_)
+app.command(cls=_Command)(ledger.ledger)
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
