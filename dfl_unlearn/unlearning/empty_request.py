@@ -2,10 +2,11 @@
 
 from dataclasses import replace
 
-from dfl_unlearn.accounting.certificate import Assumption, certify
+from dfl_unlearn.accounting.certificate import Assumption
 from dfl_unlearn.data.forget import ForgetRequest
 from dfl_unlearn.engine.messages.transport import MessageLog
 from dfl_unlearn.engine.run import TrainedRun
+from dfl_unlearn.unlearning.certificates.exact import certify_without_noise
 from dfl_unlearn.unlearning.contracts import Cost, Outcome, UnlearningProtocol
 
 
@@ -22,17 +23,10 @@ def empty_request_outcome(
         retraining on the same data would reproduce.
     """
     request = replace(ForgetRequest.nothing(), request_id=f"r{run.requests}")
-    certificate = certify(
+    certificate = certify_without_noise(
         method=name,
         request_id=request.request_id,
-        group_size=None,
         scope="joint",
-        epsilon=0.0,
-        delta=0.0,
-        sensitivity=0.0,
-        bound="none",
-        noise_std=0.0,
-        accountant="none",
         assumptions=(
             Assumption(
                 name="forgotten rows",
@@ -43,7 +37,6 @@ def empty_request_outcome(
             ),
         ),
         observers=(),
-        exact=True,
     )
     given = reference if isinstance(reference, TrainedRun) else None
     return Outcome(

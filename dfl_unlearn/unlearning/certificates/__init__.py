@@ -1,1 +1,1 @@
-"""Building blocks shared by the certificates of several protocols."""
+"""Assumptions, distance bounds and noise modes shared by several certificates."""

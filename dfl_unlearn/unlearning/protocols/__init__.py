@@ -1,1 +1,1 @@
-"""Unlearning protocols for a network of peers, and their baselines."""
+"""Protocols for a network of peers: retraining, fine-tuning, corrections, baselines."""

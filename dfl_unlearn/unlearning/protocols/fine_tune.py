@@ -152,12 +152,42 @@ class FineTune:
 
     def check_training(self, config: SimulationConfig) -> None:
         """Reject a trainer that cannot resume with this epsilon and learning rate."""
-        check_training(self, config)
+        check_resumable(config, "fine-tune")
+        if self.epsilon is not None:
+            check_is_dsgd(config, "epsilon: must be None")
+        rate, local = self.learning_rate, config.local
+        if isinstance(rate, str):
+            return
+        if not local.known:
+            raise UnsupportedRequestError(
+                "learning_rate: must be left out if external code takes the local "
+                f"steps, got {rate:g} with {type(local).__name__}; set the rate in "
+                "that code"
+            )
+        # The guarantee's reference, D-SGD's fixed point, depends on the learning rate.
+        if self.epsilon is not None and rate != local.learning_rate:
+            raise UnsupportedRequestError(
+                f"learning_rate: must be training's {local.learning_rate:g} with an "
+                f"epsilon, got {rate:g}; leave out learning_rate or epsilon"
+            )
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """With an epsilon, require a known fixed point and enough privacy budget."""
-        if self.epsilon is not None:
-            check_certifiable(self, run, request)
+        if self.epsilon is None:
+            return
+        found = fixed_point_violations(run)
+        if found:
+            raise UnsupportedRequestError(
+                f"epsilon: must be None for this run, got {self.epsilon:g} and a "
+                f"training whose {', '.join(found)} {SETTINGS}; leave epsilon out, or "
+                "use newton-fisher or retrain"
+            )
+        FixedPointEquation(
+            without_departing_peer(run, request), run.data.without(request)
+        )
+        release = _calibrate(self)
+        mechanism = release.mechanism(run.state.params.numel())
+        check_budget(run, request, [mechanism], "joint")
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
         """Return ``residual_cap``; raise if there is no epsilon and so no noise."""
@@ -246,44 +276,6 @@ class DescentBounds:
             rounding=2 * torch.finfo(params.dtype).eps * float(params.double().norm()),
             rows=equation.rows,
         )
-
-
-def check_training(protocol: FineTune, config: SimulationConfig) -> None:
-    """Reject a trainer that cannot resume with this epsilon and learning rate."""
-    check_resumable(config, "fine-tune")
-    if protocol.epsilon is not None:
-        check_is_dsgd(config, "epsilon: must be None")
-    rate, local = protocol.learning_rate, config.local
-    if isinstance(rate, str):
-        return
-    if not local.known:
-        raise UnsupportedRequestError(
-            "learning_rate: must be left out if external code takes the local steps, "
-            f"got {rate:g} with {type(local).__name__}; set the rate in that code"
-        )
-    # The fixed point of D-SGD, the guarantee's reference, depends on the learning rate.
-    if protocol.epsilon is not None and rate != local.learning_rate:
-        raise UnsupportedRequestError(
-            f"learning_rate: must be training's {local.learning_rate:g} with an "
-            f"epsilon, got {rate:g}; leave out learning_rate or epsilon"
-        )
-
-
-def check_certifiable(
-    protocol: FineTune, run: TrainedRun, request: ForgetRequest
-) -> None:
-    """Reject an epsilon that this training or the budget does not support."""
-    found = fixed_point_violations(run)
-    if found:
-        raise UnsupportedRequestError(
-            f"epsilon: must be None for this run, got {protocol.epsilon:g} and a "
-            f"training whose {', '.join(found)} {SETTINGS}; leave epsilon out, or "
-            "use newton-fisher or retrain"
-        )
-    FixedPointEquation(without_departing_peer(run, request), run.data.without(request))
-    release = _calibrate(protocol)
-    mechanism = release.mechanism(run.state.params.numel())
-    check_budget(run, request, [mechanism], "joint")
 
 
 def release_and_certify(

@@ -5,7 +5,7 @@ retain set, which is post-processing (``docs/derivations.md`` D25). With P param
 the surviving signal is at most :math:`\mu / \sqrt P` of the noise, where :math:`\mu` is
 0.27 at epsilon 1 and delta 1e-5. Accuracy and rounds therefore match those of
 ``retrain``, whose epsilon is 0. For a certificate that preserves what was learned, see
-``models.linearized``.
+``models.linearized_model``.
 
 References:
     Koloskova, Allouah, Jha, Guerraoui and Koyejo (2025), Certified unlearning for
@@ -138,15 +138,89 @@ class NoisyFineTune:
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Reject a run whose data would bypass the noise, or exceed the budget."""
-        check_restart(self, run, request)
+        known = run.model.condition
+        if known is not None and known.state == "violated":
+            raise SensitivityUnprovenError(
+                "model: must start independently of the peers' data for "
+                f"noisy-fine-tune, got {known.name} trained on it, which this noise "
+                "does not mask; train from fresh weights"
+            )
+        if run.config.private is not None and not run.keyed:
+            raise SensitivityUnprovenError(
+                "run: must give every attempt independent noise for noisy-fine-tune, "
+                "got a private run from version 0.1.0; train it again, or use retrain"
+            )
+        if not run.averages_by_weights:
+            reject_custom_averaging()
+        mechanism = ClippingBall.of(self, run).release.mechanism(run.model.size)
+        check_budget(run, request, [mechanism], "view_joint")
 
     def predicted_shift(self, run: TrainedRun, request: ForgetRequest) -> float:
         """Return the public sensitivity to which the noise is calibrated."""
         return ClippingBall.of(self, run).release.sensitivity
 
     def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
-        """Return the state after training from the clipped and noised model."""
-        return run_noisy_restart(self, run, request, rng)
+        """Train from the clipped and noised model; all other state is dropped."""
+        data, transport = run.data.without(request), run.transport()
+        ball, size = ClippingBall.of(self, run), run.model.size
+        source, models = None, run.state.params
+        if self.noise_placement == "one_source":
+            source = int(np.flatnonzero(data.retained)[0])
+            models = models[source, None]
+        clipped = (models.double() - ball.centre) / ball.unit
+        for row in clipped:
+            project_ball_(row, ball.radius)
+        certificate = _certificate(self, run, request, ball, source)
+        noised = ball.release(
+            clipped,
+            ledger=run.ledger,
+            request_id=request.request_id,
+            owner=owners_of(request),
+            observers=observers_of(run, request),
+            rng=rng,
+            scope=certificate.scope,
+            group_size=certificate.group_size,
+            status=certificate.status,
+            assumptions=tuple(known.name for known in certificate.assumptions),
+        )
+        if source is not None:
+            transport.broadcast(
+                source, "noised model", size * models.element_size(), "tree"
+            )
+        transport.correct()
+        rows = (ball.centre + ball.unit * noised).expand(data.n, -1)
+        rounds = run.config.rounds if self.rounds is None else self.rounds
+        state, gradients = run_recovery_rounds(
+            _from_round_zero(run, rounds, common=source is not None),
+            data,
+            rows,
+            rounds,
+            transport,
+        )
+        if isinstance(run.config.trainer, EventTrainer):  # events count from round 0
+            state = reset_trainer_state(state, run.config)
+        run.ledger.commit(request.request_id)
+        share = ball.radius / (ball.release.noise_std * math.sqrt(size))
+        return Outcome(
+            run=run,
+            request=request,
+            protocol=self,
+            state=replace(state, round=run.state.round + rounds),
+            certificate=certificate,
+            cost=Cost(rounds=rounds, sample_gradients=gradients),
+            ledger=run.ledger,
+            messages=transport.log,
+            info={
+                "kept_share": share,
+                "noise_norm": float(
+                    (ball.unit * (noised - clipped)).norm(dim=1).mean()
+                ),
+                "model_norm": float(
+                    (ball.centre + ball.unit * clipped).norm(dim=1).mean()
+                ),
+                **({"note_restart": _RESTART} if share < 0.5 else {}),
+            },
+        )
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -179,35 +253,11 @@ class ClippingBall:
         model = run.untrained_model
         one, other = (model.init(RngTree(seed)).double() for seed in (0, 1))
         return cls(
-            centre=torch.where(
-                one == other, one, 0.0
-            ),  # the seed-independent parameters
+            centre=torch.where(one == other, one, 0.0),  # the seed-independent part
             unit=unit,
             radius=radius,
             release=GaussianRelease(sensitivity=apart * radius, noise_std=noise),
         )
-
-
-def check_restart(
-    protocol: NoisyFineTune, run: TrainedRun, request: ForgetRequest
-) -> None:
-    """Reject a run whose data would bypass the noise, or a release over budget."""
-    known = run.model.condition
-    if known is not None and known.state == "violated":
-        raise SensitivityUnprovenError(
-            "model: must start independently of the peers' data for noisy-fine-tune, "
-            f"got {known.name} trained on it, which this noise does not mask; train "
-            "from fresh weights"
-        )
-    if run.config.private is not None and not run.keyed:
-        raise SensitivityUnprovenError(
-            "run: must give every attempt independent noise for noisy-fine-tune, got "
-            "a private run from version 0.1.0; train it again, or use retrain"
-        )
-    if not run.averages_by_weights:
-        reject_custom_averaging()
-    mechanism = ClippingBall.of(protocol, run).release.mechanism(run.model.size)
-    check_budget(run, request, [mechanism], "view_joint")
 
 
 def reject_custom_averaging() -> None:
@@ -215,68 +265,6 @@ def reject_custom_averaging() -> None:
     raise UnsupportedRequestError(
         "request: a run with local_layers or custom averaging must be unlearned by "
         "training, got noisy-fine-tune; use retrain"
-    )
-
-
-def run_noisy_restart(
-    protocol: NoisyFineTune, run: TrainedRun, request: ForgetRequest, rng: RngTree
-) -> Outcome:
-    """Release clipped models and train from them; all other state is dropped."""
-    data, transport = run.data.without(request), run.transport()
-    ball, size = ClippingBall.of(protocol, run), run.model.size
-    source, models = None, run.state.params
-    if protocol.noise_placement == "one_source":
-        source = int(np.flatnonzero(data.retained)[0])
-        models = models[source, None]
-    clipped = (models.double() - ball.centre) / ball.unit
-    for row in clipped:
-        project_ball_(row, ball.radius)
-    certificate = _certificate(protocol, run, request, ball, source)
-    noised = ball.release(
-        clipped,
-        ledger=run.ledger,
-        request_id=request.request_id,
-        owner=owners_of(request),
-        observers=observers_of(run, request),
-        rng=rng,
-        scope=certificate.scope,
-        group_size=certificate.group_size,
-        status=certificate.status,
-        assumptions=tuple(known.name for known in certificate.assumptions),
-    )
-    if source is not None:
-        transport.broadcast(
-            source, "noised model", size * models.element_size(), "tree"
-        )
-    transport.correct()
-    rows = (ball.centre + ball.unit * noised).expand(data.n, -1)
-    rounds = run.config.rounds if protocol.rounds is None else protocol.rounds
-    state, gradients = run_recovery_rounds(
-        _from_round_zero(run, rounds, common=source is not None),
-        data,
-        rows,
-        rounds,
-        transport,
-    )
-    if isinstance(run.config.trainer, EventTrainer):  # its events count from round 0
-        state = reset_trainer_state(state, run.config)
-    run.ledger.commit(request.request_id)
-    share = ball.radius / (ball.release.noise_std * math.sqrt(size))
-    return Outcome(
-        run=run,
-        request=request,
-        protocol=protocol,
-        state=replace(state, round=run.state.round + rounds),
-        certificate=certificate,
-        cost=Cost(rounds=rounds, sample_gradients=gradients),
-        ledger=run.ledger,
-        messages=transport.log,
-        info={
-            "kept_share": share,
-            "noise_norm": float((ball.unit * (noised - clipped)).norm(dim=1).mean()),
-            "model_norm": float((ball.centre + ball.unit * clipped).norm(dim=1).mean()),
-            **({"note_restart": _RESTART} if share < 0.5 else {}),
-        },
     )
 
 

@@ -1,1 +1,1 @@
-"""Request handling across peers: membership, dissemination and residual influence."""
+"""A request in the network: participants, delivery, later rounds and influence left."""

@@ -1,1 +1,1 @@
-"""Shared infrastructure of single-model unlearning methods."""
+"""Interface, tasks, optimizers and training loops shared by single-model methods."""

@@ -1,7 +1,7 @@
 """The interface and registry of single-model unlearning methods.
 
 The same call works for a peer in a network and for a standalone model; see
-``at_peer/at_peer`` for the first and ``local_tasks`` for both.
+``unlearning.protocols.at_peer`` for the first and ``single_model.tasks`` for both.
 """
 
 from collections.abc import Callable, Mapping
@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from dfl_unlearn._core import validate
-from dfl_unlearn.accounting.certificate import Assumption, Certificate, certify
+from dfl_unlearn.accounting.certificate import Assumption, Certificate
 from dfl_unlearn.accounting.evidence import Evidence
 from dfl_unlearn.accounting.ledger.privacy_ledger import PrivacyLedger
 from dfl_unlearn.data.batch import TensorBatch
@@ -29,6 +29,7 @@ from dfl_unlearn.errors import (
 from dfl_unlearn.models.flat import FlatModel
 from dfl_unlearn.registry import Registry
 from dfl_unlearn.rng import RngTree
+from dfl_unlearn.unlearning.certificates.exact import certify_without_noise
 from dfl_unlearn.unlearning.cost import Cost
 
 TaskPart = Literal[
@@ -421,19 +422,11 @@ def exact_certificate(
 
     It is ``exact`` if ``assumptions`` and the task's conditions all hold.
     """
-    return certify(
+    return certify_without_noise(
         method=name,
         request_id=task.request.request_id,
-        group_size=None,
         scope="release",
-        epsilon=0.0,
-        delta=0.0,
-        sensitivity=0.0,
-        bound="none",
-        noise_std=0.0,
-        accountant="none",
         assumptions=(*assumptions, *task.conditions),
         observers=("public",),
         adaptive=task.request.adaptive,
-        exact=True,
     )

@@ -1,1 +1,1 @@
-"""Storage of unlearning attempts: saving, resuming, replaying and committing."""
+"""Attempts and outcomes on disk: saving, resuming, committing and replaying."""

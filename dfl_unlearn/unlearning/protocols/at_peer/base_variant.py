@@ -1,6 +1,7 @@
-"""Base variant of ``at-peer``: only the owners' models change.
+"""Base variant of ``at-peer``: run the method at the owners, then gossip.
 
-All communication between peers goes through ``Transport``.
+Only the owners' models are corrected; subclasses propagate the correction in
+``reenter`` or ``after_round``. All communication goes through ``Transport``.
 """
 
 from collections.abc import Mapping
@@ -56,25 +57,27 @@ class CorrectedState:
     peers' methods, and ``notes`` say what was disclosed to whom.
     """
 
+    run: TrainedRun
+    request: ForgetRequest
+    rng: RngTree
+    transport: Transport
     params: Tensor
     personal: dict[int, Mapping[str, Tensor]]
     cost: Cost = field(default_factory=Cost)
     notes: tuple[str, ...] = ()
 
-    def take(self, results: Mapping[int, LocalOutcome], transport: Transport) -> None:
+    def take(self, results: Mapping[int, LocalOutcome]) -> None:
         """Apply the peers' local results and log their work on the clock."""
         for peer, result in results.items():
             self.params[peer] = result.params
-            self.personal.pop(
-                peer, None
-            )  # the method's saved state replaces the previous one
+            self.personal.pop(peer, None)  # replaced by the method's saved state
             if result.personal:
                 self.personal[peer] = result.personal
             self.cost += result.cost
         peers = np.array(sorted(results), dtype=np.int64)
         if peers.size:
             samples = [results[int(i)].cost.gradient_evaluations for i in peers]
-            transport.work(np.array(samples, dtype=np.float64), peers)
+            self.transport.work(np.array(samples, dtype=np.float64), peers)
 
 
 class RequesterVariant:
@@ -143,14 +146,7 @@ class RequesterVariant:
             task = local_task(run, request, peer, budget=protocol.budget)
             check_task(protocol.method, only(task, uses_of(protocol.method)))
 
-    def reenter(
-        self,
-        start: CorrectedState,
-        run: TrainedRun,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
-    ) -> None:
+    def reenter(self, start: CorrectedState) -> None:
         """Propagate the owners' results before the first gossip round."""
 
     def after_round(
@@ -168,12 +164,7 @@ class RequesterVariant:
         """Summarize what ``after_round`` did over all rounds."""
         return ()
 
-    def unlearn(
-        self,
-        run: TrainedRun,
-        request: ForgetRequest,
-        rng: RngTree,
-    ) -> Outcome:
+    def unlearn(self, run: TrainedRun, request: ForgetRequest, rng: RngTree) -> Outcome:
         """Run the method and the subsequent gossip rounds."""
         protocol, transport = self.protocol, run.transport()
         results = {}
@@ -183,10 +174,15 @@ class RequesterVariant:
             )
             results[peer] = run_local_method(protocol.owners_method, task, rng)
         start = CorrectedState(
-            params=run.state.params.clone(), personal=dict(run.personal)
+            run=run,
+            request=request,
+            rng=rng,
+            transport=transport,
+            params=run.state.params.clone(),
+            personal=dict(run.personal),
         )
-        start.take(results, transport)
-        self.reenter(start, run, request, rng, transport)
+        start.take(results)
+        self.reenter(start)
         data = run.data.without(request)
         state = PeerState(params=start.params, round=run.state.round)
         cost, repeated = start.cost, Cost()

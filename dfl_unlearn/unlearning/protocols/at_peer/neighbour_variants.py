@@ -8,12 +8,10 @@ import torch
 
 from dfl_unlearn.data.batch import TensorBatch
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.transport import Transport
 from dfl_unlearn.engine.record.plan import RecordPart
 from dfl_unlearn.engine.run import TrainedRun
 from dfl_unlearn.errors import InvalidHyperparameterError
 from dfl_unlearn.models.flat import FlatModel
-from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.folder.run_io import request_to_dict
 from dfl_unlearn.unlearning.certificates.shared_assumptions import format_peers
 from dfl_unlearn.unlearning.methods.fine_tune import FineTune
@@ -79,20 +77,14 @@ class AllPeersVariant(RequesterVariant):
         for task in self._tasks(run, request).values():
             check_task(method, only(task, uses_of(method)))
 
-    def reenter(
-        self,
-        start: CorrectedState,
-        run: TrainedRun,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
-    ) -> None:
+    def reenter(self, start: CorrectedState) -> None:
         """Run the method at the other peers."""
-        method, tasks = self.neighbours_method, self._tasks(run, request)
+        method, tasks = self.neighbours_method, self._tasks(start.run, start.request)
         results = {
-            peer: run_local_method(method, task, rng) for peer, task in tasks.items()
+            peer: run_local_method(method, task, start.rng)
+            for peer, task in tasks.items()
         }
-        start.take(results, transport)
+        start.take(results)
 
     def _participating_peers(
         self, run: TrainedRun, request: ForgetRequest
@@ -155,16 +147,9 @@ class NotifyVariant(AllPeersVariant):
                 "the samples, which discloses them"
             )
 
-    def reenter(
-        self,
-        start: CorrectedState,
-        run: TrainedRun,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
-    ) -> None:
+    def reenter(self, start: CorrectedState) -> None:
         """Flood the request (with ``share_forget``, the samples) and run the method."""
-        protocol = self.protocol
+        protocol, run, request = self.protocol, start.run, start.request
         size = len(json.dumps(request_to_dict(request)).encode())
         told = (
             format_peers(self._participating_peers(run, request))
@@ -181,14 +166,14 @@ class NotifyVariant(AllPeersVariant):
             payload = size
             if protocol.share_forget:
                 payload += store.inputs[index].nbytes + store.labels[index].nbytes
-            transport.notify(owner, "notice", payload, protocol.reach)
+            start.transport.notify(owner, "notice", payload, protocol.reach)
         if protocol.share_forget:
             notes.append(
                 f"disclosure: the {request.size(run.data)} forgotten samples "
                 f"themselves were sent to {told}, who must be trusted to delete them"
             )
         start.notes = tuple(notes)
-        super().reenter(start, run, request, rng, transport)
+        super().reenter(start)
 
 
 def without_noise(

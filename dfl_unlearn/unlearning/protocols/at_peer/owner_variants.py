@@ -5,7 +5,7 @@ from dataclasses import replace
 import torch
 
 from dfl_unlearn.data.forget import ForgetRequest
-from dfl_unlearn.engine.messages.transport import Transport, broadcast_multiples
+from dfl_unlearn.engine.messages.transport import broadcast_multiples
 from dfl_unlearn.engine.personal_state import PINNED, personalized_params
 from dfl_unlearn.engine.rounds.objective import network_objective
 from dfl_unlearn.engine.run import TrainedRun
@@ -34,15 +34,9 @@ from dfl_unlearn.unlearning.single_model.tasks import local_task
 class ScaledVariant(RequesterVariant):
     """``reentry="scaled"``: the change is scaled by N, so the mean moves by it."""
 
-    def reenter(
-        self,
-        start: CorrectedState,
-        run: TrainedRun,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
-    ) -> None:
+    def reenter(self, start: CorrectedState) -> None:
         """Scale every owner's change."""
+        run, request = start.run, start.request
         if run.topology.n == 1:
             return  # rounding of the difference would leak the forgotten data
         used = personalized_params(run.state.params, run.personal)
@@ -59,17 +53,11 @@ class DeltaVariant(RequesterVariant):
         super().check(run, request)
         check_influence_weights(self.protocol.influence_weights, run, request.requester)
 
-    def reenter(
-        self,
-        start: CorrectedState,
-        run: TrainedRun,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
-    ) -> None:
+    def reenter(self, start: CorrectedState) -> None:
         """Broadcast the owners' changes and add every peer's multiple of them."""
+        run, request, rng = start.run, start.request, start.rng
         if run.topology.n == 1:
-            return  # as in Scaled
+            return  # as in ScaledVariant
         protocol, params = self.protocol, start.params
         used = personalized_params(run.state.params, run.personal)
         changes = {peer: params[peer] - used[peer] for peer in request.peers}
@@ -94,7 +82,7 @@ class DeltaVariant(RequesterVariant):
             generator = None
             if how == "push":
                 generator = rng.numpy("walk", who=owner, request=request.request_id)
-            transport.broadcast(
+            start.transport.broadcast(
                 owner, "change", run.model.size * params.element_size(), how, generator
             )
             held = weights * broadcast_multiples(run.topology, owner, how)
@@ -107,15 +95,9 @@ class PinnedVariant(RequesterVariant):
 
     violates = (("shared model", "unchanged: the change is stored separately"),)
 
-    def reenter(
-        self,
-        start: CorrectedState,
-        run: TrainedRun,
-        request: ForgetRequest,
-        rng: RngTree,
-        transport: Transport,
-    ) -> None:
+    def reenter(self, start: CorrectedState) -> None:
         """Move every owner's change from its shared model to its personal state."""
+        run, request = start.run, start.request
         params, personal = start.params, start.personal
         for peer in request.peers:
             pinned = params[peer] - run.state.params[peer]

@@ -16,7 +16,7 @@ step and W are non-expansive. For cta this requires one local step and :math:`\e
 convexity is used only for atc.
 
 Floating-point rounding also moves the stack, in every local step and every mixing; the
-noise covers it as for a single model (``r2d_rounding``).
+noise covers it as for a single model (``unlearning.methods.rewind.rounding``).
 
 Messages are not covered: neither those before the request nor those of the replayed
 rounds are noised. With K = T the result is retraining, ``exact`` and noiseless.

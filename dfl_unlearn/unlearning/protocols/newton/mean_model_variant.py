@@ -1,8 +1,7 @@
 """Variant that corrects the mean model and broadcasts one noised model.
 
 The target is the minimizer of the global objective on the retain set. Gradients and
-curvature are all-reduced (``path``), and the gradient at the corrected model bounds its
-distance to the target (``docs/derivations.md`` D4).
+curvature are all-reduced (``correction_path``), with one of these estimates:
 
 ============================  ====================================================
 ``curvature``                 estimate of the Hessian of the retain-set objective
@@ -19,11 +18,11 @@ distance to the target (``docs/derivations.md`` D4).
 
 All add l2 and ``damping`` to the diagonal. Only ``exact_cg`` has an error bound. A
 convex model needs none, since the gradient at the corrected model bounds the distance
-however the model was found (``docs/derivations.md`` D4). In that case a line search
-keeps poor estimates from diverging, and steps continue until ``residual_cap`` is met or
-``newton_steps_max`` is reached. Otherwise ``newton_steps`` steps are taken without a
-line search, and the certificate is heuristic. With the default hyperparameters,
-``path`` takes cheaper steps instead.
+to the target, however the model was found (``docs/derivations.md`` D4). In that case a
+line search keeps poor estimates from diverging, and steps continue until
+``residual_cap`` is met or ``newton_steps_max`` is reached. Otherwise ``newton_steps``
+steps are taken without a line search, and the certificate is heuristic. With the
+default hyperparameters, ``correction_path`` takes cheaper steps instead.
 """
 
 import math
@@ -52,7 +51,6 @@ from dfl_unlearn.unlearning.protocols.newton.error_bounds import (
     bound_after_step,
     no_bound,
 )
-from dfl_unlearn.unlearning.protocols.newton.hyperparameters import NewtonFields
 from dfl_unlearn.unlearning.protocols.newton.variant import (
     FLOAT_BYTES,
     Correction,
@@ -78,7 +76,22 @@ class MeanModelVariant(NewtonVariant):
 
     def check(self, run: TrainedRun, request: ForgetRequest) -> None:
         """Reject a model or request for which the curvature is not defined."""
-        check_curvature(self.protocol, run, request)
+        how, model = self.protocol.curvature, run.model
+        if how == "kfac":
+            check_kfac(model)
+        elif how == "block":
+            check_labels(model, "model")
+            check_blocks(layer_blocks(model))
+        elif how == "full_empirical_fisher":
+            check_blocks(single_block(model))
+        elif (
+            how == "local" and not run.data.without(request).retained[request.requester]
+        ):
+            raise UnsupportedRequestError(
+                "curvature: must not be 'local' for a requester that retains no "
+                f"samples, got peer {request.requester}; use 'exact_cg' or "
+                "'diag_fisher'"
+            )
 
     def correct(
         self,
@@ -156,7 +169,34 @@ class MeanModelVariant(NewtonVariant):
 
     def curvature_assumptions(self, *, bounded: bool) -> list[Assumption]:
         """Return the assumptions added by an approximate curvature."""
-        return curvature_error_assumptions(self.protocol, bounded=bounded)
+        protocol = self.protocol
+        if protocol.curvature == "exact_cg":
+            return []
+        exact = protocol.curvature in ("lissa", "local")  # Hessians of other samples
+        value = f"{protocol.curvature}, damping {protocol.damping:g}"
+        if protocol.sparsify is not None:
+            value += f", {protocol.sparsify:g} of it kept"
+        if bounded:
+            return [
+                Assumption(
+                    name="curvature",
+                    value=value,
+                    source="set",
+                    note="its error relative to the Hessian is not bounded and need "
+                    "not be: the distance is measured after the correction",
+                )
+            ]
+        return [
+            Assumption(
+                name="curvature error" if exact else "Fisher error",
+                value=value,
+                source="estimated",
+                note="the difference between the requester's Hessian and the global "
+                "one is not bounded"
+                if protocol.curvature == "local"
+                else "its error relative to the Hessian is not bounded",
+            )
+        ]
 
     def release_assumptions(self, run: TrainedRun) -> list[Assumption]:
         """Add the secure-aggregation assumption, if it is made."""
@@ -244,55 +284,3 @@ class FromZeroVariant(MeanModelVariant):
                 "protected",
             ),
         ]
-
-
-def check_curvature(
-    protocol: NewtonFields, run: TrainedRun, request: ForgetRequest
-) -> None:
-    """Reject a model or request for which the curvature is not defined."""
-    how, model = protocol.curvature, run.model
-    if how == "kfac":
-        check_kfac(model)
-    elif how == "block":
-        check_labels(model, "model")
-        check_blocks(layer_blocks(model))
-    elif how == "full_empirical_fisher":
-        check_blocks(single_block(model))
-    elif how == "local" and not run.data.without(request).retained[request.requester]:
-        raise UnsupportedRequestError(
-            "curvature: must not be 'local' for a requester that retains no samples, "
-            f"got peer {request.requester}; use 'exact_cg' or 'diag_fisher'"
-        )
-
-
-def curvature_error_assumptions(
-    protocol: NewtonFields, *, bounded: bool
-) -> list[Assumption]:
-    """Return the assumptions added by an approximate curvature."""
-    if protocol.curvature == "exact_cg":
-        return []
-    exact = protocol.curvature in ("lissa", "local")  # true Hessians, of other samples
-    value = f"{protocol.curvature}, damping {protocol.damping:g}"
-    if protocol.sparsify is not None:
-        value += f", {protocol.sparsify:g} of it kept"
-    if bounded:
-        return [
-            Assumption(
-                name="curvature",
-                value=value,
-                source="set",
-                note="its error relative to the Hessian is not bounded and need not "
-                "be: the distance is measured after the correction",
-            )
-        ]
-    return [
-        Assumption(
-            name="curvature error" if exact else "Fisher error",
-            value=value,
-            source="estimated",
-            note="the difference between the requester's Hessian and the global one "
-            "is not bounded"
-            if protocol.curvature == "local"
-            else "its error relative to the Hessian is not bounded",
-        )
-    ]

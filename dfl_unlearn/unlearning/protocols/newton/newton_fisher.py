@@ -24,9 +24,10 @@ D-SGD) until a bound on the distance to the target is at most the **public**
 measured bound, which depends on the forget set), sends the result to all peers, and
 trains a few more rounds on the retain set.
 
-``steps`` implements this sequence and ``noise`` the calibration. Each variant defines
-its correction, noise and certificate text in one module: ``mean``, ``own_models``,
-``stack`` and ``requester_alone``.
+``pipeline`` implements this sequence and ``noise`` the calibration. Each variant
+defines its correction, noise and certificate text in one module:
+``mean_model_variant``, ``local_model_variants``, ``fixed_point_variant`` and
+``requester_only_variant``.
 
 The guarantee is relative to the exact target plus the same noise and post-processing,
 not to a finite retraining run.

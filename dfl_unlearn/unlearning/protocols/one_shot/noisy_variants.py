@@ -1,7 +1,7 @@
 """The variants that release a noised model: from a Hessian, or Kronecker factors.
 
-Noise, ledger and certificate are those of ``newton-fisher`` (``newton.steps``); only
-the correction differs.
+Noise, ledger and certificate are those of ``newton-fisher`` (``newton.pipeline``);
+only the correction differs.
 """
 
 import math

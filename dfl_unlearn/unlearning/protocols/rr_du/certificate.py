@@ -11,13 +11,14 @@ mechanism with
 .. math:: \mu^2 = \Delta_0^2 / s_0^2 + (K - 1) S^2 / \sigma^2 .
 
 This needs no convexity; the difficulty lies in bounding :math:`\Delta_0`
-(``unlearning/certificates/minimizer_distance.py``). Certificate T omits the first term,
+(``unlearning.certificates.minimizer_distance``). Certificate T omits the first term,
 since both of its walks start from the same trained model; it says nothing about
 retraining.
 
-If both have nonzero sensitivity, each gets half of the budget's mu^2. Secure noise is
-calibrated by its Rényi divergence, which is at most that of continuous Gaussians, with
-sensitivities that include rounding to the grid.
+If the first message and the later visits both have nonzero sensitivity, each of the two
+terms gets half of the budget's :math:`\mu^2`. Secure noise is calibrated by its Rényi
+divergence, which is at most that of continuous Gaussians, with sensitivities that
+include rounding to the grid.
 """
 
 import math

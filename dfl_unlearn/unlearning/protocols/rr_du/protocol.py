@@ -20,8 +20,8 @@ symbol                          name here
 The token starts at u with a noised copy of the common model. At each hop it restarts at
 u with probability :math:`\pi_r`, and otherwise moves to a neighbour. Other holders take
 a gradient step on their local data; at u the step follows ``alignment``. Finally every
-peer adopts the token's model. ``steps`` implements this sequence, and ``variants`` the
-ways to bound the initial distance, which determines the noise.
+peer adopts the token's model. ``pipeline`` implements this sequence, and ``variants``
+the ways to bound the initial distance, which determines the noise.
 
 Deviations from the paper: the walk starts from the common model of the last training
 round instead of u's local model, because its distance to the retain-set minimizer can
