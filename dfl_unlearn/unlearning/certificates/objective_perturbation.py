@@ -26,10 +26,8 @@ from dfl_unlearn.errors import InvalidPrivacyParameterError, ResidualExceedsCapE
 class HiddenGradient:
     """Privacy parameters and step limit of an update with objective perturbation.
 
-    Attributes:
-        epsilon: Privacy loss, > 0.
-        delta: Failure probability, in (0, 1).
-        most_steps: Maximum number of Newton steps for reducing the residual gradient.
+    ``epsilon`` is > 0 and ``delta`` in (0, 1). At most ``most_steps`` Newton steps
+    reduce the residual gradient.
     """
 
     epsilon: float = 1.0

@@ -32,14 +32,10 @@ from dfl_unlearn.unlearning.storage.outbox import FolderOutbox
 
 @dataclass(frozen=True, kw_only=True)
 class CommittedRequest:
-    """A run folder's record of a committed request.
+    """A run folder's record of a committed request, whose attempt is at path ``at``.
 
-    Attributes:
-        request_id: Its id.
-        at: Path of its attempt within the folder.
-        round: Round of the state to which it was applied.
-        base: Digest of that state.
-        state: Digest of the state after it.
+    ``round`` and the digest ``base`` identify the state to which it was applied;
+    ``state`` is the digest of the state after it.
     """
 
     request_id: str

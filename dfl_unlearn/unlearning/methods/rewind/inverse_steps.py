@@ -47,12 +47,10 @@ _HALVINGS = 20
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class InvertedStep:
-    """The state before one step.
+    """The state z before one step, shape ``(P,)`` float64.
 
-    Attributes:
-        params: z, shape ``(P,)`` float64.
-        residual: ``|z - eta grad f(z) - y|``.
-        gradients: Per-sample gradients taken; a Hessian-vector product counts as two.
+    ``residual`` is ``|z - eta grad f(z) - y|``. ``gradients`` counts per-sample
+    gradients, two for each Hessian-vector product.
     """
 
     params: Tensor

@@ -69,14 +69,10 @@ _POWER_SLACK = 2.0
 class MeanCorrection:
     """Result and cost of correcting the mean model.
 
-    Attributes:
-        theta: The last point, shape ``(P,)`` float64.
-        residuals: Gradient norm at the start and after every step.
-        solver_residuals: Residuals of the linear solver, if one is used.
-        solver_iterations: Number of its matrix-vector products.
-        sample_gradients: Per-sample gradients taken.
-        hvps: Per-sample Hessian-vector products taken.
-        note: A sentence for the user; empty for none.
+    ``theta``, shape ``(P,)`` float64, is the last point, and ``residuals`` are the
+    gradient norms at the start and after every step. ``solver_iterations`` counts the
+    linear solver's matrix-vector products, if one is used; gradients and Hessian-vector
+    products (``hvps``) are per sample. ``note`` is an optional sentence for the user.
     """
 
     theta: Tensor

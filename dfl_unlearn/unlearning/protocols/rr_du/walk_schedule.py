@@ -37,11 +37,9 @@ _OF_TRAINING = 5.0  # maximum ratio to training's rate, which is small if pretra
 class WalkSchedule:
     """Length, batch size and step schedule of a token walk.
 
-    Attributes:
-        hops: Length of the walk.
-        rows: Maximum number of samples per step; None uses all.
-        origin: The initial parameters, ``(P,)`` float64, if the steps are fitted to the
-            model; None if they follow the hyperparameters.
+    A step uses at most ``rows`` samples (None: all). ``origin``, ``(P,)`` float64, is
+    the initial parameters if steps are fitted to the model, and None if they follow the
+    hyperparameters.
     """
 
     hops: int
