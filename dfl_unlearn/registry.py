@@ -28,18 +28,12 @@ ADDED_NAMES: set[str] = set()
 class Registry(Generic[T]):
     """Maps registered names to classes or functions of one kind.
 
-    Attributes:
-        kind: Plural noun used by ``dfl-unlearn list`` and the entry-point group.
+    ``kind`` is a plural noun such as ``"topologies"``. It is used by ``dfl-unlearn
+    list`` and in the entry-point group ``dfl_unlearn.<kind>``.
     """
 
     def __init__(self, kind: str, *, packages: tuple[str, ...]) -> None:
-        """Create an empty registry.
-
-        Args:
-            kind: E.g. ``"topologies"``; the entry-point group is
-                ``dfl_unlearn.<kind>``.
-            packages: Modules or packages whose import fills the registry.
-        """
+        """Create an empty registry, which importing ``packages`` fills."""
         self.kind = kind
         self._packages = packages
         self._entries: dict[str, Callable[..., Any]] = {}
@@ -49,12 +43,8 @@ class Registry(Generic[T]):
     def register(self, name: str) -> Callable[[E], E]:
         """Return a decorator that registers its argument under ``name``.
 
-        Args:
-            name: Lower case with hyphens; the first docstring line of the decorated
-                object is its help text.
-
-        Returns:
-            The decorator; it returns its argument unchanged.
+        Names are lower case with hyphens. The first docstring line of the decorated
+        object is its help text. The decorator returns its argument unchanged.
         """
 
         def file(entry: E) -> E:
@@ -83,12 +73,6 @@ class Registry(Generic[T]):
     def get(self, name: str) -> Callable[..., Any]:
         """Return the class or function registered under ``name``.
 
-        Args:
-            name: A registered name.
-
-        Returns:
-            The entry.
-
         Raises:
             UnknownNameError: If the name is not registered; suggests similar names.
             InvalidTypeError: If ``name`` is not a string.
@@ -114,13 +98,6 @@ class Registry(Generic[T]):
 
     def build(self, name: str, /, **fields: Any) -> T:
         """Return ``get(name)(**fields)``.
-
-        Args:
-            name: A registered name.
-            **fields: The entry's keyword arguments.
-
-        Returns:
-            The object that the entry builds.
 
         Raises:
             InvalidArgumentError: If a field is unknown or a required one is missing.
@@ -167,14 +144,7 @@ class Registry(Generic[T]):
         return self._names.get(id(entry)) or self._names.get(id(type(entry)))
 
     def elsewhere(self, name: str) -> str:
-        """Return a hint about where an unregistered name belongs, if known.
-
-        Args:
-            name: The requested name.
-
-        Returns:
-            The hint, or an empty string.
-        """
+        """Return a hint about where an unregistered name belongs, or ""."""
         return ""
 
     def _decorator_hint(self) -> str:
@@ -217,12 +187,7 @@ class JoinedRegistry(Registry[T]):
     """A combined view of registries with one interface; register in the parts."""
 
     def __init__(self, kind: str, *parts: Registry[T]) -> None:
-        """Join registries.
-
-        Args:
-            kind: Plural noun for messages, e.g. ``"protocols and baselines"``.
-            *parts: The registries; no name may be in two of them.
-        """
+        """Join registries with disjoint names; ``kind`` is a plural for messages."""
         super().__init__(kind, packages=())
         self._parts = parts
 

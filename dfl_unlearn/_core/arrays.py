@@ -66,10 +66,8 @@ def gather_rows(
 ) -> None:
     """Copy rows of a store into a float buffer, dividing uint8 by 255.
 
-    Args:
-        store: Any numeric dtype, shape ``(R, F)``.
-        index: Row indices, shape ``(K,)``.
-        out: Output buffer, shape ``(K, F)``.
+    ``store`` is ``(R, F)`` of any numeric dtype, ``index`` ``(K,)``, ``out`` ``(K,
+    F)``.
     """
     if store.dtype == out.dtype:
         np.take(store, index, axis=0, out=out, mode="clip")

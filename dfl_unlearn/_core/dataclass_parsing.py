@@ -31,12 +31,7 @@ MAX_ERRORS = 20
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Setting:
-    """A setting that a configuration file may specify.
-
-    Attributes:
-        annotation: Its type.
-        default: Its default, or ``inspect.Parameter.empty`` if it is required.
-    """
+    """A setting's type and default (``inspect.Parameter.empty`` if required)."""
 
     annotation: Any
     default: Any

@@ -37,12 +37,8 @@ def settings_line(settings: Mapping[str, Any]) -> str:
 def distinguishing_settings(lines: Iterable[str]) -> dict[str, str]:
     """Return, for each line of settings, the pairs that distinguish it.
 
-    Args:
-        lines: Output of ``settings_line``, or "" for no settings.
-
-    Returns:
-        A mapping from each distinct line to the pairs on which the lines disagree. An
-        omitted key is shown as ``DEFAULT``. If all lines are equal, the value is "".
+    Lines come from ``settings_line`` and may be empty. An omitted key is shown as
+    ``DEFAULT``. If all lines are equal, the value is "".
 
     Example:
         >>> told_apart(["epsilon=1 steps=2", "epsilon=9 steps=2"])
@@ -60,14 +56,7 @@ def distinguishing_settings(lines: Iterable[str]) -> dict[str, str]:
 def distinguishing_settings_by_group(
     pairs: Iterable[tuple[Hashable, str]],
 ) -> dict[tuple[Hashable, str], str]:
-    """Apply ``distinguishing_settings`` within each group.
-
-    Args:
-        pairs: ``(group, line)`` pairs.
-
-    Returns:
-        The distinguishing settings of each pair.
-    """
+    """Apply ``distinguishing_settings`` per group to ``(group, line)`` pairs."""
     groups: dict[Hashable, list[str]] = {}
     for group, line in dict.fromkeys(pairs):
         groups.setdefault(group, []).append(line)

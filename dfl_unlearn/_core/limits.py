@@ -10,13 +10,7 @@ from dfl_unlearn.errors import ResourceError
 
 
 class ResourceLimit(NamedTuple):
-    """A limit that no run may exceed.
-
-    Attributes:
-        name: The quantity that is limited, as named in error messages.
-        most: The largest allowed value.
-        remedy: Advice appended to the error message.
-    """
+    """The largest allowed value of a quantity, with a remedy for the error message."""
 
     name: str
     most: int

@@ -25,9 +25,7 @@ _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 class StoppedError(BaseException):
     """A stop signal was received; ``except Exception`` does not catch this.
 
-    Attributes:
-        signum: The signal.
-        exit_code: 128 plus the signal's number.
+    ``exit_code`` is 128 plus the signal's number.
     """
 
     def __init__(self, signum: int, message: str) -> None:

@@ -15,12 +15,8 @@ def auc(scores_members: ArrayLike, scores_nonmembers: ArrayLike) -> NDArray[np.f
     This is the Mann-Whitney statistic, with ties counting one half. It is computed from
     ranks and is exact up to the final division.
 
-    Args:
-        scores_members: Shape ``(..., K)``; a higher score indicates membership.
-        scores_nonmembers: Shape ``(..., L)``, same leading axes.
-
-    Returns:
-        In [0, 1], shape ``(...,)``.
+    Scores of shapes ``(..., K)`` and ``(..., L)`` give shape ``(...,)``; a higher score
+    indicates membership.
 
     Raises:
         InvalidArgumentError: If either input is empty or the leading axes differ.
@@ -60,13 +56,7 @@ def auc_standard_error(
     Hanley and McNeil's formula does not need the scores and also works for a single
     member. At an AUC of 0 or 1 it gives 0, which is uninformative.
 
-    Args:
-        value: AUC, in [0, 1], shape ``(...,)``.
-        members: Number of members, at least 1, broadcast with ``value``.
-        nonmembers: Number of non-members, likewise.
-
-    Returns:
-        Standard errors, shape ``(...,)``.
+    The three arguments are broadcast together.
 
     Raises:
         InvalidArgumentError: If a value is outside [0, 1] or a count below 1.
@@ -91,16 +81,9 @@ def auc_standard_error(
 
 
 def clopper_pearson(k: int, n: int, level: float = 0.95) -> tuple[float, float]:
-    """Return the exact two-sided confidence interval of a proportion.
+    """Return the exact two-sided confidence interval for k successes in n trials.
 
-    Args:
-        k: Successes, 0 .. n.
-        n: Trials, at least 1.
-        level: Confidence, in (0, 1).
-
-    Returns:
-        The lower and upper limit, each with error probability at most ``(1 - level) /
-        2``.
+    Each limit has an error probability of at most ``(1 - level) / 2``.
 
     References:
         Clopper and Pearson (1934), The use of confidence or fiducial limits
@@ -130,12 +113,8 @@ def clopper_pearson_upper(k: int, n: int, tail: float) -> float:
 def round_up(value: float, digits: int = 6) -> float:
     """Round a number up to a number of significant digits, for printing bounds.
 
-    Args:
-        value: Any float; infinities and NaN are returned unchanged.
-        digits: Significant decimal digits to keep.
-
-    Returns:
-        The smallest such number that is not below ``value`` as Python prints it.
+    The result is the smallest such number that is not below ``value`` as Python prints
+    it. Infinities and NaN are returned unchanged.
 
     Example:
         >>> round_up(0.43441638), round_up(1e-5)

@@ -17,13 +17,7 @@ def group_privacy(epsilon: float, delta: float, k: int) -> tuple[float, float]:
     The fallback when nothing but (epsilon, delta) is known; deriving the sensitivity
     for the whole set is far tighter.
 
-    Args:
-        epsilon: Guarantee for one sample, at least 0.
-        delta: In [0, 1].
-        k: Number of samples, at least 1.
-
-    Returns:
-        :math:`(k\varepsilon,\ \delta\sum_{j<k} e^{j\varepsilon})`.
+    The result is :math:`(k\varepsilon,\ \delta\sum_{j<k} e^{j\varepsilon})`.
     """
     _check_epsilon_delta(epsilon, delta)
     validate.integer(at_least=1, k=k)
@@ -37,9 +31,7 @@ def triangle(
 ) -> tuple[float, float]:
     r"""Return the guarantee between two distributions that are close to a third.
 
-    Args:
-        first: (epsilon, delta) between the first and the third, in both directions.
-        second: (epsilon, delta) between the third and the second, in both directions.
+    Both arguments are (epsilon, delta) pairs that hold in both directions.
 
     Returns:
         :math:`(\varepsilon_1 + \varepsilon_2,\ \max(\delta_1 + e^{\varepsilon_1}

@@ -81,15 +81,11 @@ _CORRELATED = "correlated data: what the remaining data reveal about the forget 
 def certificate_limitations(
     *modes: NoiseMode, adaptive: bool = True, before: bool = True
 ) -> tuple[str, ...]:
-    """Return the limitations that are printed on every certificate.
+    """Return the limitations that are printed on every certificate, one sentence each.
 
-    Args:
-        *modes: Noise modes; each adds a sentence on finite precision.
-        adaptive: False if an assumption extends the guarantee to adaptive requests.
-        before: False if messages sent before the request are covered as well.
-
-    Returns:
-        One sentence per limitation.
+    Each noise mode adds one on finite precision. Pass ``adaptive=False`` if an
+    assumption extends the guarantee to adaptive requests, and ``before=False`` if
+    messages sent before the request are covered as well.
     """
     return (
         *(_NOT_COVERED if before else ()),

@@ -32,11 +32,8 @@ _MEASURED_NOTES = ("bound before the correction", "|grad F-| / lambda was")
 class Evidence:
     """The values measured on the forget set for one certificate.
 
-    Attributes:
-        method: Registered name of the protocol.
-        request_id: The forget request.
-        measured: The assumptions whose values the certificate omits.
-        notes: Remarks that contain other measured values.
+    ``measured`` holds the assumptions whose values the certificate omits, and ``notes``
+    the remarks that contain other measured values.
     """
 
     method: str
@@ -52,17 +49,7 @@ class Evidence:
         assumptions: Sequence[Assumption],
         notes: Sequence[str] = (),
     ) -> "Evidence":
-        """Collect the measured values among the assumptions of a certificate.
-
-        Args:
-            method: Registered name of the protocol.
-            request_id: The forget request.
-            assumptions: All assumptions, with their values.
-            notes: Remarks that contain measured values.
-
-        Returns:
-            The evidence.
-        """
+        """Return the measured values among a certificate's assumptions and notes."""
         found = tuple(a for a in assumptions if redact_assumption(a) != a)
         return cls(
             method=method, request_id=request_id, measured=found, notes=tuple(notes)
@@ -70,14 +57,7 @@ class Evidence:
 
     @classmethod
     def in_certificate(cls, text: str) -> "Evidence | None":
-        """Extract the evidence from a certificate of format 1.
-
-        Args:
-            text: Content of ``certificate.json``.
-
-        Returns:
-            The evidence, or None if there is none, as in all later formats.
-        """
+        """Return the evidence in a ``certificate.json`` of format 1, or else None."""
         record = from_json(text)
         if record["format"] != 1:
             return None
@@ -114,17 +94,7 @@ class Evidence:
 
     @classmethod
     def from_json(cls, text: str) -> "Evidence":
-        """Parse evidence written by ``to_json``.
-
-        Args:
-            text: One JSON object.
-
-        Returns:
-            The evidence.
-
-        Raises:
-            StoreCorruptError: If the text is not valid evidence.
-        """
+        """Parse the output of ``to_json``; raise ``StoreCorruptError`` if invalid."""
         try:
             record = from_json(text)
             validate.one_of((1,), format=record["format"])
@@ -142,14 +112,10 @@ class Evidence:
 
 
 def redact_assumption(assumption: Assumption) -> Assumption:
-    """Redact the measured value of an assumption for use in a certificate.
+    """Return an assumption without its measured value, for use in a certificate.
 
-    Args:
-        assumption: Any assumption.
-
-    Returns:
-        The assumption. A measured value is replaced by ``held`` or ``missed`` and its
-        source by ``set``, since only the check against a public bound remains.
+    The value becomes ``held`` or ``missed`` and its source ``set``, since only the
+    check against a public bound remains.
     """
     if assumption.source != "measured" or isinstance(assumption.value, str):
         return assumption

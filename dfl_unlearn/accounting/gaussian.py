@@ -43,12 +43,8 @@ def gaussian_delta(mu: float, epsilon: float) -> float:
     .. math:: \delta = \Phi(\mu/2 - \varepsilon/\mu)
         - e^{\varepsilon}\,\Phi(-\mu/2 - \varepsilon/\mu)
 
-    Args:
-        mu: Sensitivity over noise std, at least 0; may be infinite.
-        epsilon: At least 0.
-
-    Returns:
-        Delta in [0, 1], above the real value by its rounding error only.
+    ``mu`` is sensitivity over noise std and may be infinite. The result exceeds the
+    real value by its rounding error only.
 
     Raises:
         InvalidPrivacyParameterError: If an argument is negative or NaN, or epsilon
@@ -77,14 +73,10 @@ def gaussian_delta(mu: float, epsilon: float) -> float:
 
 
 def gaussian_epsilon(mu: float, delta: float) -> float:
-    """Return the exact epsilon of a Gaussian release at delta.
+    """Return the smallest epsilon with ``gaussian_delta(mu, epsilon) <= delta``.
 
-    Args:
-        mu: Sensitivity over noise std, at least 0; may be infinite.
-        delta: In [0, 1); at 0 the result is infinite unless ``mu`` is 0.
-
-    Returns:
-        The smallest epsilon with ``gaussian_delta(mu, epsilon) <= delta``.
+    ``mu`` is sensitivity over noise std and may be infinite. At delta 0 the result is
+    infinite unless ``mu`` is 0.
 
     Raises:
         InvalidPrivacyParameterError: If ``mu`` is negative or NaN, or delta outside
@@ -181,11 +173,8 @@ def gaussian_noise_std(
 def compose_gaussians(mus: Iterable[float]) -> float:
     r"""Return the Gaussian-DP parameter mu of composed Gaussian releases.
 
-    Args:
-        mus: Sensitivity over noise std of each release, at least 0.
-
-    Returns:
-        :math:`\sqrt{\sum_k \mu_k^2}`, rounded up; 0 for no release.
+    Each :math:`\mu_k` is sensitivity over noise std. The result is :math:`\sqrt{\sum_k
+    \mu_k^2}`, rounded up; 0 for no release.
 
     Raises:
         InvalidPrivacyParameterError: If one is negative or NaN.

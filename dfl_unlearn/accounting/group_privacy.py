@@ -55,15 +55,9 @@ def group_curve(
 ) -> RdpCurve:
     """Return the RDP curve of all steps of a mechanism for a group of samples.
 
-    Args:
-        mechanism: The mechanism for one sample; samples are drawn independently.
-        size: Number m of samples added or removed together, at least 1. All must enter
-            this mechanism's sum; samples of other peers have separate noise and
-            separate curves, which add up.
-        orders: Rényi orders, A of them.
-
-    Returns:
-        The curve, under the mechanism's relation.
+    The ``size`` samples are added or removed together, drawn independently, and must
+    all enter this mechanism's sum. Samples of other peers have separate noise and
+    separate curves, which add up. The curve has the mechanism's neighbouring relation.
 
     Example:
         >>> steps = SampledGaussianMechanism(rate=0.05, noise_multiplier=4, steps=100)

@@ -162,9 +162,6 @@ Mechanism: TypeAlias = (
 def check_scale(**named: Any) -> None:
     """Check that each named noise scale or sensitivity is finite and not negative.
 
-    Args:
-        **named: The values under their argument names.
-
     Raises:
         NumericalError: If a value is NaN or infinite.
     """

@@ -129,15 +129,7 @@ class RdpCurve:
         *,
         adjacency: Adjacency = "unlearn",
     ) -> "RdpCurve":
-        """Return the curve of having released nothing.
-
-        Args:
-            orders: Rényi orders.
-            adjacency: The neighbouring relation of the curves it will be added to.
-
-        Returns:
-            A curve of zeros.
-        """
+        """Return the curve of having released nothing: zero at every order."""
         return cls(
             orders=tuple(orders),
             values=np.zeros(len(orders)),
@@ -154,15 +146,7 @@ class RdpCurve:
         *,
         adjacency: Adjacency = "unlearn",
     ) -> "RdpCurve":
-        r"""Return the curve :math:`\alpha\rho` of zero-concentrated privacy.
-
-        Args:
-            rho: At least 0; infinite proves nothing.
-            orders: Rényi orders.
-            adjacency: The neighbouring relation of rho.
-
-        Returns:
-            The curve, rounded up.
+        r"""Return the curve :math:`\alpha\rho` of zero-concentrated DP, rounded up.
 
         Raises:
             InvalidPrivacyParameterError: If rho is negative or NaN.
@@ -200,29 +184,12 @@ class RdpCurve:
     __rmul__ = __mul__
 
     def max(self, other: "RdpCurve") -> "RdpCurve":
-        """Return the worse of two curves at each order (worst observer or branch).
-
-        Args:
-            other: A curve of the same orders and relation.
-
-        Returns:
-            The pointwise maximum.
-        """
+        """Return the pointwise maximum of two curves of equal orders and relation."""
         self._check_compatible(other, "compare")
         return self._combine_with(other, np.maximum(self.values, other.values), "or")
 
     def restrict(self, orders: Sequence[float]) -> "RdpCurve":
-        """Return the curve on some of its own orders.
-
-        Args:
-            orders: Strictly increasing, each an order of this curve.
-
-        Returns:
-            The same bounds on fewer orders.
-
-        Raises:
-            InvalidArgumentError: If an order is not one of this curve's.
-        """
+        """Return the curve on a strictly increasing subset of its own orders."""
         place = {order: i for i, order in enumerate(self.orders)}
         missing = [order for order in orders if order not in place]
         if missing:
@@ -241,12 +208,6 @@ class RdpCurve:
 
     def group(self, k: int) -> "RdpCurve":
         r"""Return the curve for a group of k samples: :math:`\rho \to k^2\rho`.
-
-        Args:
-            k: Number of samples that differ, at least 1.
-
-        Returns:
-            The curve of the group.
 
         Raises:
             GroupPrivacyError: If the curve is not Gaussian-like; the general group rule
@@ -394,13 +355,8 @@ def curve_of(
 ) -> RdpCurve:
     """Return the RDP curve of a mechanism, composed over all its steps.
 
-    Args:
-        mechanism: The noise mechanism.
-        orders: Rényi orders, A of them.
-
-    Returns:
-        Its curve, under the mechanism's relation. A discrete Gaussian costs what the
-        continuous one of the same noise and sensitivity does.
+    The curve has the mechanism's neighbouring relation. A discrete Gaussian costs what
+    the continuous one of the same noise and sensitivity does.
 
     Raises:
         UnsupportedMechanismError: If the accountant does not know the mechanism; a

@@ -57,13 +57,8 @@ class EpsilonResult:
 def rdp_gaussian(orders: ArrayLike, noise_multiplier: float) -> NDArray[np.float64]:
     r"""Return the Rényi divergence of a Gaussian mechanism, :math:`\alpha/(2\nu^2)`.
 
-    Args:
-        orders: Rényi orders, each above 1, shape ``(A,)``.
-        noise_multiplier: Noise std over sensitivity, at least 0; 0 gives an infinite
-            cost at every order, and infinity (sensitivity 0) gives 0.
-
-    Returns:
-        The divergences rounded up, shape ``(A,)``.
+    The result has one value per order (each above 1), rounded up. A noise multiplier of
+    0 gives an infinite cost, and infinity (sensitivity 0) gives 0.
 
     Raises:
         InvalidPrivacyParameterError: If the multiplier is negative or NaN.
@@ -83,7 +78,7 @@ def rdp_gaussian(orders: ArrayLike, noise_multiplier: float) -> NDArray[np.float
 def rdp_to_epsilon(
     orders: ArrayLike, values: ArrayLike, delta: float, *, variation: bool = True
 ) -> EpsilonResult:
-    r"""Return the smallest epsilon that Rényi bounds prove at delta.
+    r"""Return the smallest epsilon that Rényi bounds prove at delta, rounded up.
 
     .. math:: \varepsilon(\delta) = \max\Bigl(0, \min_\alpha\; v(\alpha)
         + \ln(1 - 1/\alpha) - \frac{\ln\delta + \ln\alpha}{\alpha - 1}\Bigr)
@@ -91,14 +86,9 @@ def rdp_to_epsilon(
     It is 0 as soon as :math:`\sqrt{1 - e^{-v(\alpha)}} < \delta` at some order, since
     the total variation is then below delta (Bretagnolle and Huber).
 
-    Args:
-        orders: Rényi orders, each above 1, shape ``(A,)``.
-        values: Bounds at these orders, shape ``(A,)``; infinite ones are skipped.
-        delta: In [0, 1); at 0 the result is infinite unless all values are 0.
-        variation: Whether to also use the total-variation bound.
-
-    Returns:
-        Epsilon rounded up, with its order.
+    ``variation=False`` disables that rule. ``orders`` (above 1) and ``values`` have
+    shape ``(A,)``; infinite values are skipped. At delta 0 the result is infinite
+    unless all values are 0.
 
     Raises:
         InvalidPrivacyParameterError: If delta is outside [0, 1).
@@ -130,19 +120,13 @@ def rdp_to_epsilon(
 
 
 def rdp_to_delta(orders: ArrayLike, values: ArrayLike, epsilon: float) -> float:
-    r"""Return the smallest delta that Rényi bounds prove at epsilon.
+    r"""Return the smallest delta that Rényi bounds prove at epsilon, rounded up.
 
     .. math:: \delta(\varepsilon) = \min\Bigl(1, \min_\alpha
         \tfrac{1}{\alpha} e^{(\alpha-1)(v(\alpha) - \varepsilon + \ln(1-1/\alpha))},
         \min_\alpha \sqrt{1 - e^{-v(\alpha)}}\Bigr)
 
-    Args:
-        orders: Rényi orders, each above 1, shape ``(A,)``.
-        values: Bounds at these orders, shape ``(A,)``.
-        epsilon: At least 0.
-
-    Returns:
-        Delta in [0, 1], rounded up.
+    ``orders`` (above 1) and ``values`` have shape ``(A,)``.
 
     Raises:
         InvalidPrivacyParameterError: If epsilon is negative or not finite.

@@ -46,21 +46,21 @@ class TensorBatch:
             )
         if self.inputs.ndim < 2:
             raise DataError(
-                "inputs: must have the shape (records, ...) with at least one feature "
+                "inputs: must have the shape (samples, ...) with at least one feature "
                 f"dimension, got {tuple(self.inputs.shape)}; a single feature is a "
-                "column, shape (records, 1)"
+                "column, shape (samples, 1)"
             )
         if self.labels.shape != self.inputs.shape[:1]:
             raise DataError(
-                f"labels: must have the shape ({len(self.inputs)},), one per record, "
-                f"got {tuple(self.labels.shape)}; pass one number per record"
+                f"labels: must have the shape ({len(self.inputs)},), one per sample, "
+                f"got {tuple(self.labels.shape)}; pass one number per sample"
             )
 
     def __repr__(self) -> str:
         """Return the number of samples and the shape of one."""
         shape = "x".join(map(str, self.inputs.shape[1:]))
         kind = str(self.inputs.dtype).removeprefix("torch.")
-        return f"TensorBatch({len(self)} rows of {shape} {kind})"
+        return f"TensorBatch({len(self)} samples of {shape} {kind})"
 
     def __len__(self) -> int:
         """Return the number of samples R."""
@@ -77,11 +77,8 @@ def check_values(
 ) -> None:
     """Reject non-finite features and labels that are out of range.
 
-    Args:
-        batch: The samples.
-        num_classes: Number of classes; 0 means regression.
-        place: Name of the batch in error messages.
-        record: Maps a sample index to its name in error messages.
+    ``num_classes=0`` means regression. In messages, ``place`` names the batch and
+    ``record(index)`` a sample.
 
     Raises:
         DataError: Naming the first invalid sample.

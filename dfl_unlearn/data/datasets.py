@@ -123,7 +123,7 @@ class Dataset:
             [part.labels for part in parts.values()],
             num_classes=self.num_classes,
             classes=None,
-            record=lambda part, row: f"{list(parts)[part]}, record {row}",
+            record=lambda part, row: f"{list(parts)[part]}, sample {row}",
             trained=1,
         )
         for (name, part), numbers in zip(parts.items(), labels, strict=True):
@@ -140,8 +140,7 @@ def scaling_assumption(rows: str) -> Assumption:
     A forgotten sample that contributed to the means and standard deviations still
     influences every other sample.
 
-    Args:
-        rows: Description of the samples that the statistics were computed from.
+    ``rows`` describes the samples that the statistics were computed from.
     """
     return Assumption(
         name="scale of the features",
@@ -352,15 +351,9 @@ def gaussian_classes(
 def held_out(
     labels: NDArray[np.integer], name: str, share: float = _TEST_SHARE
 ) -> NDArray[np.bool_]:
-    """Return the test mask of a deterministic stratified split.
+    """Return the test mask ``(R,)`` of a deterministic stratified split.
 
-    Args:
-        labels: Class of every sample, shape ``(R,)``.
-        name: Name of the dataset, which seeds the split.
-        share: Fraction of each class to hold out, in [0, 1).
-
-    Returns:
-        True for test samples, shape ``(R,)``.
+    ``name`` seeds the split, which holds out the fraction ``share`` of each class.
     """
     rng = RngTree(name).numpy("data-split")
     test = np.zeros(len(labels), dtype=np.bool_)

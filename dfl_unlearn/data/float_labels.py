@@ -27,7 +27,7 @@ def to_classification(data: "PeerData") -> "PeerData":
         [batch.labels.long() for batch in batches],
         num_classes=None,
         classes=None,
-        record=lambda part, row: f"{'test' if part else 'train'}, record {row}",
+        record=lambda part, row: f"{'test' if part else 'train'}, sample {row}",
         trained=1,
     )
     store, test, *own = (

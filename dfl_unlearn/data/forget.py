@@ -527,7 +527,7 @@ class ForgetRequest:
             and size == data.retained[self.requester]
         ):
             raise InvalidForgetSetError(
-                f"items: must leave peer {self.requester} at least one record under "
+                f"items: must leave peer {self.requester} at least one sample under "
                 f"normalization 'local_mean', got all {size}; use kind 'peer' "
                 "(ForgetRequest.whole_peer)"
             )
@@ -609,7 +609,7 @@ class ForgetRequest:
         for peer in self.peers:
             if peer not in holders:
                 raise InvalidForgetSetError(
-                    f"peers: must hold records of class {self.class_id}, got peer "
+                    f"peers: must hold samples of class {self.class_id}, got peer "
                     f"{peer}, which has none; leave it out"
                 )
         owners = self.peers or tuple(holders.tolist())
@@ -654,7 +654,7 @@ def sorted_indices(peer: int | str, indices: Iterable[Any]) -> tuple[int, ...]:
         if isinstance(row, bool) or not isinstance(row, numbers.Integral):
             raise InvalidForgetSetError(
                 f"indices: must be integers, got {validate.show(row)} for peer "
-                f"{validate.show(peer)}; count its records from 0"
+                f"{validate.show(peer)}; count its samples from 0"
             )
     return tuple(sorted(int(row) for row in rows))
 
@@ -697,7 +697,7 @@ def check_indices(peer: int, rows: object) -> None:
     assert isinstance(rows, tuple)
     if not rows:
         raise InvalidForgetSetError(
-            f"indices: must name at least one record, got none for peer {peer}; "
+            f"indices: must name at least one sample, got none for peer {peer}; "
             "there is nothing to forget"
         )
     ordered = sorted_indices(peer, rows)
@@ -705,7 +705,7 @@ def check_indices(peer: int, rows: object) -> None:
         if a == b:
             raise InvalidForgetSetError(
                 f"indices: must be unique, got {a} twice for peer {peer}; "
-                "name each record once"
+                "name each sample once"
             )
     if ordered != rows:
         raise InvalidForgetSetError(
@@ -720,7 +720,7 @@ def check_index_range(data: "PeerData", peer: int, rows: tuple[int, ...]) -> Non
     for row in (rows[0], rows[-1]):
         if not 0 <= row < size:
             raise InvalidForgetSetError(
-                f"index {row} out of range for peer {peer} (has {size} records); "
+                f"index {row} out of range for peer {peer} (has {size} samples); "
                 f"use 0..{size - 1}"
             )
 
@@ -731,7 +731,7 @@ def check_still_retained(data: "PeerData", peer: int, rows: tuple[int, ...]) -> 
     kept = data.keep[data.rows(peer)][np.asarray(rows)]
     if not kept.all():
         raise InvalidForgetSetError(
-            f"indices: must be records that are still there, got "
+            f"indices: must be samples that are still there, got "
             f"{rows[int(np.argmin(kept))]} of peer {peer}, which is forgotten "
             "already; leave it out"
         )
@@ -766,7 +766,7 @@ def format_request_call(request: ForgetRequest) -> str:
         name, given = "nothing", []
     elif request.coalesced:
         name = "coalesced"
-        given = [f"{request.group_size} rows", f"peers={_abbreviate_list(owners)}"]
+        given = [f"{request.group_size} samples", f"peers={_abbreviate_list(owners)}"]
     elif request.kind == "peer":
         name, given = "whole_peer", [owner]
     elif request.kind == "class":

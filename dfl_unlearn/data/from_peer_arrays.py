@@ -82,7 +82,7 @@ def assemble_peer_data(
         [part.labels for part in parts],
         num_classes=num_classes,
         classes=_common_class_names(parts, num_classes) if classes is None else classes,
-        record=lambda part, row: f"{places[part]}, record {row}",
+        record=lambda part, row: f"{places[part]}, sample {row}",
         trained=count,
     )
     sizes = [len(part) for part in parts[:count]]

@@ -100,13 +100,9 @@ def encode_labels(
 
 
 def infer_classes(present: NDArray[np.int64]) -> tuple[Value, ...] | None:
-    """Infer the classes of integer labels by the rules in the module docstring.
+    """Return each class's label by the module's rules, or None if it is the index.
 
-    Args:
-        present: The distinct labels, ascending; at least one.
-
-    Returns:
-        The label of each class, or None if the labels are class indices already.
+    ``present`` holds the distinct integer labels, ascending; at least one.
     """
     lowest, highest, count = int(present[0]), int(present[-1]), len(present)
     from_one = lowest == 1 and count == highest
@@ -119,14 +115,10 @@ def infer_classes(present: NDArray[np.int64]) -> tuple[Value, ...] | None:
 def encode_subset_labels(
     parts: Sequence[Tensor], present: NDArray[np.int64]
 ) -> tuple[list[Tensor], LabelEncoding]:
-    """Encode the non-negative labels of a subset with the full table's classes.
+    """Return a subset's non-negative labels, encoded with the full table's classes.
 
-    Args:
-        parts: The training labels and the test labels.
-        present: The distinct labels of the full training table, ascending.
-
-    Returns:
-        The encoded parts and the classes.
+    ``parts`` holds the training and test labels, and ``present`` the distinct labels of
+    the full training table, ascending.
     """
     values = infer_classes(present)
     if values is None:
@@ -136,7 +128,7 @@ def encode_subset_labels(
     _log_label_mapping(values)
     names = "train", "test"
     mapped = _map_to_classes(
-        parts, values, lambda part, row: f"{names[part]}, record {row}"
+        parts, values, lambda part, row: f"{names[part]}, sample {row}"
     )
     return mapped, LabelEncoding(count=len(values), values=values, found=True)
 
@@ -339,16 +331,7 @@ def _map_to_classes(
 
 
 def check_not_regression(what: str, rows: int, count: int) -> None:
-    """Reject integer labels that look more like regression targets.
-
-    Args:
-        what: Name of the labels in the error message.
-        rows: Number of samples.
-        count: Number of classes that the labels would imply.
-
-    Raises:
-        DataError: If there are many classes with few samples each.
-    """
+    """Reject integer labels that imply many classes with few samples each."""
     if count > _FEW and rows < 10 * count:
         raise DataError(
             f"{what}: must be unambiguous, got integers of {count} classes in {rows} "

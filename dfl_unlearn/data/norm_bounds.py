@@ -18,10 +18,8 @@ def check_bounds(
 ) -> None:
     """Reject samples that exceed a public bound by more than rounding error.
 
-    Args:
-        batches: Batches by their name in messages. The first one sets the tolerance.
-        feature_bound: Bound on the absolute value of every feature, or None.
-        norm_bound: Bound on the norm of every sample, or None.
+    ``batches`` are keyed by their name in messages; the first sets the tolerance.
+    ``feature_bound`` limits absolute values, and a bound of None is not checked.
     """
     if feature_bound is not None:
         validate.number(feature_bound=feature_bound, above=0)

@@ -31,17 +31,7 @@ _GIVEN = ("labels", "n", "rng")
 def split(
     name: str, labels: Tensor, n: int, rng: RngTree, options: Mapping[str, Any]
 ) -> Parts:
-    """Apply a registered partition and validate its result.
-
-    Args:
-        name: A registered name.
-        labels: Label of every sample, shape ``(R,)``.
-        n: Number of peers.
-        rng: Source of randomness (purpose ``data-split``).
-        options: Keyword arguments of the partition.
-
-    Returns:
-        The ascending sample indices of each peer.
+    """Return each peer's ascending sample indices under a registered partition.
 
     Raises:
         DataError: If a peer gets no sample, or an index is invalid or repeated.
@@ -60,7 +50,7 @@ def split(
     words = name.replace("-", " ").capitalize() + (f" {detail}" if detail else "")
     if len(parts) != n:
         raise DataError(
-            f"{name}: must give one list of rows per peer ({n}), got {len(parts)}; "
+            f"{name}: must give one list of indices per peer ({n}), got {len(parts)}; "
             "match the number of peers"
         )
     for peer, part in enumerate(parts):
@@ -69,25 +59,16 @@ def split(
             remedy = (
                 "Use min_per_peer or another seed."
                 if "min_per_peer" in fields
-                else "Take fewer peers or give it records."
+                else "Take fewer peers or give it samples."
             )
-            raise DataError(f"peer {peer} received 0 records ({words}). {remedy}")
+            raise DataError(f"peer {peer} received 0 samples ({words}). {remedy}")
     _check_partition(name, parts, len(labels))
     return parts
 
 
 @partitions.register("iid")
 def iid(labels: Tensor, n: int, rng: RngTree) -> Parts:
-    """IID partition: shuffle, then split into parts of equal size (up to one).
-
-    Args:
-        labels: Label of every sample, shape ``(R,)``.
-        n: Number of peers.
-        rng: Source of randomness.
-
-    Returns:
-        The sample indices of each peer; every sample is used.
-    """
+    """IID partition: shuffle all samples, then split into equal parts (up to one)."""
     order = rng.numpy("data-split").permutation(len(labels))
     return _sort_parts(np.array_split(order, n))
 
@@ -134,7 +115,7 @@ def dirichlet(
         )
     if n * min_per_peer > len(classes):
         raise DataError(
-            f"dirichlet: must have at least {n * min_per_peer} records for {n} peers "
+            f"dirichlet: must have at least {n * min_per_peer} samples for {n} peers "
             f"with min_per_peer={min_per_peer}, got {len(classes)}; take fewer peers"
         )
     generator = rng.numpy("data-split")
@@ -180,7 +161,7 @@ def shards(labels: Tensor, n: int, rng: RngTree, *, per_peer: int = 2) -> Parts:
     validate.integer(per_peer=per_peer, at_least=1)
     if n * per_peer > len(labels):
         raise DataError(
-            f"shards: must have at least {n * per_peer} records for {n} peers with "
+            f"shards: must have at least {n * per_peer} samples for {n} peers with "
             f"per_peer={per_peer}, got {len(labels)}; take fewer peers or shards"
         )
     order = np.argsort(labels.numpy(), kind="stable")
@@ -215,7 +196,7 @@ def by_size(labels: Tensor, n: int, rng: RngTree, *, sizes: Sequence[int]) -> Pa
         if not _is_integer(size) or size < 1:
             raise DataError(
                 f"by-size: sizes[{peer}] must be an integer >= 1, got "
-                f"{validate.show(size)}; every peer needs a record"
+                f"{validate.show(size)}; every peer needs a sample"
             )
     total = int(sum(sizes))
     if total > len(labels):
@@ -249,18 +230,18 @@ def lists(
     for peer, rows in enumerate(lists):
         if not isinstance(rows, list | tuple | range | np.ndarray):
             raise DataError(
-                f"lists[{peer}]: must be a list of row numbers, got "
+                f"lists[{peer}]: must be a list of sample indices, got "
                 f"{validate.show(rows)}; give one list per peer"
             )
         for row in rows:
             if not _is_integer(row):
                 raise DataError(
-                    f"lists[{peer}]: must hold row numbers, got {validate.show(row)}; "
-                    "count the records from 0"
+                    f"lists[{peer}]: must hold sample indices, got {validate.show(row)}; "
+                    "count the samples from 0"
                 )
             if not 0 <= int(row) < len(labels):
                 raise DataError(
-                    f"lists[{peer}]: rows must be in 0..{len(labels) - 1}, got "
+                    f"lists[{peer}]: indices must be in 0..{len(labels) - 1}, got "
                     f"{validate.show(int(row))}; the dataset has {len(labels)}"
                 )
     return _sort_parts(lists)
@@ -290,7 +271,7 @@ def _check_partition(name: str, parts: Sequence[NDArray[np.int64]], rows: int) -
     used = np.concatenate(parts)
     if used.dtype != np.int64 or used.min() < 0 or used.max() >= rows:
         raise DataError(
-            f"{name}: must give int64 row numbers in 0..{rows - 1}, got "
+            f"{name}: must give int64 sample indices in 0..{rows - 1}, got "
             f"{used.dtype} in {used.min()}..{used.max()}; correct the partition"
         )
     ordered = np.sort(used)
@@ -298,13 +279,13 @@ def _check_partition(name: str, parts: Sequence[NDArray[np.int64]], rows: int) -
     if len(twice):
         peers = [peer for peer, part in enumerate(parts) if twice[0] in part]
         raise DataError(
-            f"{name}: every record must go to one peer, got record {twice[0]} at "
+            f"{name}: every sample must go to one peer, got sample {twice[0]} at "
             f"peers {', '.join(map(str, peers))}; list it once"
         )
     owner = np.repeat(np.arange(len(parts)), [len(part) for part in parts])
     unsorted = owner[1:][(np.diff(used) < 0) & (np.diff(owner) == 0)]
     if len(unsorted):
         raise DataError(
-            f"{name}: rows must be ascending, got others for peer {unsorted[0]}; sort "
+            f"{name}: indices must be ascending, got others for peer {unsorted[0]}; sort "
             "them"
         )

@@ -136,9 +136,9 @@ class PeerData:
         own = "" if self.own_tests is None else " and each peer's own"
         lost = f", {gone} forgotten" if gone else ""
         return validate.clean(
-            f"PeerData({self.name}: {self.n} peers, {int(rows.sum())} rows "
+            f"PeerData({self.name}: {self.n} peers, {int(rows.sum())} samples "
             f"({int(rows.min())} to {int(rows.max())} per peer{lost}), "
-            f"{len(self.test)} test rows{own}, {task})"
+            f"{len(self.test)} test samples{own}, {task})"
         )
 
     @classmethod
@@ -369,7 +369,7 @@ class PeerData:
             raise InvalidArgumentError(
                 "peer, peers: exactly one must be given, got "
                 f"{'neither' if peer is None else 'both'}; give the column with each "
-                "row's owner, or the number of peers to partition the rows among"
+                "sample's owner, or the number of peers to partition them among"
             )
         dataset, fields = load_table_dataset(
             table, label, peer=peer, test=test, **options
@@ -763,13 +763,13 @@ def check_data(data: PeerData) -> None:
     short = np.flatnonzero(np.diff(data.offsets) < 1)
     if len(short):
         raise DataError(
-            f"peer {short[0]}: must hold at least one record, got "
+            f"peer {short[0]}: must hold at least one sample, got "
             f"{np.diff(data.offsets)[short[0]]}; leave the peer out or give it data"
         )
 
     def record(row: int) -> str:
         peer = int(np.searchsorted(data.offsets, row, side="right")) - 1
-        return f"peer {peer}, record {row - int(data.offsets[peer])}"
+        return f"peer {peer}, sample {row - int(data.offsets[peer])}"
 
     check_values(data.store, data.num_classes, "peers", record)
     _check_test_set(data, "test", data.test)
@@ -787,11 +787,11 @@ def _check_test_set(data: PeerData, place: str, batch: TensorBatch) -> None:
     needed = tuple(data.store.inputs.shape[1:])
     if batch.inputs.shape[1:] != needed:
         raise DataError(
-            f"{place}: inputs must have the shape (records, "
+            f"{place}: inputs must have the shape (samples, "
             f"{', '.join(map(str, needed))}) like the peers', got "
             f"{tuple(batch.inputs.shape)}; reshape them"
         )
-    check_values(batch, data.num_classes, place, lambda row: f"{place}, record {row}")
+    check_values(batch, data.num_classes, place, lambda row: f"{place}, sample {row}")
 
 
 def _check_tuple_fields(data: PeerData) -> None:
@@ -812,7 +812,7 @@ def _check_tuple_fields(data: PeerData) -> None:
         validate.of_type(TensorBatch, own_tests=batch)
         if not len(batch):
             raise DataError(
-                f"tests[{i}]: must hold at least one record, got none; give peer {i} "
+                f"tests[{i}]: must hold at least one sample, got none; give peer {i} "
                 "test samples, or pass a shared test set as test=..."
             )
         _check_test_set(data, f"tests[{i}]", batch)

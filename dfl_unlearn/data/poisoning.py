@@ -157,7 +157,7 @@ def backdoored(
     clean = [row for row in chosen if not others[row]]
     if clean:
         raise InvalidForgetSetError(
-            f"rows: must be of other classes than the target {target}, got row "
+            f"rows: must be of other classes than the target {target}, got sample "
             f"{clean[0]} of peer {peer}, which is of that class; leave it out"
         )
     index = torch.from_numpy(span.start + np.asarray(chosen))

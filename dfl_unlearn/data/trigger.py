@@ -87,12 +87,7 @@ class Trigger:
 
 @dataclass(frozen=True, kw_only=True)
 class Backdoor:
-    """A planted backdoor: images with the trigger should be classified as the target.
-
-    Attributes:
-        trigger: The patch.
-        target: The target class.
-    """
+    """A planted backdoor: images with the trigger should get the target class."""
 
     trigger: Trigger
     target: int

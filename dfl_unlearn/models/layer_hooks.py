@@ -18,11 +18,8 @@ from dfl_unlearn.models.sequential.parameter_layout import has_hooks
 class MatrixLayer:
     """A layer that applies one matrix at one or more positions of a sample.
 
-    Attributes:
-        name: Name in the module; empty for the root module.
-        weight: The matrix, ``(out, in)`` once everything after ``out`` is flattened.
-        bias: Shape ``(out,)``, or None.
-        module: The layer.
+    ``weight`` is ``(out, in)`` once flattened, and ``bias`` ``(out,)``. The root module
+    has an empty name.
     """
 
     name: str
@@ -31,14 +28,10 @@ class MatrixLayer:
     module: nn.Linear | nn.Conv2d
 
     def positions(self, inputs: Tensor) -> Tensor:
-        """Return the inputs by position, with a 1 appended if there is a bias.
+        """Return the inputs by position, ``(B, T, in)``, plus a 1 if there is a bias.
 
-        Args:
-            inputs: The layer's inputs: ``(B, ..., in)`` for a linear layer, ``(B, C, H,
-                W)`` for a convolution.
-
-        Returns:
-            Shape ``(B, T, in (+ 1))``, T positions per sample.
+        ``inputs`` is ``(B, ..., in)`` for a linear layer and ``(B, C, H, W)`` for a
+        convolution.
         """
         if isinstance(self.module, nn.Conv2d):
             padding = self.module.padding
@@ -79,14 +72,9 @@ class MatrixLayer:
 def matrix_layers(
     model: FlatModel, *, skip_others: bool = False
 ) -> tuple[MatrixLayer, ...]:
-    """Return a model's layers, if they are all linear layers or plain convolutions.
+    """Return the layers with parameters; all must be linear or plain convolutions.
 
-    Args:
-        model: The model.
-        skip_others: Skip other layers instead of raising an error.
-
-    Returns:
-        The layers that have parameters; they cover all parameters not skipped.
+    With ``skip_others``, other layers are skipped instead.
 
     Raises:
         UnsupportedModelError: Naming the first unsupported layer with parameters.
@@ -143,9 +131,6 @@ def trace_layers(
     layers: tuple[MatrixLayer, ...],
 ) -> Iterator[dict[str, tuple[Tensor, Tensor]]]:
     """Record the inputs and outputs of layers during one forward pass.
-
-    Args:
-        layers: The layers, from ``matrix_layers``.
 
     Yields:
         Layer name to (inputs, outputs) of the model's one call; outputs are part of

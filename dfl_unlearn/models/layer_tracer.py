@@ -172,9 +172,7 @@ def _trace_once(
 class _CallTracer(TorchFunctionMode):
     """Executes torch calls and forwards them to ``LayerRecorder``.
 
-    Attributes:
-        calls: The recorded layers.
-        unlisted: The first unsupported call; "" if there is none.
+    ``unlisted`` names the first unsupported call, or is "".
     """
 
     def __init__(self, x: Tensor) -> None:

@@ -70,10 +70,8 @@ def provenance_of(condition: Assumption | None) -> Origin:
 class LinearizationPoint:
     """A neural network at fixed weights; immutable and shared by copies of a model.
 
-    Attributes:
-        module: The network in float64, without dropout.
-        norms: Computes per-sample Jacobian norms.
-        products: Computes the outputs and a Jacobian-vector product.
+    ``module`` is the network in float64, without dropout. ``norms`` computes per-sample
+    Jacobian norms, and ``products`` the outputs and a Jacobian-vector product.
     """
 
     def __init__(self, network: FlatModel, point: Tensor) -> None:
@@ -187,15 +185,8 @@ class LinearizedModel(FlatModel):
     ) -> Mapping[str, Assumption]:
         """Return the constants of a linear model with radius ``jacobian_bound``.
 
-        Args:
-            radius: Not used.
-            clip_norm: Norm to which training clips per-sample gradients, or None.
-            param_norm: Not used: the network's outputs are unbounded, so a squared
-                error has a gradient bound only with clipping.
-            label_bound: Not used.
-
-        Returns:
-            As ``FlatModel.constants``.
+        See ``FlatModel.constants``. Only ``clip_norm`` is used: the network's outputs
+        are unbounded, so a squared error has a gradient bound only with clipping.
         """
         return super().constants(self.jacobian_bound, clip_norm)
 
@@ -212,10 +203,7 @@ class LinearizedModel(FlatModel):
     ) -> None:
         """Check that the data fit the network and contain no public samples.
 
-        Args:
-            inputs: Shape ``(R, ...)``.
-            num_classes: Number of classes; 0 for a regression.
-            labels: Shape ``(R,)``, or None to skip the search for public samples.
+        Without ``labels``, the search for public samples is skipped.
 
         Raises:
             UnsupportedModelError: If torch cannot linearize the network in float64.

@@ -34,14 +34,10 @@ _OF_NUMBERS = (
 
 
 def resolve_loss(loss: KnownLoss | Loss) -> "tuple[LossName, CustomLoss | None]":
-    """Return the name of a loss, and a wrapper if it is ``custom``.
+    """Return the name of a loss, and a wrapper if it is ``custom``, else None.
 
-    Args:
-        loss: A name, a function of outputs and labels, or a torch loss module. One that
-            equals a built-in loss with torch's defaults gets its name.
-
-    Returns:
-        The name and the wrapper, which is None for a built-in loss.
+    A function or torch module that equals a built-in loss with torch's defaults gets
+    its name.
 
     Raises:
         InvalidTypeError: If a class is passed instead of an instance.
@@ -70,8 +66,7 @@ def builtin_losses(name: LossName, outputs: Tensor, labels: Tensor) -> Tensor:
 class CustomLoss:
     """Wrapper of a custom loss that handles mismatched dtypes.
 
-    Attributes:
-        signed: Whether the loss expects -1 and 1 for the classes 0 and 1.
+    ``signed`` says whether it expects -1 and 1 for the classes 0 and 1.
     """
 
     signed = False
@@ -107,13 +102,10 @@ class CustomLoss:
         return losses.to(outputs.dtype)
 
     def _call_with_fallbacks(self, outputs: Tensor, labels: Tensor) -> Tensor:
-        """Call the loss with the first combination of dtypes that works.
+        """Return the loss, called with the first combination of dtypes that works.
 
         Its constants may be float32 only, and its targets may have to be floats. The
         working combination is cached per output dtype.
-
-        Returns:
-            The result of the loss.
 
         Raises:
             RuntimeError: If no combination works.

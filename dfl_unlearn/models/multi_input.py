@@ -34,19 +34,11 @@ from dfl_unlearn.errors import InvalidArgumentError
 class SeveralInputs(nn.Module):
     """Split each sample into parts and pass them to a module as separate inputs.
 
-    Attributes:
-        module: Called with one tensor per part.
-        shapes: Shapes of the parts of one sample, in order.
+    ``shapes`` lists the parts of one sample, in order.
     """
 
     def __init__(self, module: nn.Module, *shapes: tuple[int, ...]) -> None:
-        """Wrap a module.
-
-        Args:
-            module: Its ``forward`` takes as many tensors as there are shapes.
-            *shapes: Shape of each input without the batch dimension; ``()`` is a
-                scalar.
-        """
+        """Wrap a module; give each input's per-sample shape, ``()`` for a scalar."""
         super().__init__()
         validate.of_type(nn.Module, module=module)
         for shape in shapes:
@@ -57,13 +49,7 @@ class SeveralInputs(nn.Module):
         self.shapes = tuple(tuple(shape) for shape in shapes)
 
     def forward(self, rows: Tensor) -> Tensor:
-        """Return the module's outputs.
-
-        Args:
-            rows: Result of ``joined``, shape ``(B, F)``.
-
-        Returns:
-            As the module returns them.
+        """Return the module's outputs for a result of ``joined``, shape ``(B, F)``.
 
         Raises:
             InvalidArgumentError: If the sample size does not match the shapes.
@@ -85,14 +71,9 @@ class SeveralInputs(nn.Module):
 
 
 def joined(*inputs: Tensor) -> Tensor:
-    """Concatenate several inputs of the same samples into one array.
+    """Return inputs ``(B, ...)`` of the same samples, flattened and joined: ``(B, F)``.
 
-    Args:
-        *inputs: Shape ``(B, ...)`` each; uint8 images are scaled to [0, 1] unless all
-            inputs are uint8.
-
-    Returns:
-        Shape ``(B, F)``, the flattened inputs side by side.
+    uint8 images are scaled to [0, 1] unless all inputs are uint8.
 
     Raises:
         InvalidArgumentError: If they have different numbers of samples.

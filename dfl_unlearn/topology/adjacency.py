@@ -13,9 +13,8 @@ _KNOWN: "WeakKeyDictionary[nx.Graph, csr_array]" = WeakKeyDictionary()
 def adjacency_matrix(graph: nx.Graph) -> csr_array:
     """Return the adjacency matrix of a graph with nodes ``0 .. N-1``; do not modify it.
 
-    Returns:
-        Float64 CSR with sorted indices, shape ``(N, N)``; entry (u, v) is 1 if u sends
-        to v. The order of the graph's nodes does not matter.
+    It is ``(N, N)`` float64 with sorted indices; entry (u, v) is 1 if u sends to v. The
+    order of the graph's nodes does not matter.
     """
     known = _KNOWN.get(graph)
     if known is not None:

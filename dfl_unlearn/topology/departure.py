@@ -20,18 +20,13 @@ from dfl_unlearn.topology.spectrum import is_symmetric
 
 
 def without_peer(topology: Topology, peer: int) -> Topology:
-    """Remove a peer and its edges from a topology, without adding edges.
+    """Return an undirected topology without a peer and its edges; none are added.
 
     Metropolis-Hastings weights are recomputed from the remaining degrees. With other
     symmetric weights, each neighbour adds the departed peer's weight to its
     self-weight.
 
-    Args:
-        topology: Undirected, with symmetric weights.
-        peer: The departing peer.
-
-    Returns:
-        The doubly stochastic topology, with the peer listed in ``left``.
+    The result is doubly stochastic and lists the peer in ``left``.
 
     Raises:
         UnknownPeerError: If there is no such peer, or it has left already.

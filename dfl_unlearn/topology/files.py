@@ -41,13 +41,7 @@ _OF_GRAPHS = {"largest_component", "merge_parallel", "order"}
 
 @dataclass(frozen=True, kw_only=True)
 class Preset:
-    """A graph family with its parameters, as read from a TOML file.
-
-    Attributes:
-        generator: A registered family.
-        mixing: A registered mixing rule.
-        parameters: The family's arguments.
-    """
+    """A registered graph family and mixing rule with parameters, from a TOML file."""
 
     generator: str
     mixing: str = DEFAULT_MIXING

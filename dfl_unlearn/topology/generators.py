@@ -26,28 +26,14 @@ topologies: Registry[nx.Graph] = Registry(
 
 @topologies.register("ring")
 def ring(n: int) -> nx.Graph:
-    """Connect every peer with the next, the last with the first.
-
-    Args:
-        n: Number of peers, at least 3.
-
-    Returns:
-        The cycle; diameter n // 2.
-    """
+    """Connect n >= 3 peers in a cycle, each with the next; diameter n // 2."""
     n = _check_peer_count(n, at_least=3)
     return _graph_from_edges(n, ((i, (i + 1) % n) for i in range(n)))
 
 
 @topologies.register("path")
 def path(n: int) -> nx.Graph:
-    """Connect every peer with the next: the slowest-mixing connected topology.
-
-    Args:
-        n: Number of peers, at least 2.
-
-    Returns:
-        The path from peer 0 to peer n - 1.
-    """
+    """Connect n >= 2 peers in a line: the slowest-mixing connected topology."""
     n = _check_peer_count(n, at_least=2)
     return _graph_from_edges(n, ((i, i + 1) for i in range(n - 1)))
 
@@ -96,28 +82,14 @@ def torus(n: int, *, rows: int | None = None) -> nx.Graph:
 
 @topologies.register("star")
 def star(n: int) -> nx.Graph:
-    """Connect every peer with peer 0, the hub, and with nobody else.
-
-    Args:
-        n: Number of peers including the hub, at least 2.
-
-    Returns:
-        The star.
-    """
+    """Connect every peer with peer 0, the hub, and with nobody else; n >= 2."""
     n = _check_peer_count(n, at_least=2)
     return _graph_from_edges(n, ((0, i) for i in range(1, n)))
 
 
 @topologies.register("complete")
 def complete(n: int) -> nx.Graph:
-    """Connect every pair of peers: one round computes the exact average.
-
-    Args:
-        n: Number of peers, at least 2.
-
-    Returns:
-        The complete graph.
-    """
+    """Connect every pair of n >= 2 peers: one round computes the exact average."""
     n = _check_peer_count(n, at_least=2)
     check_graph_size(n, n * (n - 1) / 2)
     return _graph_from_edges(n, ((i, j) for i in range(n) for j in range(i + 1, n)))
@@ -382,14 +354,7 @@ def random_digraph(n: int, *, extra: float = 2.0, seed: int = 0) -> nx.DiGraph:
 
 @topologies.register("single")
 def single(n: int = 1) -> nx.Graph:
-    """Use a single peer, which makes gossip training centralized training.
-
-    Args:
-        n: Number of peers, 1.
-
-    Returns:
-        The graph of one node.
-    """
+    """Use a single peer, which makes gossip training centralized training."""
     validate.integer(n=n, at_least=1, at_most=1, why="use another family for more")
     return _graph_from_edges(1, ())
 

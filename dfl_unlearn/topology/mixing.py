@@ -76,9 +76,6 @@ def metropolis_hastings(graph: nx.Graph) -> csr_array:
     on the diagonal, which is always positive. The result is symmetric and doubly
     stochastic.
 
-    Args:
-        graph: Undirected, with nodes ``0 .. N-1``.
-
     Returns:
         W, shape ``(N, N)``.
     """
@@ -90,14 +87,7 @@ def metropolis_hastings(graph: nx.Graph) -> csr_array:
 
 @mixing_rules.register("max-degree")
 def max_degree(graph: nx.Graph) -> csr_array:
-    """Give every edge the weight 1 / (1 + the largest degree).
-
-    Args:
-        graph: Undirected, with nodes ``0 .. N-1``.
-
-    Returns:
-        W, symmetric and doubly stochastic, shape ``(N, N)``.
-    """
+    """Give every undirected edge the weight 1 / (1 + the largest degree)."""
     links = _undirected_adjacency(graph, "max-degree")
     return _constant_weight_matrix(links, 1.0 / (1.0 + _largest_degree(links)))
 
@@ -160,9 +150,6 @@ def best_constant(graph: nx.Graph) -> csr_array:
     it would make a diagonal entry negative. The largest allowed weight is then optimal,
     because the SLEM is convex in the weight.
 
-    Args:
-        graph: Undirected, with nodes ``0 .. N-1``.
-
     Returns:
         W, symmetric and doubly stochastic, shape ``(N, N)``.
     """
@@ -181,9 +168,6 @@ def uniform(graph: nx.Graph) -> csr_array:
     Each of a peer's weights is 1 / (1 + its in-degree). This is doubly stochastic if
     all in- and out-degrees are equal, as in complete graphs, rings, tori, hypercubes
     and the directed exponential graph.
-
-    Args:
-        graph: Undirected or directed, with nodes ``0 .. N-1``.
 
     Returns:
         W, doubly stochastic, shape ``(N, N)``.
@@ -216,9 +200,6 @@ def out_degree(graph: nx.Graph) -> csr_array:
     A peer need not know its in-neighbours. Columns sum to one on every graph, but rows
     in general do not.
 
-    Args:
-        graph: Undirected or directed, with nodes ``0 .. N-1``.
-
     Returns:
         W, column stochastic, shape ``(N, N)``.
     """
@@ -246,12 +227,8 @@ def user(graph: nx.Graph, *, matrix: Matrix) -> csr_array:
 def is_doubly_stochastic(weights: Matrix, *, tolerance: float = TOLERANCE) -> bool:
     """Return whether entries are non-negative and rows and columns sum to one.
 
-    Args:
-        weights: Dense or sparse, shape ``(N, N)``.
-        tolerance: Largest allowed deviation of an entry or a sum.
-
-    Returns:
-        True if W preserves the average and stays within the range of the peers' values.
+    Such a W ``(N, N)`` preserves the average and stays within the range of the peers'
+    values. ``tolerance`` applies to each entry and each sum.
     """
     matrix = csr_array(weights)
     sums = np.concatenate([matrix.sum(axis=0), matrix.sum(axis=1)])
@@ -280,12 +257,7 @@ def checked(
     ``doubly`` and ``column``. Convergence (SLEM < 1) is decided exactly, without
     eigenvalues: the positive entries must connect all peers and be aperiodic.
 
-    Args:
-        weights: Dense or sparse, shape ``(N, N)``.
-        graph: With nodes ``0 .. N-1``.
-        stochastic: Whether W must be doubly, row or column stochastic.
-        connected: Whether the entries must connect all peers. If False, convergence is
-            not checked.
+    With ``connected=False``, neither connectivity nor convergence is checked.
 
     Returns:
         A copy with sorted indices and no stored zeros.
@@ -308,14 +280,7 @@ def checked(
 
 
 def adjacency(graph: nx.Graph) -> csr_array:
-    """Return the adjacency matrix of a graph with nodes ``0 .. N-1``.
-
-    Args:
-        graph: Undirected or directed.
-
-    Returns:
-        Float64 CSR, shape ``(N, N)``; entry (u, v) is 1 where u sends to v.
-    """
+    """Return the float64 adjacency matrix ``(N, N)``; (u, v) is 1 if u sends to v."""
     return adjacency_matrix(graph).copy()
 
 

@@ -43,9 +43,6 @@ def order_by_name(names: Sequence[Hashable], source: str, *, texts: bool) -> lis
 
     With ``texts``, strings that spell an integer are sorted as integers.
 
-    Returns:
-        The positions, in peer order.
-
     Raises:
         TopologyError: If names of one type cannot be sorted.
     """

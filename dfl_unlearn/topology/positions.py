@@ -43,10 +43,7 @@ def graph_positions(graph: nx.Graph) -> NDArray[np.float64] | None:
 def validate_positions(
     positions: Positions, labels: Sequence[str]
 ) -> list[tuple[float, float]]:
-    """Validate positions, keyed by node name or peer index, and sort them by peer.
-
-    Returns:
-        One (x, y) per peer.
+    """Return one (x, y) per peer, from positions keyed by node name or peer index.
 
     Raises:
         InvalidArgumentError: If a peer has no finite position, or all are equal.

@@ -109,19 +109,13 @@ def walk_matrix(
 
 
 def restart_law(transition: Matrix, source: int, restart: float) -> NDArray[np.float64]:
-    r"""Return the stationary law of a walk that restarts at its source.
+    r"""Return the stationary law ``(N,)`` of a walk that restarts at its source u.
 
     .. math:: \pi = \pi_r\, e_u^\top (I - (1 - \pi_r) P)^{-1},
 
     the only solution of :math:`\pi = \pi_r e_u^\top + (1 - \pi_r)\,\pi P`.
 
-    Args:
-        transition: P, shape ``(N, N)``, rows summing to 1.
-        source: The restart peer u.
-        restart: :math:`\pi_r` in (0, 1].
-
-    Returns:
-        The stationary law, shape ``(N,)``, summing to 1.
+    Here P is ``transition`` ``(N, N)`` and :math:`\pi_r` is ``restart``.
 
     Raises:
         InvalidArgumentError: If P is not stochastic, or restart not in (0, 1].
@@ -147,18 +141,12 @@ def restart_law(transition: Matrix, source: int, restart: float) -> NDArray[np.f
 
 
 def hitting_times(transition: Matrix, target: int) -> NDArray[np.float64]:
-    r"""Return the expected number of hops to reach a target from each peer.
+    r"""Return the expected number of hops to reach a target from each peer, ``(N,)``.
 
     The least solution of :math:`h_v = 1 + \sum_w P_{vw} h_w` with
     :math:`h_{target} = 0`.
 
-    Args:
-        transition: P, shape ``(N, N)``, rows summing to 1.
-        target: A peer.
-
-    Returns:
-        Expected hitting times, shape ``(N,)``; 0 at the target, and infinite where the
-        walk may never arrive.
+    P is ``transition`` ``(N, N)``. A time is infinite if the walk may never arrive.
 
     Raises:
         InvalidArgumentError: If P is not stochastic.
@@ -183,12 +171,7 @@ def visit_weights(law: ArrayLike, most: float = 10.0) -> NDArray[np.float64]:
     (``docs/derivations.md`` D17). Clipping the weights biases this against rarely
     visited peers.
 
-    Args:
-        law: :math:`\pi`, shape ``(N,)``, non-negative and summing to 1.
-        most: Upper bound on the weights, above 0.
-
-    Returns:
-        Weights, shape ``(N,)``, in (0, most].
+    ``law`` is :math:`\pi`, shape ``(N,)``, and the weights are clipped to ``most``.
     """
     pi = _validate_distribution(law)
     validate.number(most=most, above=0.0)
@@ -204,15 +187,8 @@ def expected_messages(
     A move sends one message (none when the token stays); a restart is routed along a
     shortest path: :math:`(1 - \pi_r) + \pi_r\, \mathbb{E}_{v \sim \pi}\, d(v, u)`.
 
-    Args:
-        topology: Undirected, with N peers.
-        law: Distribution of the token before a hop, shape ``(N,)``, e.g.
-            ``restart_law``.
-        source: The restart peer u.
-        restart: :math:`\pi_r` in (0, 1].
-
-    Returns:
-        Messages per hop; exact for walks that never stay.
+    ``law`` ``(N,)`` is the token's distribution before a hop, e.g. ``restart_law``. The
+    bound is exact for walks that never stay.
 
     Raises:
         TopologyError: If the topology is directed or has one peer.
@@ -229,15 +205,9 @@ def expected_messages(
 
 
 def next_hops(topology: Topology, target: int) -> NDArray[np.int64]:
-    """Return each peer's next hop on a shortest path to a target.
+    """Return each peer's next hop on a shortest path to a target, shape ``(N,)``.
 
-    Args:
-        topology: Undirected.
-        target: A peer.
-
-    Returns:
-        Shape ``(N,)``: the lowest-index neighbour that is one hop nearer to the target.
-        The target's entry is the target itself.
+    That is the lowest-index neighbour one hop nearer; the target maps to itself.
 
     Raises:
         TopologyError: If the topology is directed or has one peer.
@@ -254,15 +224,7 @@ def next_hops(topology: Topology, target: int) -> NDArray[np.int64]:
 
 
 def shortest_path(topology: Topology, source: int, target: int) -> list[int]:
-    """Return the peers along a shortest path, chosen deterministically.
-
-    Args:
-        topology: Undirected.
-        source: The first peer.
-        target: The last peer.
-
-    Returns:
-        The path including both ends, following ``next_hops``.
+    """Return the path from source to target along ``next_hops``, with both ends.
 
     Raises:
         TopologyError: If the topology is directed or has one peer.
@@ -285,12 +247,7 @@ def segment_law(restart: float, length: int) -> NDArray[np.float64]:
     of mean :math:`(1 - \pi_r)/\pi_r` and variance :math:`(1 - \pi_r)/\pi_r^2`. The gap
     between two visits is h + 1.
 
-    Args:
-        restart: :math:`\pi_r` in (0, 1].
-        length: Number of values, at least 1.
-
-    Returns:
-        Probabilities of h = 0 .. length - 1, shape ``(length,)``.
+    :math:`\pi_r` is ``restart``, in (0, 1]. The result covers h = 0 .. length - 1.
     """
     _check_restart(restart)
     validate.integer(length=length, at_least=1)
@@ -303,12 +260,8 @@ def visits_law(restart: float, hops: int) -> NDArray[np.float64]:
 
     The first hop is a visit; later ones are restarts (no other move leads to u).
 
-    Args:
-        restart: :math:`\pi_r` in (0, 1].
-        hops: T, at least 1.
-
-    Returns:
-        Probabilities of K = 0 .. T, shape ``(T + 1,)``; that of 0 visits is 0.
+    :math:`\pi_r` is ``restart``, in (0, 1], and T is ``hops``. The result covers 0 .. T
+    visits, shape ``(T + 1,)``; 0 visits have probability 0.
     """
     from scipy import stats  # takes longer to load than the rest of this package
 
@@ -325,18 +278,10 @@ def draw_holders(
     hops: int,
     generator: np.random.Generator,
 ) -> NDArray[np.int64]:
-    """Sample the token's holder at every hop; the first holder is the source.
+    """Return the token's random holder at each of ``hops`` hops, from the source.
 
-    Args:
-        transition: P, shape ``(N, N)``, rows summing to 1.
-        source: The restart peer.
-        restart: Probability of a restart at each hop after the first, in (0, 1].
-        hops: T, at least 1.
-        generator: Supplies two uniforms per hop after the first, even if the second is
-            unused.
-
-    Returns:
-        Holders, shape ``(T,)``.
+    Each hop after the first restarts with probability ``restart`` and otherwise follows
+    ``transition`` ``(N, N)``. It draws two uniforms, even if the second is unused.
 
     Raises:
         InvalidArgumentError: If P is not stochastic, or restart not in (0, 1].
@@ -364,10 +309,6 @@ def draw_holders(
 
 def refuse_dead_ends(topology: Topology, avoid: int) -> None:
     """Check that the avoided peer is not any peer's only neighbour.
-
-    Args:
-        topology: The topology.
-        avoid: The peer that the walk never moves to.
 
     Raises:
         TopologyError: If a peer has no other neighbour.

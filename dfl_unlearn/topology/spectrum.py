@@ -26,11 +26,7 @@ def slem(weights: csr_array | NDArray[np.float64]) -> float:
     Uses a dense solver up to 2000 peers, and above that Lanczos or Arnoldi iteration
     with a fixed start vector.
 
-    Args:
-        weights: Dense or sparse, shape ``(N, N)``.
-
-    Returns:
-        The SLEM, in [0, 1]; 0 for a single peer.
+    The result is in [0, 1], and 0 for a single peer.
 
     Raises:
         SolverNotConvergedError: If the iteration for more than 2000 peers stops early.

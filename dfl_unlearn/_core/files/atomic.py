@@ -102,10 +102,8 @@ def together() -> Iterator[None]:
 def write_file(path: Path, data: bytes | memoryview, *, private: bool = False) -> None:
     """Write a file atomically and durably; see also ``together``.
 
-    Args:
-        path: Destination in an existing folder. A symlink is replaced, not followed.
-        data: The content.
-        private: Whether only the owner may read it.
+    The folder must exist. A symlink is replaced, not followed. Only the owner may read
+    a ``private`` file.
     """
     with writing(path, len(data)):
         replace_file(path, data, private=private)
@@ -250,15 +248,7 @@ def write_all(handle: int, data: bytes | memoryview) -> None:
 
 @contextmanager
 def writing(path: Path, size: int = 0) -> Iterator[None]:
-    """Convert an ``OSError`` raised while writing into ``StoreWriteError``.
-
-    Args:
-        path: The file or folder being written.
-        size: Number of bytes needed, for the message.
-
-    Raises:
-        StoreWriteError: If the disk is full or the path is not writable.
-    """
+    """Raise ``StoreWriteError`` for an ``OSError`` while writing ``size`` bytes."""
     try:
         yield
     except OSError as error:
@@ -308,14 +298,8 @@ def cause(error: OSError) -> str:
 def to_json(where: str, value: object, *, indent: int | None = None) -> str:
     """Return canonical JSON: keys are sorted and equal values give equal strings.
 
-    Args:
-        where: The file's name, for the message.
-        value: Dictionaries with string keys, lists, strings, finite numbers, booleans
-            and None.
-        indent: Spaces per level, or None for one line without spaces.
-
-    Returns:
-        The JSON string, without a trailing newline.
+    The result has no trailing newline, and no spaces if ``indent`` is None. ``where``
+    names the file in errors.
 
     Raises:
         InvalidArgumentError: If the value holds anything else.

@@ -103,11 +103,7 @@ def append_line(
 
 
 class ChecksummedLog:
-    """An append-only file of checksummed records.
-
-    Attributes:
-        place: The file; it need not exist yet.
-    """
+    """An append-only file of checksummed records; it need not exist yet."""
 
     def __init__(
         self,
@@ -177,11 +173,8 @@ class ChecksummedLog:
     def drop(self, number: int) -> Path:
         """Remove a damaged line by replacing the file with a repaired copy.
 
-        Args:
-            number: Line number, from 1. An intact line is never dropped.
-
-        Returns:
-            The path ``<name>.dropped-<n>`` where the line is saved.
+        Lines count from 1, and an intact line is never dropped. Returns the path
+        ``<name>.dropped-<n>`` where the line is saved.
         """
         validate.integer(at_least=1, line=number)
         with self._held():

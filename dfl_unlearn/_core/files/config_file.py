@@ -58,14 +58,10 @@ _LONG_NUMBER = re.compile(rf"[0-9][0-9_]{{{_INT_DIGITS - 1},}}")
 
 
 def read_config_file(path: str | Path) -> dict[str, Any]:
-    """Read a TOML or JSON file into plain tables.
+    """Read a ``.toml`` or ``.json`` file of at most 1 MiB of UTF-8 into plain tables.
 
-    Args:
-        path: A file that ends in ``.toml`` or ``.json``; at most 1 MiB of UTF-8.
-
-    Returns:
-        The file's tables. Numbers may still be infinite or NaN;
-        ``_core.dataclass_parsing.read_strict`` rejects those with their key path.
+    Numbers may still be infinite or NaN; ``read_strict`` rejects those with their key
+    path.
 
     Raises:
         UnsupportedFormatError: If the file is of another type.
@@ -95,15 +91,8 @@ def read_config_file(path: str | Path) -> dict[str, Any]:
 def parse_override(text: str) -> tuple[tuple[str, ...], Any]:
     """Split ``a.b.0=value`` into its key path and its value.
 
-    Args:
-        text: Dotted keys and list indices, ``=``, and a value in TOML syntax; a bare
-            word is a string.
-
-    Returns:
-        The path and the value.
-
-    Raises:
-        ConfigError: If there is no ``=`` or no key, or the value is not valid.
+    The value is in TOML syntax; a bare word is a string. Malformed text raises
+    ``ConfigError``.
     """
     _check_surrogates(text, validate.show(text))
     key, equals, value = text.partition("=")

@@ -76,14 +76,7 @@ def start_writeback(handle: int) -> None:
 
 
 def sync_folder(path: str | Path) -> None:
-    """Make new and renamed entries of a folder durable.
-
-    Args:
-        path: The folder.
-
-    Raises:
-        OSError: If the disk is full or fails.
-    """
+    """Make new and renamed entries of a folder durable; may raise ``OSError``."""
     if is_flush_deferred(path):
         return
     try:

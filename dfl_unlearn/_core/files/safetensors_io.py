@@ -40,15 +40,8 @@ def to_safetensors(
     The library copies the data twice into freshly allocated memory. This function takes
     a tenth of its time on 200 MB.
 
-    Args:
-        where: The file's name, for the message.
-        tensors: Name -> float32, float64, int64, uint8 or bool, any shape.
-
-    Returns:
-        The file's content.
-
-    Raises:
-        InvalidTypeError: If a tensor has another type.
+    Dtypes other than float32, float64, int64, uint8 and bool raise an
+    ``InvalidTypeError`` that names the file ``where``.
     """
     arrays = {}
     for name, value in tensors.items():
@@ -86,15 +79,9 @@ def to_safetensors(
 def from_safetensors(
     path: Path, expected: Mapping[str, TensorForm] | None = None
 ) -> dict[str, Tensor]:
-    """Load a safetensors file, validating it before any tensor is allocated.
+    """Load a safetensors file to the CPU, validating it before any allocation.
 
-    Args:
-        path: The file.
-        expected: Name -> (dtype, shape) of exactly the tensors it must contain; None
-            accepts whatever the header declares.
-
-    Returns:
-        Name -> tensor on the CPU.
+    ``expected`` maps the exact set of names to (dtype, shape); None accepts any.
 
     Raises:
         ValueError: If the file is damaged, its header exceeds 16 MiB, the tensors are

@@ -267,13 +267,7 @@ def strongly_convex_rate(
     :math:`17\,G^2(1 + \ln T)/(\lambda T)` at rates :math:`1/(\lambda t)`, without bias.
     A constant bias moves the limit, see ``limit_shift``.
 
-    Args:
-        strong_convexity: :math:`\lambda`, above 0.
-        second_moment: G, at least 0.
-        steps: T, at least 1.
-
-    Returns:
-        The bound.
+    ``second_moment`` is G, and ``steps`` is T.
     """
     validate.number(above=0.0, strong_convexity=strong_convexity)
     validate.number(at_least=0.0, second_moment=second_moment)
@@ -282,15 +276,7 @@ def strongly_convex_rate(
 
 
 def limit_shift(*, bias: float, strong_convexity: float) -> float:
-    r"""Return the bound :math:`B/\lambda` on how far a bias moves the minimizer.
-
-    Args:
-        bias: B, at least 0.
-        strong_convexity: :math:`\lambda`, above 0.
-
-    Returns:
-        An L2 distance of parameters.
-    """
+    r"""Return the bound :math:`B/\lambda` on the minimizer's L2 shift by a bias B."""
     validate.number(at_least=0.0, bias=bias)
     validate.number(above=0.0, strong_convexity=strong_convexity)
     return bias / strong_convexity
@@ -351,12 +337,8 @@ def mixing_time(restart: float, distance: float) -> float:
     (Doeblin's minorization by :math:`\pi_r e_u`). Hence :math:`\ln(1/\xi)/\pi_r` hops
     suffice.
 
-    Args:
-        restart: :math:`\pi_r` in (0, 1].
-        distance: :math:`\xi` in (0, 1].
-
-    Returns:
-        A number of hops, not rounded.
+    Here :math:`\pi_r` is ``restart`` and :math:`\xi` is ``distance``, both in (0, 1].
+    The result is not rounded.
     """
     validate.number(above=0.0, at_most=1.0, restart=restart, distance=distance)
     return math.log(1 / distance) / restart

@@ -138,14 +138,9 @@ def linear_view_mu(
 def _view_mu_squared(powers: NDArray[np.float64], observer: int, source: int) -> float:
     """Return the worst-case squared mu of one observer's view.
 
-    Args:
-        powers: Rows of W^k of the observer's in-neighbours, shape ``(T, D, N)``.
-        observer: v, which can subtract its own noise.
-        source: u.
-
-    Returns:
-        The value for shifts of norm at most 1 per round; an upper bound if the worst
-        case needs shifts in opposite directions.
+    ``powers`` ``(T, D, N)`` holds the rows of W^k of the in-neighbours of the observer,
+    which can subtract its own noise. Shifts have norm at most 1 per round. The value is
+    an upper bound if the worst case needs shifts in opposite directions.
     """
     sent, d, n = powers.shape
     rows = powers.copy()

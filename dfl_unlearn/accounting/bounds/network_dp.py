@@ -124,19 +124,8 @@ def walk_mu(
     Exact composition; ``gaussian_epsilon(mu, delta)`` is smaller than what any order of
     ``walk_rdp`` gives.
 
-    Args:
-        start_shift: As in ``walk_rdp``.
-        start_noise: As in ``walk_rdp``.
-        visit_sensitivity: As in ``walk_rdp``.
-        visit_noise: As in ``walk_rdp``.
-        visits: K, at least 1.
-
-    Returns:
-        Sensitivity over noise std, at least 0, rounded up; infinite without noise.
-
-    Raises:
-        NumericalError: If a sensitivity or noise std is not finite.
-        InvalidPrivacyParameterError: If one is negative.
+    Arguments and errors are those of ``walk_rdp``. The result is rounded up, and
+    infinite without noise.
     """
     _check_walk(start_shift, start_noise, visit_sensitivity, visit_noise, visits)
     start = _gaussian_mu(start_shift, start_noise)

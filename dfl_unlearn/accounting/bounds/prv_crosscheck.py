@@ -28,10 +28,8 @@ _POINTS = 1e6  # approximate grid size; larger grids take seconds and gigabytes
 class SecondOpinion:
     """The per-sample epsilon of DP training according to two accountants.
 
-    Attributes:
-        delta: The delta of both epsilons.
-        epsilon: The ledger's upper bound.
-        opacus_prv: Opacus's epsilon; None if it could not be computed.
+    ``epsilon`` is the ledger's upper bound; ``opacus_prv`` is None if Opacus could not
+    compute its own.
     """
 
     delta: float

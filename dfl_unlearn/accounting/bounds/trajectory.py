@@ -133,16 +133,10 @@ def step_contraction(
     regime: Regime = "nonconvex",
     strong_convexity: float = 0.0,
 ) -> float:
-    """Return c, the Lipschitz constant of one gradient step.
+    """Return c, the Lipschitz constant of one gradient step, rounded up.
 
-    Args:
-        learning_rate: eta > 0.
-        smoothness: L >= 0.
-        regime: The convexity assumed of the loss.
-        strong_convexity: mu > 0 with ``strongly_convex``.
-
-    Returns:
-        At least 0, rounded up; below 1 only with ``strongly_convex``.
+    It is below 1 only with ``strongly_convex``. See ``trajectory_sensitivity`` for the
+    arguments.
 
     Raises:
         SensitivityUnprovenError: If the step size is outside what the regime allows.
@@ -173,24 +167,9 @@ def rewind_steps_for(
 ) -> int:
     """Return the fewest steps to rewind for a given noise level to suffice.
 
-    Args:
-        noise_std: sigma > 0.
-        epsilon: Above 0.
-        delta: In (0, 1).
-        steps: T.
-        learning_rate: eta.
-        smoothness: L.
-        gradient_bound: G.
-        forget: m.
-        samples: n.
-        regime: As in ``trajectory_sensitivity``.
-        strong_convexity: mu.
-        bound: As in ``trajectory_sensitivity``.
-        calibration: Noise calibration; see ``gaussian_noise_std``.
-        reproduce: Use ``classic`` at any epsilon, for published tables.
-
-    Returns:
-        K in 0 .. T, exact: one step less does not suffice. T always does.
+    The result is exact: one step less does not suffice, and all T steps always do. See
+    ``gaussian_noise_std`` for ``calibration`` and ``reproduce``, and
+    ``trajectory_sensitivity`` for the arguments that describe training.
     """
     allowed = _max_sensitivity(noise_std, epsilon, delta, calibration, reproduce)
 
@@ -236,21 +215,8 @@ def rewind_steps_bound(
     :math:`H = \Delta L n / (2 m G)`, Delta the sensitivity the noise covers (the
     paper's corollary 3.2 is of this kind).
 
-    Args:
-        noise_std: sigma > 0.
-        epsilon: Above 0.
-        delta: In (0, 1).
-        steps: T.
-        learning_rate: eta.
-        smoothness: L > 0.
-        gradient_bound: G > 0.
-        forget: m >= 1.
-        samples: n.
-        calibration: As in ``rewind_steps_for``.
-        reproduce: As in ``rewind_steps_for``.
-
-    Returns:
-        A number of steps, to be rounded up; in 0 .. T, since T always suffices.
+    The arguments are those of ``rewind_steps_for``, with L > 0, G > 0 and m >= 1. The
+    result is in [0, T] and must be rounded up.
     """
     wrong = InvalidPrivacyParameterError
     _check_descent(steps, learning_rate, smoothness, gradient_bound, forget, samples)
@@ -275,12 +241,7 @@ def rewind_fraction_for(divide_by: float, growth: float) -> float:
     :math:`A = (1 + \eta L)^T`, so that a small rewind buys almost nothing
     once :math:`\eta L T` is large.
 
-    Args:
-        divide_by: At least 1.
-        growth: ln A, at least 0: eta L T in the limit of small steps.
-
-    Returns:
-        In [0, 1).
+    ``divide_by`` is at least 1. ``growth`` is ln A >= 0, or eta L T for small steps.
 
     Example:
         >>> [round(rewind_fraction_for(d, 5.0), 3) for d in (2, 10, 100)]

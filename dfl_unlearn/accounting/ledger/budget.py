@@ -51,14 +51,9 @@ class PrivacyBudget:
         object.__setattr__(self, "per_observer", dict(self.per_observer))
 
     def cap(self, owner: str, observer: Observer | None = None) -> float | None:
-        """Return the largest total epsilon of an account.
+        """Return the smallest epsilon limit that applies to an account, or None.
 
-        Args:
-            owner: The data owner.
-            observer: The observer; None ignores ``per_observer``.
-
-        Returns:
-            The smallest limit that applies, or None if there is none.
+        Without an observer, ``per_observer`` is ignored.
         """
         caps = (
             self.per_owner.get(owner, self.epsilon_max),
@@ -70,7 +65,7 @@ class PrivacyBudget:
 def filter_order_for(
     budget: PrivacyBudget, adaptive_costs: bool, order: float | None
 ) -> float | None:
-    r"""Return the fixed order of the Rényi privacy filter.
+    r"""Return the fixed order of the Rényi privacy filter; None without adaptive costs.
 
     Privacy costs chosen after seeing earlier outputs still add up at an order fixed in
     advance, and a sequence that stops anywhere below a limit fixed in advance satisfies
@@ -84,14 +79,8 @@ def filter_order_for(
     order gives :math:`P(E) \le \int_E e^{\varepsilon(y)}\,dQ(y) + \delta` for
     every event E. For an output-independent guarantee, quote the budget's limit.
 
-    Args:
-        budget: The privacy budget.
-        adaptive_costs: Whether a filter is used.
-        order: One of ``DEFAULT_ORDERS``, or None for the optimal order of a Gaussian
-            mechanism that spends the entire budget.
-
-    Returns:
-        The order, or None without adaptive costs.
+    ``order`` is one of ``DEFAULT_ORDERS``, or None for the optimal order of a Gaussian
+    mechanism that spends the entire budget.
 
     Raises:
         InvalidArgumentError: If the budget has no limit, or the order is unknown.

@@ -15,11 +15,7 @@ from dfl_unlearn.errors import (
 
 
 class EntryIndex:
-    """All entries of a ledger, oldest first, each in its current state.
-
-    Attributes:
-        entries: The entries.
-    """
+    """All entries of a ledger, oldest first, each in its current state."""
 
     def __init__(self) -> None:
         """Create an empty index."""

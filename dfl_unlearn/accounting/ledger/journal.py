@@ -23,9 +23,6 @@ class Journal:
 
     The file is reopened for each write, so nothing has to be closed. Its size is
     compared each time with the last known size, which detects a second writer.
-
-    Attributes:
-        path: The file.
     """
 
     def __init__(self, path: Path, *, size: int, torn: int = 0) -> None:

@@ -22,11 +22,7 @@ class Outbox(Protocol):
         ...
 
     def keep(self, entry: LedgerEntry, value: Tensor) -> None:
-        """Record a noisy value; it is durable when this returns.
-
-        Args:
-            entry: The release.
-            value: The value about to be sent; stored in full if its noise is secure.
+        """Record a noisy value durably before it is sent; in full for secure noise.
 
         Raises:
             ReplayDivergedError: If different bytes were already recorded for this

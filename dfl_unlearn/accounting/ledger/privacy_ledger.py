@@ -219,19 +219,8 @@ class PrivacyLedger:
     ) -> tuple[LedgerEntry, ...]:
         """Atomically reserve budget for a release that depends on several owners.
 
-        Args:
-            request_id: As in ``charge``.
-            owners: The peers whose data are unlearned; the first names the noise
-                stream.
-            observers: As in ``charge``.
-            mechanism: As in ``charge``; all owners share the same noise.
-            release_id: As in ``charge``.
-            group_size: As in ``charge``.
-            scope: As in ``charge``.
-            status: As in ``charge``.
-            assumptions: As in ``charge``.
-            round: As in ``charge``.
-            noise_purpose: As in ``charge``.
+        The arguments are those of ``charge``. All owners share the same noise, and the
+        first names its stream.
 
         Returns:
             One entry per owner, then one per owner of an earlier request whose samples
@@ -317,12 +306,8 @@ class PrivacyLedger:
         This settles the reservations that this object made for the request. Those of an
         attempt that crashed before the ledger was loaded stay reserved.
 
-        Args:
-            request_id: The forget request.
-            status: The final certificate status; None leaves it unchanged.
-
-        Returns:
-            The entries in their new state.
+        Returns the entries in their new state. ``status`` is the final certificate
+        status; None leaves it unchanged.
         """
         return self._settle_reservations(
             request_id, "committed", noise_drawn=True, note="", status=status
@@ -333,13 +318,8 @@ class PrivacyLedger:
     ) -> tuple[LedgerEntry, ...]:
         """Record that provably nothing was sent for a request.
 
-        Args:
-            request_id: The forget request.
-            noise_drawn: If False, the entries do not count as spent.
-            note: The reason for aborting.
-
-        Returns:
-            The entries in their new state.
+        Returns the entries in their new state. With ``noise_drawn=False`` they do not
+        count as spent. ``note`` gives the reason.
         """
         return self._settle_reservations(
             request_id, "aborted", noise_drawn=noise_drawn, note=note
@@ -384,14 +364,7 @@ class PrivacyLedger:
         the RDP bound. With adaptive costs it is the running total of the filter; see
         ``filter_order_for`` for its meaning.
 
-        Args:
-            owner: ``"peer:<i>"`` or ``"*"``.
-            observer: As in ``spent``.
-            delta: Total delta, in [0, 1).
-            request: As in ``spent``.
-
-        Returns:
-            Epsilon, at least 0.
+        ``delta`` is the total, in [0, 1); the other arguments are those of ``spent``.
         """
         return max(
             total_epsilon(seen, delta, order=self.filter_order)
@@ -407,14 +380,8 @@ class PrivacyLedger:
         epsilon and its own, provided that *every* earlier release is recorded in this
         account.
 
-        Args:
-            observer: As in ``spent``.
-            delta: Total delta, in [0, 1).
-            group_size: Number of samples of one peer that are unlearned together.
-
-        Returns:
-            Epsilon at ``delta`` for the group; infinite if nothing is proven, None if
-            account ``"*"`` has no entries.
+        ``group_size`` counts samples of one peer. The result is infinite if nothing is
+        proven, and None if the account has no entries.
         """
         if not self._book.entries_of_owner(EVERYONE):
             return None
@@ -422,15 +389,7 @@ class PrivacyLedger:
         return group_epsilon(seen, delta, group_size, order=self.filter_order)
 
     def remaining(self, owner: str, observer: Observer) -> float | None:
-        """Return the remaining epsilon budget, or None if there is no limit.
-
-        Args:
-            owner: ``"peer:<i>"`` or ``"*"``.
-            observer: As in ``spent``.
-
-        Returns:
-            The limit minus the total at the budget's delta, at least 0.
-        """
+        """Return the epsilon left at the budget's delta (>= 0); None if unlimited."""
         cap = self.budget.cap(owner, observer)
         if cap is None:
             return None
@@ -490,11 +449,8 @@ class PrivacyLedger:
     def fork(self, path: Path | str | None = None) -> "PrivacyLedger":
         """Return an independent copy that does not share later entries.
 
-        Args:
-            path: A new file for the copy, which then starts with the chain so far.
-
-        Returns:
-            The copy, in memory unless bound to ``path``.
+        With ``path``, the copy is bound to a new file that starts with the chain so
+        far.
         """
         copy = PrivacyLedger(
             self.budget,
@@ -514,11 +470,8 @@ class PrivacyLedger:
         The file already holds those entries. Repeated charges are matched against it
         line by line, so no budget is spent twice; different charges are rejected.
 
-        Args:
-            path: The file of the earlier attempt, a fork of this ledger.
-
-        Returns:
-            The fork; its ``ahead`` is the number of lines still to be replayed.
+        ``path`` is the earlier attempt's fork of this ledger. ``ahead`` of the result
+        counts the lines still to be replayed.
 
         Raises:
             LedgerCorruptError: If the file was modified or belongs to another ledger.
@@ -544,14 +497,10 @@ class PrivacyLedger:
         return copy
 
     def rewound(self, lines: int) -> "PrivacyLedger":
-        """Return an in-memory copy that replays the last entries.
+        """Return an in-memory copy that replays all but the first ``lines`` lines.
 
-        Args:
-            lines: Number of leading lines that the copy starts with.
-
-        Returns:
-            The copy. The remaining lines are ``ahead``: identical charges are matched
-            against them, and different ones are rejected.
+        The remaining lines are ``ahead``: identical charges are matched against them,
+        and different ones are rejected.
         """
         copy = PrivacyLedger(
             self.budget,
@@ -568,11 +517,7 @@ class PrivacyLedger:
         return len(self._ahead)
 
     def save(self, path: Path | str) -> None:
-        """Write the ledger to a new file, without binding it to that file.
-
-        Args:
-            path: Must not exist yet.
-        """
+        """Write the ledger to a file that must not exist yet, without binding it."""
         Journal.create(Path(path), self._serialize())
 
     def merge(self, other: "PrivacyLedger") -> "PrivacyLedger":
@@ -582,12 +527,8 @@ class PrivacyLedger:
         release. The result has this ledger's budget, which is not checked, because the
         releases have already been made.
 
-        Args:
-            other: A fork of the same ledger, or one of other requests.
-
-        Returns:
-            An in-memory copy of this ledger, followed by the entries that only the
-            other has. In case of doubt a release counts.
+        The result is in memory and lists this ledger's entries first. In case of doubt
+        a release counts.
 
         Raises:
             InvalidArgumentError: If the other ledger has a different mechanism or
@@ -672,13 +613,9 @@ class PrivacyLedger:
         return ledger
 
     def verify(self) -> tuple[int, str]:
-        """Verify the hash chain, and that the file, if any, matches memory.
+        """Verify the hash chain and any file; return the head.
 
-        Returns:
-            The head.
-
-        Raises:
-            LedgerCorruptError: If the file does not hold this ledger's lines.
+        A file that does not hold this ledger's lines raises ``LedgerCorruptError``.
         """
         name = "ledger" if self.path is None else self.path.name
         parse_ledger_lines(self._lines, name)

@@ -81,12 +81,7 @@ def clip_rows(values: Tensor, clip_norm: float) -> tuple[Tensor, float]:
 
 
 def project_ball_(vector: Tensor, radius: float, centre: Tensor | None = None) -> float:
-    """Project a vector onto a public ball, in place.
-
-    Args:
-        vector: Floating point, shape ``(P,)``; overwritten.
-        radius: Radius of the ball, above 0.
-        centre: Its public centre, shape ``(P,)``; None is the origin.
+    """Project a vector ``(P,)`` onto a public ball, in place; no centre means 0.
 
     Returns:
         The resulting sensitivity: the largest distance between two projected vectors,
@@ -175,14 +170,8 @@ class GaussianRelease:
 
         The grid is chosen for the noise that the sensitivity alone requires.
 
-        Args:
-            sensitivity: As in the class, without rounding.
-            noise_multiplier: Required noise std over sensitivity.
-            coordinates: Number of elements of the value.
-
-        Returns:
-            The release; it has no noise and no grid if the sensitivity or the
-            multiplier is 0.
+        ``sensitivity`` excludes rounding, and ``coordinates`` is the size of the value.
+        If the sensitivity or the multiplier is 0, there is no noise and no grid.
         """
         if sensitivity * noise_multiplier == 0:
             return cls(sensitivity=sensitivity, noise_std=0.0, mode="secure")
@@ -200,14 +189,9 @@ class GaussianRelease:
         return grid_sensitivity(self.sensitivity, self.grid, coordinates)
 
     def mechanism(self, coordinates: int) -> Mechanism:
-        """Return the mechanism of one release of a value of the given size.
+        """Return the mechanism recorded for one release of ``coordinates`` elements.
 
-        Args:
-            coordinates: Number of elements of the value.
-
-        Returns:
-            The mechanism recorded in the ledger; in secure mode its sensitivity
-            includes the rounding.
+        In secure mode its sensitivity includes the rounding.
         """
         if self.grid is not None:
             return DiscreteGaussianMechanism(

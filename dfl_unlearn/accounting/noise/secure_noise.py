@@ -197,8 +197,7 @@ class _RandomWords:
 class _RationalArray:
     r"""An array of exact rationals :math:`\gamma = a / b` in [0, 1].
 
-    Attributes:
-        floors: :math:`\lfloor 2^{62} \gamma \rfloor`.
+    ``floors`` holds :math:`\lfloor 2^{62} \gamma \rfloor`.
     """
 
     def __init__(self, numerators: list[int], which: NDArray[np.intp], b: int) -> None:

@@ -19,10 +19,8 @@ from dfl_unlearn.errors import DataError
 class KnownWeights:
     """Pretrained weights with a known publication date.
 
-    Attributes:
-        name: Name on the model hub.
-        year: The weights were public by the end of this year.
-        trained_on: The training data, according to the authors.
+    ``name`` is the one on the model hub. The weights were public by the end of
+    ``year``, and ``trained_on`` is their training data according to the authors.
     """
 
     name: str

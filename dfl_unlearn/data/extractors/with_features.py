@@ -250,9 +250,8 @@ def _triggered_test_set(data: PeerData) -> list[TensorBatch]:
 def fit_normalizer(public: Tensor | None, whiten: int | None) -> Network:
     """Return a map from features ``(R, K)`` to float64 vectors of norm at most 1.
 
-    Args:
-        public: Features whose mean is subtracted; None subtracts nothing.
-        whiten: Number of their principal components to keep; None disables whitening.
+    The mean of the features ``public`` is subtracted, and ``whiten`` of their principal
+    components are kept. None disables either step.
     """
     mean, directions = None, None
     if public is not None:

@@ -65,8 +65,8 @@ def arrays(
     inputs, labels = (found[key] for key in _TRAIN)
     if inputs.ndim < 2 or labels.shape != inputs.shape[:1] or not len(labels):
         raise DataError(
-            f"{where}: inputs must have the shape (records, ...) and labels "
-            f"(records,), got {inputs.shape} and {labels.shape}; give one label each"
+            f"{where}: inputs must have the shape (samples, ...) and labels "
+            f"(samples,), got {inputs.shape} and {labels.shape}; give one label each"
         )
     if set(found) == set(_TRAIN):
         test = _test_mask(labels, test_share)
@@ -83,7 +83,7 @@ def arrays(
         [batch.labels for batch in batches],
         num_classes=num_classes if highest is None else highest,
         classes=None,
-        record=lambda part, row: f"{where}: {('train', 'test')[part]}, record {row}",
+        record=lambda part, row: f"{where}: {('train', 'test')[part]}, sample {row}",
         trained=1,
     )
     train, tested = (

@@ -43,12 +43,7 @@ def is_number(text: str) -> bool:
 
 @dataclass(frozen=True, kw_only=True)
 class NumberFormat:
-    """The decimal mark and thousands separator of a file.
-
-    Attributes:
-        decimal: ``.`` or ``,``.
-        groups: Whether the other mark is used as thousands separator.
-    """
+    """A file's decimal mark (``.`` or ``,``); whether the other groups thousands."""
 
     decimal: str
     groups: bool

@@ -39,18 +39,11 @@ _NONE = ("na", "n/a", "#n/a", "nan", "null", "none", "-", "?", "missing")
 def read_csv(
     path: str | Path, *, columns: Sequence[str], decimal: str | None = None
 ) -> Any:
-    """Read a CSV file.
+    """Read a CSV file into a DataFrame indexed by line number; empty cells are NaN.
 
-    Args:
-        path: Text file with a header row, in UTF-8 or the encoding of its byte order
-            mark.
-        columns: Names that the header must contain, ignoring case. They identify the
-            header row and the separator.
-        decimal: Decimal mark, ``.`` or ``,``; None infers it.
-
-    Returns:
-        A DataFrame of numeric, boolean or string columns, with NaN for empty cells,
-        indexed by line number.
+    The file is in UTF-8 or the encoding of its byte order mark. Its header must contain
+    ``columns``, ignoring case; they identify the header row and the separator.
+    ``decimal=None`` infers the decimal mark. Columns are numeric, boolean or strings.
     """
     where = validate.clean(str(path))
     if decimal is not None:

@@ -37,16 +37,13 @@ def search_folders(root: str | Path | None, below: str = "") -> list[Path]:
 def subset_indices(
     total: int, count: int | None, *, argument: str, part: str
 ) -> NDArray[np.int64]:
-    """Return the indices of a deterministic random subset of a table.
+    """Return the ascending indices of a deterministic random subset of a table.
 
     The subset is random so that a table sorted by class yields every class. A smaller
     subset is contained in a larger one.
 
     ``count=None`` takes all rows. Each ``part`` (``train`` or ``test``) has its own
     random stream.
-
-    Returns:
-        Ascending row indices, shape ``(count,)``.
     """
     if count is None:
         return np.arange(total)

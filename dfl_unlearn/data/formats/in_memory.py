@@ -218,14 +218,14 @@ def _convert_object_labels(place: str, array: NDArray[Any]) -> Labels:
     for row, value in enumerate(values):
         if value is None or value != value or str(value) in ("<NA>", "NaT"):
             raise DataError(
-                f"{place}, record {row}: label is missing; leave the row out"
+                f"{place}, sample {row}: label is missing; leave the sample out"
             )
     texts = isinstance(values[0], str) if values else False
     for row, value in enumerate(values):
         number = isinstance(value, int | float | np.number | np.bool_)
         if isinstance(value, str) != texts or not (texts or number):
             raise DataError(
-                f"{place}, record {row}: label must be a "
+                f"{place}, sample {row}: label must be a "
                 f"{'string' if texts else 'number'} like those before, got "
                 f"{validate.show(value)}; use one type for all labels"
             )
@@ -316,7 +316,7 @@ def _check_part(place: str, inputs: Tensor, labels: Labels) -> None:
     rows, classes = len(inputs) if inputs.ndim else 0, stand_in.ndim == 2
     if classes and len(stand_in) == rows and stand_in.shape[1] > 1:
         raise DataError(
-            f"{place}: labels: must be one number per record, shape ({rows},), got "
+            f"{place}: labels: must be one number per sample, shape ({rows},), got "
             f"{tuple(stand_in.shape)}; for one-hot labels give labels.argmax(1)"
         )
     try:
@@ -413,7 +413,7 @@ def read_torch_dataset(place: str, given: Any, coming: int = 0) -> RawSamples:
         )
     count = len(given)
     if not count:
-        raise DataError(f"{place}: must hold at least one record, got an empty dataset")
+        raise DataError(f"{place}: must hold at least one sample, got an empty dataset")
     if collate is not None:
         return _read_with_collate(place, given, collate)
     if type(given) is torch_data.Subset or given is base:
@@ -511,19 +511,19 @@ def _read_items(
     place: str, given: Any, count: int, coming: int
 ) -> tuple[Tensor, Tensor | list[Any]]:
     """Read all inputs into one array shaped by the first; also return the labels."""
-    value, label = _split_item(f"{place}, record 0", given[0])
+    value, label = _split_item(f"{place}, sample 0", given[0])
     first = _convert_first_input(place, _to_array(value))
     check_free_memory(place, count + coming, (count + coming) * first.nbytes)
     inputs = np.empty((count, *first.shape), first.dtype)
     inputs[0] = first
     labels = [label]
     for row in range(1, count):
-        value, label = _split_item(f"{place}, record {row}", given[row])
+        value, label = _split_item(f"{place}, sample {row}", given[row])
         array = _to_array(value)
         if array.shape != first.shape and array.size * first.size != 1:
             raise DataError(
-                f"{place}, record {row}: input must have the shape {first.shape} of "
-                f"record 0, got {array.shape}; make all the same size, e.g. with "
+                f"{place}, sample {row}: input must have the shape {first.shape} of "
+                f"sample 0, got {array.shape}; make all the same size, e.g. with "
                 "transforms.Resize"
             )
         inputs[row] = array
@@ -535,7 +535,7 @@ def _convert_first_input(place: str, array: NDArray[Any]) -> NDArray[Any]:
     """Convert the first input, which sets the shape and dtype for all."""
     if array.dtype.kind not in "fiub":
         raise DataError(
-            f"{place}, record 0: input must be numbers or an image, got "
+            f"{place}, sample 0: input must be numbers or an image, got "
             f"{validate.show(array.tolist())}; add a transform that makes a tensor"
         )
     if array.ndim < 2 and array.dtype.kind != "f":  # features, not pixels

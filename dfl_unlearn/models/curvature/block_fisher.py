@@ -27,12 +27,9 @@ MAX_DENSE = 4096
 
 @dataclass(frozen=True, kw_only=True)
 class Block:
-    """A contiguous range of parameters that share a dense block.
+    """The parameters ``begin:end`` of the flat vector, which share a dense block.
 
-    Attributes:
-        name: Name of the layer; empty for the root module or the entire model.
-        begin: Index of its first entry in the flat vector.
-        end: One after its last entry.
+    ``name`` is the layer's; it is empty for the root module or the entire model.
     """
 
     name: str
@@ -93,11 +90,8 @@ def checked_cholesky(matrix: Tensor, what: str, damping: float) -> Tensor:
 class BlockFisher:
     """Dense blocks of the Fisher information, plus l2 and damping.
 
-    Attributes:
-        blocks: The parameter ranges.
-        matrices: One per block, damped, shape ``(n, n)`` float64.
-        factors: Their Cholesky factors.
-        rows: Number of per-sample gradients computed.
+    Each block has a damped float64 matrix ``(n, n)`` and its Cholesky factor. ``rows``
+    counts the per-sample gradients computed.
     """
 
     blocks: tuple[Block, ...]
@@ -116,19 +110,11 @@ class BlockFisher:
         blocks: tuple[Block, ...] | None = None,
         max_dense: int = MAX_DENSE,
     ) -> "BlockFisher":
-        """Compute the blocks at a point.
+        """Return the blocks at ``theta`` ``(P,)``, with ``damping`` on the diagonal.
 
-        Args:
-            objective: Provides the samples and their weights.
-            theta: The point, shape ``(P,)``.
-            damping: Added to the diagonal, >= 0.
-            labels: ``model`` for the true Fisher information, ``data`` for the
-                empirical one.
-            blocks: Which parameters share a block; None is one block per layer.
-            max_dense: Largest block dimension.
-
-        Returns:
-            The operator.
+        ``labels`` is ``model`` for the true Fisher information and ``data`` for the
+        empirical one. By default each layer is a block, of dimension at most
+        ``max_dense``.
         """
         check_labels(objective.model, labels)
         blocks = layer_blocks(objective.model) if blocks is None else blocks

@@ -50,14 +50,10 @@ from dfl_unlearn.models.layer_hooks import MatrixLayer, matrix_layers, trace_lay
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class KroneckerBlock:
-    """One layer's damped factors.
+    """One layer's damped factors, with their Cholesky factors.
 
-    Attributes:
-        layer: Its parameters.
-        inputs: A with its part of the damping, shape ``(a, a)`` float64.
-        outputs: G with its part, shape ``(b, b)``.
-        inputs_factor: Cholesky factor of ``inputs``.
-        outputs_factor: Cholesky factor of ``outputs``.
+    ``inputs`` is A ``(a, a)`` and ``outputs`` is G ``(b, b)``; both are float64 and
+    include their part of the damping.
     """
 
     layer: MatrixLayer
@@ -88,10 +84,8 @@ class KroneckerBlock:
 class KfacFisher:
     """A Kronecker product per layer, with damping split between its factors.
 
-    Attributes:
-        blocks: One per layer; together they cover the model.
-        size: P.
-        rows: Number of per-sample gradients computed.
+    The blocks cover all ``size`` parameters. ``rows`` counts the per-sample gradients
+    computed.
     """
 
     blocks: tuple[KroneckerBlock, ...]
@@ -100,16 +94,7 @@ class KfacFisher:
 
     @classmethod
     def at(cls, objective: Objective, theta: Tensor, *, damping: float) -> "KfacFisher":
-        """Compute the factors at a point.
-
-        Args:
-            objective: Provides the samples and their weights.
-            theta: The point, shape ``(P,)``.
-            damping: Added to l2, >= 0.
-
-        Returns:
-            The operator.
-        """
+        """Return the factors at ``theta`` ``(P,)``; ``damping`` is added to l2."""
         model, theta = objective.model, theta.double()
         layers = check_kfac(model)
         sides = [factor_shape(layer) for layer in layers]

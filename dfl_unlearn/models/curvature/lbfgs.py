@@ -43,14 +43,9 @@ _ENOUGH_STEPS = 10
 def quasi_newton_minimize(
     objective: Objective, theta: Tensor, *, target: float, most_steps: int, spend: Spend
 ) -> tuple[Tensor, tuple[float, ...]]:
-    """Take steps until the gradient norm is at most ``target``.
+    """Take steps on a strongly convex objective until the gradient norm meets target.
 
-    Args:
-        objective: The strongly convex objective.
-        theta: Initial point, shape ``(P,)``.
-        target: Gradient norm to reach.
-        most_steps: Maximum number of steps.
-        spend: Callback for computation and communication costs.
+    ``spend`` is the callback for computation and communication costs.
 
     Returns:
         The last point, ``(P,)`` float64, and the full-batch gradient norms at the start
@@ -99,10 +94,9 @@ def _line_search(
     gradient: Tensor,
     move: Tensor,
 ) -> tuple[Tensor, Tensor] | None:
-    """Search along ``move`` for a point that is not far past the minimum.
+    """Return a point along ``move``, not far past the minimum, and its gradient.
 
-    Returns:
-        The point and its gradient, or None if rounding leaves no descent.
+    The result is None if rounding leaves no descent.
     """
     down, length = -float(move @ gradient), 1.0
     for _ in range(_MOST_TRIALS if down > 0 else 0):

@@ -16,12 +16,10 @@ from dfl_unlearn.models.curvature.operators import LinearOperator
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class LinearSolution:
-    """An approximate solution of A x = b.
+    """An approximate solution ``(P,)`` float64 of A x = b.
 
-    Attributes:
-        x: Shape ``(P,)`` float64.
-        residuals: ``|b - A x| / |b|`` after every iteration, where it is known.
-        iterations: Products with A.
+    ``iterations`` counts products with A. ``residuals`` holds ``|b - A x| / |b|`` after
+    each, where it is known.
     """
 
     x: Tensor
@@ -37,17 +35,10 @@ def conjugate_gradient(
     max_iterations: int = 1000,
     preconditioner: Tensor | None = None,
 ) -> LinearSolution:
-    """Solve A x = b for a symmetric positive definite A.
+    """Return the solution of A x = b for a symmetric positive definite A.
 
-    Args:
-        operator: A, multiplied from the left.
-        b: Right-hand side, shape ``(P,)`` float64.
-        tolerance: Stop at ``|b - A x| <= tolerance * |b|``.
-        max_iterations: Maximum number of products.
-        preconditioner: Positive diagonal close to A's, shape ``(P,)``, or None.
-
-    Returns:
-        The solution with its residuals.
+    ``b`` is ``(P,)`` float64. Iteration stops at ``|b - A x| <= tolerance * |b|``. The
+    preconditioner is a positive diagonal ``(P,)`` close to A's.
 
     Raises:
         NonPositiveCurvatureError: If a direction has v'Av <= 0.
@@ -139,20 +130,14 @@ def lissa(
 def woodbury(
     gradients: Tensor, weights: Tensor, b: Tensor, *, damping: float
 ) -> Tensor:
-    r"""Solve :math:`(\gamma I + \sum_r w_r g_r g_r^\top) x = b` exactly.
+    r"""Return the exact x of :math:`(\gamma I + \sum_r w_r g_r g_r^\top) x = b`.
 
     Let B have the rows :math:`\sqrt{w_r} g_r`. With fewer samples than parameters this
     uses the Woodbury identity, :math:`x = (b - B^\top (\gamma I + B B^\top)^{-1} B b) /
     \gamma`, a system of N equations; otherwise it solves the P x P system directly.
 
-    Args:
-        gradients: One row per sample, shape ``(N, P)`` float64.
-        weights: Sample weights, >= 0, shape ``(N,)``.
-        b: Right-hand side, shape ``(P,)`` float64.
-        damping: gamma > 0.
-
-    Returns:
-        x, shape ``(P,)``.
+    ``gradients`` is ``(N, P)`` float64, ``weights`` ``(N,)`` >= 0, and ``damping`` is
+    gamma.
 
     Raises:
         NonPositiveCurvatureError: If the damping is not positive.

@@ -47,16 +47,8 @@ def newton_step(
 ) -> tuple[Tensor, tuple[float, ...]]:
     """Return ``-(H + damping I)^-1 gradient`` at theta and the solver's residuals.
 
-    Args:
-        objective: Gives the Hessian H.
-        theta: The point, shape ``(P,)``.
-        gradient: The right-hand side, shape ``(P,)``.
-        damping: Added to the diagonal, >= 0.
-        tolerance: Relative residual of the linear solve.
-        max_iterations: Maximum number of Hessian-vector products.
-
-    Returns:
-        The step, shape ``(P,)`` float64, and one residual per product.
+    There is one relative residual per Hessian-vector product, and ``tolerance`` bounds
+    the last. The step is ``(P,)`` float64.
     """
     operator = objective.hessian(theta, damping=damping)
     preconditioner = None if objective._linear is None else operator.diagonal()
@@ -80,23 +72,15 @@ def newton_minimize(
     damping: float = 0.0,
     max_iterations: int = 1000,
 ) -> NewtonPath:
-    """Take Newton steps until the gradient norm is at most ``target``.
+    """Return the path of Newton steps until the gradient norm is at most ``target``.
 
     The linear solves are inexact, with a relative residual of ``min(0.1,
     sqrt(|g|/|g0|))`` but never tighter than the target requires. A step that would
     raise the gradient norm is halved (up to 30 times).
 
-    Args:
-        objective: The strongly convex objective.
-        theta: Initial point, shape ``(P,)``.
-        target: Gradient norm to reach.
-        least_steps: Minimum number of steps, even if the target is already met.
-        most_steps: Maximum number of steps.
-        damping: Added to the Hessian's diagonal.
-        max_iterations: Maximum number of products per linear solve.
-
-    Returns:
-        The path; its last residual may be above the target.
+    The objective must be strongly convex. ``least_steps`` are taken even if the target
+    is already met, and the last residual may be above it. See ``newton_step`` for
+    ``damping`` and ``max_iterations``.
     """
     theta = theta.double().clone()
     gradient = objective.gradient(theta)
@@ -157,13 +141,8 @@ def descend(
     curvature. The gradient norm may grow along the way. Only gradients are compared,
     because differences in F fall below rounding error long before the target is met.
 
-    Args:
-        objective: The strongly convex objective.
-        theta: Initial point, shape ``(P,)``.
-        direction: Maps (theta, gradient, step index) to the step.
-        target: Gradient norm to reach.
-        least_steps: Minimum number of steps, even if the target is already met.
-        most_steps: Maximum number of steps; the caller checks the last residual.
+    ``direction`` maps (theta, gradient, step index) to the step. The other arguments
+    are those of ``newton_minimize``; the caller checks the last residual.
 
     Returns:
         The path, counting only the gradients of the line search. It ends early if a

@@ -67,12 +67,8 @@ class LinearOperator(Protocol):
 class Objective:
     """A weighted sum of losses plus the model's l2 term.
 
-    Attributes:
-        model: Gives the loss and l2.
-        inputs: All samples, shape ``(R, ...)``.
-        labels: Their labels, shape ``(R,)``.
-        weights: Sample weights, shape ``(R,)`` float64, >= 0; samples with weight 0 are
-            skipped.
+    ``inputs`` is ``(R, ...)``, ``labels`` ``(R,)`` and ``weights`` ``(R,)`` float64, >=
+    0. Samples with weight 0 are skipped.
     """
 
     model: FlatModel
@@ -118,12 +114,8 @@ class Objective:
     def gradient_on(self, theta: Tensor, rows: NDArray[np.int64]) -> Tensor:
         """Return the gradient of the mean loss of some samples, plus the l2 term.
 
-        Args:
-            theta: The point, shape ``(P,)``.
-            rows: Indices of at least one sample; their weights are ignored.
-
-        Returns:
-            Shape ``(P,)``, float64.
+        ``rows`` indexes at least one sample; weights are ignored. The result is
+        ``(P,)`` float64.
         """
         weights = np.full(len(rows), 1.0 / len(rows))
         if self._forms is None or len(rows) > self.model.rows_at_a_time:
@@ -140,12 +132,8 @@ class Objective:
     def batch(self, generator: np.random.Generator, rows: int) -> "Objective":
         """Return a random minibatch objective, an unbiased estimate of this one.
 
-        Args:
-            generator: Draws samples with replacement, in proportion to their weights.
-            rows: The batch size.
-
-        Returns:
-            An objective with equal weights and the same total weight.
+        ``rows`` samples are drawn with replacement, in proportion to their weights.
+        They get equal weights with the same total.
         """
         total = float(self.weights.sum())
         drawn = generator.choice(len(self.weights), rows, p=self.weights / total)
@@ -238,13 +226,7 @@ class _Float64Chunks:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class HessianOperator:
-    """The Hessian of an objective at a point, plus damping on the diagonal.
-
-    Attributes:
-        objective: The objective.
-        theta: The point, shape ``(P,)`` float64.
-        damping: Added to the diagonal, >= 0.
-    """
+    """The Hessian at ``theta`` (``(P,)`` float64), plus damping on the diagonal."""
 
     objective: Objective
     theta: Tensor
@@ -285,10 +267,7 @@ class HessianOperator:
         return list(self._gradients()) if one else []
 
     def diagonal(self) -> Tensor:
-        """Return the exact diagonal, shape ``(P,)``.
-
-        Returns:
-            The diagonal; linear models have a closed form.
+        """Return the exact diagonal ``(P,)``; linear models have a closed form.
 
         Raises:
             InvalidArgumentError: If another model has over 4096 parameters.
@@ -314,11 +293,6 @@ class EmpiricalFisher:
     per-sample gradients. With one row of J per sample, :math:`J^\top u` is linear in u,
     so its product with v has the derivatives :math:`g_r^\top v`; a second pass sums
     them.
-
-    Attributes:
-        objective: Provides the samples, their labels and their weights.
-        theta: The point, shape ``(P,)`` float64.
-        damping: Added to the diagonal, >= 0.
     """
 
     objective: Objective
@@ -354,9 +328,7 @@ class DiagonalFisher:
     others draw one label per sample. The labels of the **data** give the empirical
     Fisher.
 
-    Attributes:
-        values: The diagonal, shape ``(P,)`` float64.
-        rows: Number of per-sample gradients computed.
+    ``values`` is ``(P,)`` float64; ``rows`` counts the per-sample gradients computed.
     """
 
     values: Tensor
@@ -374,21 +346,11 @@ class DiagonalFisher:
         sparsify: float | None = None,
         labels: Labels = "model",
     ) -> "DiagonalFisher":
-        """Compute the diagonal at a point.
+        """Return the diagonal at ``theta`` ``(P,)``, with ``damping`` added.
 
-        Args:
-            objective: Provides the samples and their weights.
-            theta: The point, shape ``(P,)``.
-            damping: Added to every entry, >= 0.
-            rng: Draws the labels, purpose ``method``.
-            request: Request id that names the draw.
-            sparsify: Fraction in (0, 1] of the largest entries to keep; the others
-                become ``damping``. None keeps all.
-            labels: ``model`` for the true Fisher information, ``data`` for the
-                empirical one.
-
-        Returns:
-            The operator.
+        ``rng`` (purpose ``method``) and ``request`` key the draw of the labels.
+        ``sparsify`` in (0, 1] keeps that fraction of the largest entries; the others
+        become ``damping``.
 
         Raises:
             NonPositiveCurvatureError: If an entry is not positive.
@@ -460,13 +422,8 @@ def label_distribution(
 ) -> list[tuple[Tensor, Tensor]]:
     """Return each label of the predictive distribution with its probability.
 
-    Args:
-        model: The model, see ``check_labels``.
-        outputs: Result of ``predict``, ``(B, C)``, or ``(B,)`` for a regression.
-
-    Returns:
-        Pairs of labels and probabilities, both ``(B,)``; the probabilities of a sample
-        sum to 1.
+    ``outputs`` comes from ``predict``: ``(B, C)``, or ``(B,)`` for a regression. Labels
+    and probabilities are ``(B,)``. See ``check_labels`` for the supported models.
     """
     outputs = outputs.detach()
     if model.loss_name == "squared-error":
@@ -570,16 +527,10 @@ class PerSampleGradients:
 def sample_gradients(
     objective: Objective, theta: Tensor, labels: Labels
 ) -> Iterator[tuple[Tensor, Tensor]]:
-    """Yield per-sample gradients, a few samples at a time.
+    """Yield per-sample gradients ``(B, P)`` and weights ``(B,)`` in small chunks.
 
-    Args:
-        objective: Provides the samples; the l2 term is omitted.
-        theta: The point, shape ``(P,)`` float64.
-        labels: Source of the labels.
-
-    Yields:
-        Gradients ``(B, P)`` and weights ``(B,)``, float64; the sum of weighted outer
-        products over all of them is the Fisher information of the data term.
+    They are float64, like ``theta``, and omit the l2 term. The sum of their weighted
+    outer products is the Fisher information of the data term.
     """
     model = objective.model
     check_labels(model, labels)

@@ -39,19 +39,13 @@ Count = Callable[[int], None]
 def largest_eigenvalue(
     operator: LinearOperator, size: int, *, rng: RngTree, iterations: int = 50
 ) -> float:
-    """Estimate the largest eigenvalue by power iteration.
+    """Return a power-iteration estimate of a PSD operator's largest eigenvalue.
 
     The estimate converges **from below**, so it is not a proven bound, and a step size
     derived from it needs a margin.
 
-    Args:
-        operator: A symmetric positive semi-definite operator.
-        size: Its dimension P.
-        rng: Draws the initial vector, purpose ``method``.
-        iterations: Number of matrix-vector products.
-
-    Returns:
-        The Rayleigh quotient of the last iterate.
+    It is the Rayleigh quotient after ``iterations`` products; ``rng`` draws the initial
+    vector (purpose ``method``).
     """
     v = rng.normal((size,), "method", request="largest-eigenvalue")
     value = 0.0
@@ -66,12 +60,8 @@ def largest_eigenvalue(
 def proven_smoothness(objective: Objective) -> float | None:
     """Return a proven bound on the Hessian's eigenvalues, valid for any batch.
 
-    Args:
-        objective: Provides the samples, their weights and l2.
-
-    Returns:
-        At least the largest eigenvalue of the Hessian at every point, of the objective
-        and of every ``batch`` of it; None where nothing is proven for the model.
+    It holds at every point, for the objective and every ``batch`` of it. The result is
+    None where nothing is proven for the model.
     """
     structure = objective.model.structure
     if structure is None or not objective.model.convex:

@@ -94,11 +94,7 @@ def training_mode_if_dropout(
 
 
 class Dropout(nn.Module):
-    """Inverted dropout, active only in training steps.
-
-    Attributes:
-        rate: Fraction of the activations set to 0, in [0, 1).
-    """
+    """Inverted dropout with ``rate`` in [0, 1), active only in training steps."""
 
     def __init__(self, rate: float) -> None:
         """Store the dropout rate."""

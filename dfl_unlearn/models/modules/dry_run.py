@@ -38,11 +38,7 @@ _ALIKE = 1e-3  # relative tolerance: far above rounding, far below sample mixing
 class ModelDryRun:
     """A dry run of a model on a few samples.
 
-    Attributes:
-        model: The model.
-        inputs: A few samples, shape ``(B, ...)``.
-        labels: Shape ``(B,)``; zeros where they are not known.
-        num_classes: 0 is a regression.
+    Unknown labels are zeros, and ``num_classes=0`` means regression.
     """
 
     model: "FlatModel"

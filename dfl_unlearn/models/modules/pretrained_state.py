@@ -37,14 +37,10 @@ def provenance_assumption(
 ) -> Assumption | None:
     """Return the assumption about a module's existing values, if one is needed.
 
-    Args:
-        module: The module.
-        saw: The data that produced the values, or None if not stated.
-        start: Whether training starts from the module's weights. Guarantees relative
-            to the unique minimum of a convex objective do not depend on them.
-
-    Returns:
-        None if there are no such values, or they do not depend on data.
+    None is needed if there are no such values or they do not depend on data. ``saw`` is
+    the data that produced them, if stated. ``start`` says whether training starts from
+    them; guarantees relative to the unique minimum of a convex objective do not depend
+    on that.
     """
     names = list(_persistent_value_names(module, start))
     if not names or saw == "no_data":

@@ -32,10 +32,7 @@ class AsImage(nn.Module):
 class ConvLayer:
     """``relu(max_pool(conv(x, weight, padding) + bias))`` with windows of 2 x 2.
 
-    Attributes:
-        weight: Shape (out, in, k, k).
-        bias: Shape (out,), or None.
-        padding: Zeros around the image.
+    ``weight`` is ``(out, in, k, k)``, ``bias`` ``(out,)``, and the padding is zeros.
     """
 
     weight: Segment
@@ -52,10 +49,7 @@ class ConvLayer:
 class ConvStack:
     """Convolutions with max-pooling and ReLU, then linear layers and a built-in loss.
 
-    Attributes:
-        image: (C, H, W) of one input.
-        layers: The convolutions, first to last.
-        head: The linear layers on their flattened outputs.
+    ``image`` is the (C, H, W) of one input.
     """
 
     image: tuple[int, int, int]

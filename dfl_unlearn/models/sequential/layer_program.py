@@ -80,12 +80,9 @@ class Operation:
 
 @dataclass(frozen=True, kw_only=True)
 class LayerProgram:
-    """The forward pass of a module, as a list of layers.
+    """The forward pass of a module, as a list of layers and a built-in loss.
 
-    Attributes:
-        operations: The layers, from the input to the one that feeds the loss.
-        loss: A built-in loss.
-        size: P; each parameter is used by exactly one layer.
+    Each of the ``size`` parameters is used by exactly one layer.
     """
 
     operations: tuple[Operation, ...]

@@ -20,12 +20,7 @@ _ACTIVATIONS: dict[type, Activation] = {
 
 @dataclass(frozen=True)
 class Segment:
-    """One parameter's position in the flat vector.
-
-    Attributes:
-        offset: Index of its first entry.
-        shape: Its shape; linear weights are (out, in).
-    """
+    """One parameter's position in the flat vector; linear weights are (out, in)."""
 
     offset: int
     shape: tuple[int, ...]
@@ -47,13 +42,7 @@ class Segment:
 
 @dataclass(frozen=True, kw_only=True)
 class LinearLayer:
-    """``activation(x @ weight.T + bias)``.
-
-    Attributes:
-        weight: Shape (out, in).
-        bias: Shape (out,), or None.
-        activation: The activation function.
-    """
+    """``activation(x @ weight.T + bias)``, with a weight of shape (out, in)."""
 
     weight: Segment
     bias: Segment | None
@@ -64,10 +53,7 @@ class LinearLayer:
 class LinearStack:
     """Linear layers with ReLU between them, on flattened inputs, and a built-in loss.
 
-    Attributes:
-        layers: First to last; the last has no activation. For other activations see
-            ``perceptron``.
-        loss: Name of the loss.
+    The last layer has no activation. For other activations see ``perceptron``.
     """
 
     layers: tuple[LinearLayer, ...]

@@ -17,15 +17,12 @@ from dfl_unlearn._core import validate
 
 
 class SmeLU(nn.Module):
-    r"""Smooth rectifier: 0 up to -beta, x from beta on, a parabola between them.
+    """Smooth rectifier: 0 up to -beta, x from beta > 0 on, a parabola between them.
 
     ``(x + beta)^2 / (4 beta)`` where abs(x) < beta.
 
     Both ends are exact, not the limits of a formula. The second derivative is
     ``1/(2 beta)`` inside the band and 0 outside, also where autograd takes it.
-
-    Attributes:
-        beta: Half the width of the band, > 0.
 
     Example:
         >>> SmeLU(beta=0.5)(torch.tensor([-1.0, 0.0, 2.0]))

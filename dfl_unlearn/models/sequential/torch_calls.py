@@ -18,12 +18,9 @@ class UnsupportedOperation(Exception):
 
 @dataclass(frozen=True)
 class SymbolicTensor:
-    """A symbolic batch tensor.
+    """A symbolic batch tensor, produced by the layer with index ``layer``.
 
-    Attributes:
-        layer: Index of the layer that produced it.
-        shape: Shape of one sample, as torch sees it.
-        image: Whether it is stored channels-last rather than in torch's order.
+    ``shape`` is per sample, as torch sees it. An ``image`` is stored channels-last.
     """
 
     layer: int
@@ -43,9 +40,7 @@ def _pair(given: Any) -> Pair:
 class LayerRecorder:
     """Records layers, with symbolic activations and ``Segment`` parameters.
 
-    Attributes:
-        operations: The layers recorded so far.
-        shape: Per-sample shape of torch's result for the next call.
+    ``shape`` is the per-sample shape of torch's result for the next call.
     """
 
     def __init__(self, shape: tuple[int, ...]) -> None:

@@ -31,14 +31,10 @@ _MOST_TITLES = 20
 
 @dataclass(frozen=True)
 class EdgeColumns:
-    """The roles of the columns in an edge list.
+    """The column indices of an edge list; None for a missing column.
 
-    Attributes:
-        tail: Index of the source column.
-        head: Index of the target column.
-        weight: Index of the weight column, or None.
-        kind: Index of the column that marks an edge as directed, or None.
-        named: Whether the file has column names.
+    ``tail`` is the source, ``head`` the target, and ``kind`` marks an edge as directed.
+    ``named`` says whether the file has column names.
     """
 
     tail: int = 0

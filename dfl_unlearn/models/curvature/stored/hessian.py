@@ -104,10 +104,9 @@ def hessian_sums(
 class NewtonStep:
     """A Newton step and its error bound.
 
-    Attributes:
-        move: v, shape ``(P,)``; zero where the system could not be solved.
-        gradient_norm: Gradient norm of the objective before the step.
-        distance: Delta, the bound on the distance to the minimizer after it.
+    ``move`` ``(P,)`` is zero where the system could not be solved. ``gradient_norm`` is
+    taken before the step, and ``distance`` bounds the distance to the minimizer after
+    it.
     """
 
     move: Tensor

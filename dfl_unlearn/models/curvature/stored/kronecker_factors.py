@@ -149,12 +149,9 @@ def fisher_step(
     step that raises it that far is taken, or a slightly longer one as long as it flips
     more samples. Otherwise a default damping is used.
 
-    Args:
-        forget: The forget set, with the weights that it had in the sums.
-        theta: The current parameters, shape ``(P,)``.
-        retained: The factors of the retain set.
-        retained_weight: Total weight of the retain set.
-        step_sizes: T, the sum of the learning rates of training.
+    ``forget`` has the weights that it had in the sums. ``retained_weight`` is the
+    retain set's total, and ``step_sizes`` is T, the sum of the learning rates of
+    training.
     """
     model, weight = forget.model, float(forget.weights.sum())
     share = weight / retained_weight
