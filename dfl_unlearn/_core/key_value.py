@@ -41,7 +41,7 @@ def distinguishing_settings(lines: Iterable[str]) -> dict[str, str]:
     ``DEFAULT``. If all lines are equal, the value is "".
 
     Example:
-        >>> told_apart(["epsilon=1 steps=2", "epsilon=9 steps=2"])
+        >>> distinguishing_settings(["epsilon=1 steps=2", "epsilon=9 steps=2"])
         {'epsilon=1 steps=2': 'epsilon=1', 'epsilon=9 steps=2': 'epsilon=9'}
     """
     known = {line: _parse_line(line) for line in dict.fromkeys(lines)}

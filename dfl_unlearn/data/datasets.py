@@ -207,7 +207,7 @@ def _load_digits_arrays() -> tuple[NDArray[np.float64], NDArray[np.int64]]:
 
 @datasets.register("breast-cancer")
 def breast_cancer(*, statistics: Literal["test", "train"] = "test") -> Dataset:
-    """Breast cancer diagnosis, 569 records of 30 features, embedded in scikit-learn.
+    """Breast cancer diagnosis, 569 samples of 30 features, embedded in scikit-learn.
 
     Each feature is standardized. A fixed fifth of each class is the test set.
 

@@ -138,7 +138,7 @@ class ForgetRequest:
             )
         self._check_kind()
         for peer, rows in zip(self.peers, self.items, strict=False):
-            check_indices(peer, rows)
+            _check_indices(peer, rows)
 
     def _check_kind(self) -> None:
         """Check that the fields are consistent with the kind."""
@@ -214,7 +214,7 @@ class ForgetRequest:
                 "feature_dims: must be left out unless the kind is 'node_features', "
                 f"got kind {self.kind!r}; use ForgetRequest.graph"
             )
-        check_indices(self.peers[0], self.feature_dims)
+        _check_indices(self.peers[0], self.feature_dims)
 
     @classmethod
     def samples(
@@ -373,7 +373,7 @@ class ForgetRequest:
 
     def __repr__(self) -> str:
         """Return the constructor call, abbreviating long lists of indices."""
-        return format_request_call(self)
+        return _format_request_call(self)
 
     @property
     def is_nothing(self) -> bool:
@@ -507,7 +507,7 @@ class ForgetRequest:
             data.check_peer(peer)
         resolved = self._select_forget_set(data) if not self.is_resolved else self
         for peer, rows in zip(resolved.peers, resolved.items, strict=False):
-            check_still_retained(data, peer, rows)
+            _check_still_retained(data, peer, rows)
         size = resolved.size(data)
         if size == 0:
             raise InvalidForgetSetError(
@@ -548,7 +548,7 @@ class ForgetRequest:
         if kind == "peer":
             chosen[data.rows(request.requester)] = True
         for peer, rows in zip(request.peers, request.items, strict=False):
-            check_index_range(data, peer, rows)
+            _check_index_range(data, peer, rows)
             chosen[data.rows(peer).start + np.asarray(rows)] = True
         return chosen & data.keep
 
@@ -691,7 +691,7 @@ def sorted_edges(edges: Iterable[Sequence[int]]) -> tuple[tuple[int, int], ...]:
     return tuple(pairs)
 
 
-def check_indices(peer: int, rows: object) -> None:
+def _check_indices(peer: int, rows: object) -> None:
     """Check that indices are a non-empty, strictly ascending tuple of integers."""
     validate.of_type(tuple, items=rows)
     assert isinstance(rows, tuple)
@@ -714,7 +714,7 @@ def check_indices(peer: int, rows: object) -> None:
         )
 
 
-def check_index_range(data: "PeerData", peer: int, rows: tuple[int, ...]) -> None:
+def _check_index_range(data: "PeerData", peer: int, rows: tuple[int, ...]) -> None:
     """Reject indices that are out of range for a peer."""
     size = int(data.sizes[peer])
     for row in (rows[0], rows[-1]):
@@ -725,9 +725,9 @@ def check_index_range(data: "PeerData", peer: int, rows: tuple[int, ...]) -> Non
             )
 
 
-def check_still_retained(data: "PeerData", peer: int, rows: tuple[int, ...]) -> None:
+def _check_still_retained(data: "PeerData", peer: int, rows: tuple[int, ...]) -> None:
     """Reject indices that are out of range or already forgotten."""
-    check_index_range(data, peer, rows)
+    _check_index_range(data, peer, rows)
     kept = data.keep[data.rows(peer)][np.asarray(rows)]
     if not kept.all():
         raise InvalidForgetSetError(
@@ -758,7 +758,7 @@ def describe_request(request: ForgetRequest, labels: Sequence[str]) -> str:
     return f"{size:,} sample{'' if size == 1 else 's'} of {owners}"
 
 
-def format_request_call(request: ForgetRequest) -> str:
+def _format_request_call(request: ForgetRequest) -> str:
     """Format a request as its constructor call, abbreviating long lists."""
     owners = [validate.show(peer) for peer in request.peers]
     owner = owners[0] if owners else ""

@@ -236,8 +236,8 @@ def lists(
         for row in rows:
             if not _is_integer(row):
                 raise DataError(
-                    f"lists[{peer}]: must hold sample indices, got {validate.show(row)}; "
-                    "count the samples from 0"
+                    f"lists[{peer}]: must hold sample indices, got "
+                    f"{validate.show(row)}; count the samples from 0"
                 )
             if not 0 <= int(row) < len(labels):
                 raise DataError(
@@ -286,6 +286,6 @@ def _check_partition(name: str, parts: Sequence[NDArray[np.int64]], rows: int) -
     unsorted = owner[1:][(np.diff(used) < 0) & (np.diff(owner) == 0)]
     if len(unsorted):
         raise DataError(
-            f"{name}: indices must be ascending, got others for peer {unsorted[0]}; sort "
-            "them"
+            f"{name}: indices must be ascending, got others for peer {unsorted[0]}; "
+            "sort them"
         )

@@ -423,7 +423,7 @@ class PeerData:
 
         Example:
             >>> PeerData.load("digits", peers=4).with_features("random", width=99).store
-            TensorBatch(1438 rows of 100 float64)
+            TensorBatch(1438 samples of 100 float64)
         """
         from dfl_unlearn.data.extractors.with_features import (
             make_feature_options,
@@ -634,7 +634,7 @@ class PeerData:
         Returns:
             The same data, in which peer i is the one named ``names[i]``.
         """
-        return reorder_peers(self, names)
+        return _reorder_peers(self, names)
 
     def pooled(self) -> "PeerData":
         """Return all samples at a single peer, with forgotten ones still marked."""
@@ -692,8 +692,8 @@ def _offsets_from_sizes(sizes: Sequence[int]) -> NDArray[np.int64]:
     return np.concatenate([[0], np.cumsum(sizes)]).astype(np.int64)
 
 
-def reorder_peers(data: PeerData, names: Sequence[str]) -> PeerData:
-    """Return the data with its peers reordered; see ``PeerData.reorder_peers``."""
+def _reorder_peers(data: PeerData, names: Sequence[str]) -> PeerData:
+    """Return the data with its peers reordered; see ``PeerData.arranged``."""
     known = [_normalize_name(name) for name in data.peer_names or ()]
     wanted = [_normalize_name(name) for name in names]
     if sorted(known) != sorted(wanted):

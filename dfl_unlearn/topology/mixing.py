@@ -70,7 +70,7 @@ mixing_rules: Registry[Matrix] = Registry(
 
 @mixing_rules.register("metropolis-hastings")
 def metropolis_hastings(graph: nx.Graph) -> csr_array:
-    r"""Weight each edge by the larger degree of its ends; works on every graph.
+    r"""Weight each edge by the larger degree of its ends; any undirected graph.
 
     Edge (i, j) gets weight :math:`1 / (1 + \max(d_i, d_j))`; the rest of each row stays
     on the diagonal, which is always positive. The result is symmetric and doubly
@@ -148,7 +148,7 @@ def best_constant(graph: nx.Graph) -> csr_array:
     In terms of the Laplacian's second smallest and largest eigenvalues, the fastest
     weight is :math:`2 / (\lambda_2 + \lambda_N)`. If that exceeds 1 / (largest degree),
     it would make a diagonal entry negative. The largest allowed weight is then optimal,
-    because the SLEM is convex in the weight.
+    because the SLEM is convex in the weight. The graph must be undirected.
 
     Returns:
         W, symmetric and doubly stochastic, shape ``(N, N)``.

@@ -85,7 +85,7 @@ def quarantine_folder(folder: Path) -> Path | None:
 
 
 class _DeferredFlush:
-    """Implements ``disk.is_flush_deferred`` for one folder."""
+    """Implements ``filesystem.is_flush_deferred`` for one folder."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder

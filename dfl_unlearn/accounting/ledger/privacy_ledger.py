@@ -1,6 +1,6 @@
 """The privacy ledger: one account per owner, request and observer.
 
-An *owner* is the peer whose data are unlearned. An *observer* is whoever sees releases:
+An *owner* is the peer whose data are unlearned. An *observer* sees releases; it is
 a peer, a colluding set of peers, or the public. Fresh noise makes a new release and
 spends budget; forwarding or averaging earlier releases is free. An entry is written
 before its release and survives a crash: one that stays ``reserved`` counts as spent.

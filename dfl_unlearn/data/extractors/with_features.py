@@ -37,7 +37,7 @@ from dfl_unlearn.data.peers import PeerData
 from dfl_unlearn.errors import DataError, InvalidArgumentError, InvalidTypeError
 
 _TRIGGERED = 2000  # test images to trigger; as many as ``attack-success`` uses
-CONSTANT = 0.125
+_CONSTANT = 0.125  # the last feature
 _FLAT = 1e-5  # relative singular values below this are float32 rounding error
 
 
@@ -92,7 +92,7 @@ def replace_with_features(
     batches = [data.store, data.test, *(data.own_tests or ()), *triggered]
     parts = [batch.inputs for batch in batches] + ([] if centre is None else [centre])
     features = extract_features(extractor, parts, options, texts=data.texts)
-    mapped = fit_normalizer(None if centre is None else features.pop(), options.whiten)
+    mapped = _fit_normalizer(None if centre is None else features.pop(), options.whiten)
     store, test, *others = (
         TensorBatch(mapped(x), batch.labels)
         for x, batch in zip(features, batches, strict=True)
@@ -247,7 +247,7 @@ def _triggered_test_set(data: PeerData) -> list[TensorBatch]:
     return [TensorBatch(images, data.test.labels[index])]
 
 
-def fit_normalizer(public: Tensor | None, whiten: int | None) -> Network:
+def _fit_normalizer(public: Tensor | None, whiten: int | None) -> Network:
     """Return a map from features ``(R, K)`` to float64 vectors of norm at most 1.
 
     The mean of the features ``public`` is subtracted, and ``whiten`` of their principal
@@ -265,8 +265,8 @@ def fit_normalizer(public: Tensor | None, whiten: int | None) -> Network:
         if directions is not None:
             with threadpool_limits(1):  # stored runs must reproduce bitwise
                 x = torch.from_numpy(x.numpy() @ directions.numpy())
-        x = normalize(x, dim=1, eps=1e-300).mul_(math.sqrt(1 - CONSTANT**2))
-        return pad(x, (0, 1), value=CONSTANT)
+        x = normalize(x, dim=1, eps=1e-300).mul_(math.sqrt(1 - _CONSTANT**2))
+        return pad(x, (0, 1), value=_CONSTANT)
 
     return mapped
 

@@ -32,7 +32,7 @@ def arrays(
     The file contains ``inputs`` ``(R, ...)`` (uint8 images, or float32 or float64
     features) and ``labels`` ``(R,)`` (integers for classification, floats for
     regression), and optionally ``test_inputs`` and ``test_labels``. See
-    ``store.inputs.read_arrays`` for the files that are rejected.
+    ``_core.files.array_file.read_arrays`` for the files that are rejected.
 
     Args:
         file: The file.

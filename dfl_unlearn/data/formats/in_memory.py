@@ -4,9 +4,10 @@ All user-supplied training and test data pass through ``read_samples``. Table co
 are aligned by name. Labels are left unchanged until those of all peers are known (see
 ``data.labels``).
 
-Each item is read once, so a random transform is fixed at its first outcome. A few items
-are read again, and a warning is logged if they differ. A loader is read in the order of
-its dataset, ignoring shuffling, and only for the samples it would yield.
+Each item of a PyTorch dataset is read once, so a random transform is fixed at its first
+outcome. A few items are read again, and a warning is logged if they differ. A loader is
+read in the order of its dataset, ignoring shuffling, and only for the samples it would
+yield.
 """
 
 import logging
@@ -83,9 +84,7 @@ def read_samples(
     if isinstance(given, TensorBatch):
         return RawSamples(inputs=given.inputs, labels=given.labels)
     if isinstance(given, Dataset | DataLoader) or _is_list_of_pairs(given):
-        from dfl_unlearn.data.formats.in_memory import read_torch_dataset
-
-        found = read_torch_dataset(place, given, coming)
+        found = _read_torch_dataset(place, given, coming)
     elif isinstance(given, tuple | list) and len(given) == 2:
         found = _read_pair(place, *given)
     else:
@@ -277,7 +276,7 @@ def _to_tensor(array: Any) -> Tensor:
     if isinstance(array, Tensor):
         return array.detach().cpu()
     if hasattr(array, "toarray"):  # a SciPy sparse matrix
-        check_free_memory("inputs", array.shape[0], 8 * math.prod(array.shape))
+        _check_free_memory("inputs", array.shape[0], 8 * math.prod(array.shape))
         array = array.toarray()
     if np.ma.is_masked(array):
         array = np.ma.filled(np.ma.asarray(array, np.float64), np.nan)
@@ -369,7 +368,7 @@ def _describe_briefly(value: object) -> str:
     return validate.show(value)
 
 
-def check_free_memory(place: str, rows: int, nbytes: int) -> None:
+def _check_free_memory(place: str, rows: int, nbytes: int) -> None:
     """Raise before reading samples that would not fit into memory."""
     import psutil
 
@@ -382,7 +381,7 @@ def check_free_memory(place: str, rows: int, nbytes: int) -> None:
         )
 
 
-def read_torch_dataset(place: str, given: Any, coming: int = 0) -> RawSamples:
+def _read_torch_dataset(place: str, given: Any, coming: int = 0) -> RawSamples:
     """Read all samples of a dataset or loader, in the order of the dataset.
 
     Items are ``(input, label)`` pairs whose inputs are tensors, arrays, Pillow images
@@ -421,7 +420,7 @@ def read_torch_dataset(place: str, given: Any, coming: int = 0) -> RawSamples:
             base,
             index,
             lambda row: _to_array(_split_item(place, given[row])[0]),
-            lambda rows, size: check_free_memory(
+            lambda rows, size: _check_free_memory(
                 place, rows + coming, size // rows * (rows + coming)
             ),
         )
@@ -513,7 +512,7 @@ def _read_items(
     """Read all inputs into one array shaped by the first; also return the labels."""
     value, label = _split_item(f"{place}, sample 0", given[0])
     first = _convert_first_input(place, _to_array(value))
-    check_free_memory(place, count + coming, (count + coming) * first.nbytes)
+    _check_free_memory(place, count + coming, (count + coming) * first.nbytes)
     inputs = np.empty((count, *first.shape), first.dtype)
     inputs[0] = first
     labels = [label]

@@ -8,13 +8,14 @@ dtype, and the sum runs in sample order.
 Linear models use closed forms (``models.curvature.linear_models``). Other models use
 automatic differentiation on chunks of samples.
 
-The empirical Fisher information takes each sample's gradient at its true label; the
-true Fisher takes the expectation over labels drawn from the model, :math:`E_{y \sim
-p_\theta}[g(y) g(y)^\top]`. Here that expectation is exact: a sample appears once per
-class, weighted by the class probability. A regression has unit variance, so one
-pseudo-label at distance 1 from the prediction gives the same outer product. For the
-built-in losses the true Fisher information is the Gauss-Newton matrix (Martens, *New
-insights and perspectives on the natural gradient method*, 2020).
+The curvature is the Hessian or a Fisher information. The empirical Fisher takes each
+sample's gradient at its true label; the true Fisher takes the expectation over labels
+drawn from the model, :math:`E_{y \sim p_\theta}[g(y) g(y)^\top]`. In
+``sample_gradients`` that expectation is exact: a sample appears once per class,
+weighted by the class probability. A regression has unit variance, so one pseudo-label
+at distance 1 from the prediction gives the same outer product. For the built-in losses
+the true Fisher information is the Gauss-Newton matrix (Martens, *New insights and
+perspectives on the natural gradient method*, 2020).
 """
 
 import math

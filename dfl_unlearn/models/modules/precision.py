@@ -24,7 +24,7 @@ class DtypeAdapter(nn.Module):
         module: A copy of the module; its parameters may be rebound to other storage.
         only_float32: Whether it has to compute in float32.
         random: Whether it has layers that draw random numbers inside
-            ``dropout.dropping``.
+            ``dropout.dropout_enabled``.
     """
 
     def __init__(self, module: nn.Module, *, only_float32: bool, random: bool) -> None:

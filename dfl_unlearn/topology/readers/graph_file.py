@@ -2,7 +2,7 @@
 
 Size, encoding, nesting depth and element counts are limited. Formats that can contain
 code are rejected, and so are defects that a library would repair silently. Peers follow
-the order of the file; see ``topology.order``.
+the order of the file; see ``topology.peer_order``.
 """
 
 import re
