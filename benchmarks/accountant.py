@@ -1,8 +1,9 @@
-"""The sampled Gaussian at random rates, noises and orders against 30 digits.
+"""Accuracy of the subsampled Gaussian accountant against a 30-digit reference.
 
-Prints how far the accountant is above the exact divergence, how often it is below
-(never, or the exit status is 1), the same of Opacus and dp-accounting where they are
-installed, and the seconds of a curve of all default orders. Needs the extra crosscheck.
+For random sampling rates, noise multipliers and orders, prints how far the accountant
+exceeds the exact RDP and how often it falls below it (exit status 1 if ever). Opacus
+and dp-accounting are included if installed. Also prints the time for one curve over all
+default orders. Needs the extra ``crosscheck``.
 
     python benchmarks/accountant.py --cases 10000
 """
@@ -48,7 +49,7 @@ def dp_accounting(rate, noise, orders):
 
 def kind_of(order) -> str:
     if order == int(order):
-        return "whole orders"
+        return "integer orders"
     return "1.1 ... 10.9" if 1.1 <= order <= 10.9 else "other orders"
 
 
@@ -85,7 +86,7 @@ def main() -> int:
             finite = np.isfinite(ratios)
             low, high = ratios[finite].min(), ratios[finite].max()
             print(
-                f"{name:13} {kind:12} {len(found):5} cases: relative excess "
+                f"{name:13} {kind:14} {len(found):5} cases: relative excess "
                 f"{low:+.3e} ... {high:+.3e}, below exact {int((ratios < 0).sum())}, "
                 f"not finite {int((~finite).sum())}"
             )

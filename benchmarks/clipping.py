@@ -1,6 +1,6 @@
-"""A clipped sum of gradients, the step of private training, in processor time.
+"""CPU time of a clipped gradient sum, the step of private training.
 
-The kernels ``loop`` and ``ghost`` against Opacus's own wrapper for ghost clipping.
+Compares the kernels ``loop`` and ``ghost`` with Opacus's ghost clipping.
 
     python benchmarks/clipping.py
 """
@@ -34,7 +34,7 @@ def networks():
 
 
 def by_opacus(model, row):
-    """Return the same step as Opacus's users take it."""
+    """Return the same step, implemented with Opacus."""
     from opacus.grad_sample import GradSampleModuleFastGradientClipping
     from opacus.utils.fast_gradient_clipping_utils import DPLossFastGradientClipping
 
@@ -86,7 +86,9 @@ def main() -> None:
             case = {"model": name, "parameters": model.size, "rows": rows}
             table.append(case | taken | {"largest_difference": apart})
             told = ", ".join(f"{way} {ms:.1f}" for way, ms in taken.items())
-            print(f"{name} ({model.size:,}), {rows} rows: {told}; apart {apart:.0e}")
+            print(
+                f"{name} ({model.size:,}), batch {rows}: {told}; max diff {apart:.0e}"
+            )
     write_table("clipping", table)
 
 

@@ -1,7 +1,7 @@
-"""What the simulated clock adds to a round of 1,000 logistic peers.
+"""Overhead of the simulated clock in a round with 1,000 logistic regression peers.
 
-Prints the milliseconds of a training round without the clock, those of the clock alone,
-and the share, for a ring and a random 4-regular network of unlike peers.
+Prints the milliseconds of a training round without the clock and of the clock alone,
+and their ratio, for heterogeneous peers on a ring and a random 4-regular graph.
 
     python benchmarks/clock.py
 """
@@ -22,7 +22,7 @@ NOTHING = RecordPlan(parts=frozenset())
 
 
 class Rounds:
-    """Collects the seconds of the rounds, which the clock is no part of."""
+    """Callback that collects round times, which exclude the clock."""
 
     def __init__(self) -> None:
         self.seconds: list[float] = []
@@ -72,7 +72,7 @@ def main() -> None:
         clock_ms = 1000 * statistics.median(took)
         print(
             f"{name:<16} round {round_ms:.2f} ms, clock {clock_ms:.3f} ms "
-            f"({clock_ms / round_ms:.2%}); once {start_ms:.0f} ms"
+            f"({clock_ms / round_ms:.2%}); setup {start_ms:.0f} ms"
         )
 
 

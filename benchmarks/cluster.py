@@ -1,13 +1,13 @@
-"""Two Ray nodes on this machine: weak scaling, a model of cost, and its prediction.
+"""Weak scaling on two local Ray nodes, with a cost model and its prediction.
 
-The nodes are those of ``ray.cluster_utils.Cluster``: each has its own scheduler and
-object store, and rows pass between them over loopback. Every peer trains softmax
-regression on 200 images of random bytes, one epoch in batches of 32 a round.
+The nodes come from ``ray.cluster_utils.Cluster``: each has its own scheduler and object
+store, and they exchange parameters over loopback. Every peer trains softmax regression
+on 200 random images, with one epoch in batches of 32 per round.
 
-A round is modelled as the sum of four costs: per peer of a worker, per byte that the
-busiest worker receives, per worker, and per array that one worker sends to another. The
-last two pass through the driver one after the other. The costs are fitted to some jobs
-and checked on others. The last table is a prediction: nothing in it was run.
+A round is modelled as the sum of four costs: per peer on a worker, per byte that the
+busiest worker receives, per worker, and per array sent between workers. The last two
+are serialized by the driver. The costs are fitted on some jobs and validated on others.
+The last table is a prediction, not a measurement.
 
     python benchmarks/cluster.py
     python benchmarks/cluster.py --machines 8 --gigabits 1
@@ -53,14 +53,14 @@ from dfl_unlearn.rng import RngTree
 from dfl_unlearn.simulation.simulator import initial_state
 
 ROW_BYTES = 4 * 7850
-EACH = 1024  # peers of a node
-TRIPS = 4  # over the network in a round: the call, asking for rows, rows, the answer
-WARM = 4  # rounds until the object stores have touched their memory
+EACH = 1024  # peers per node
+TRIPS = 4  # network trips per round: call, request for parameters, parameters, reply
+WARM = 4  # warm-up rounds, until the object stores have touched their memory
 
 
 @dataclass(frozen=True)
 class Job:
-    """Some workers with ``each`` peers; ``fitted`` ones give the costs."""
+    """``workers`` with ``each`` peers each; ``fitted`` jobs determine the costs."""
 
     network: str
     workers: int
@@ -72,19 +72,19 @@ class Job:
         return self.workers * self.each
 
     def amounts(self, cores: int) -> np.ndarray:
-        """Return peers, bytes, workers and arrays, from the engine's own cut."""
+        """Return peers, bytes, workers and arrays under the engine's partition."""
         weights = load_topology(self.network, n=self.peers).weights
         links = split_mixing_matrix(
             weights, np.split(np.arange(self.peers), self.workers)
         )
-        turns = max(1, self.workers / cores)  # of workers that share a core
+        turns = max(1, self.workers / cores)  # workers that share a core take turns
         received = ROW_BYTES * max(one.boundary for one in links)
         arrays = sum(len(one.send) for one in links)
         return np.array([turns * self.each, turns * received, self.workers, arrays])
 
 
 NETWORKS = ("ring", "random-regular")
-JOBS = (  # fewer workers first: a job takes over those of the one before
+JOBS = (  # fewer workers first: each job reuses those of the previous one
     *(Job(name, n, EACH, fitted=n == 2) for name in NETWORKS for n in (2, 1)),
     Job("ring", 2, 16, fitted=True),
     Job("torus", 2, 512),
@@ -98,7 +98,7 @@ JOBS = (  # fewer workers first: a job takes over those of the one before
 
 @contextmanager
 def two_nodes(workers: int) -> Iterator[None]:
-    """Start and join two nodes that listen on loopback only and ask for a token."""
+    """Start and join two loopback-only nodes with token authentication."""
     settings = runtime._ENVIRONMENT | {"RAY_AUTH_TOKEN": secrets.token_hex(32)}
     node = {"num_cpus": -(-workers // 2), "object_store_memory": 400 * 2**20}
     with (
@@ -149,7 +149,7 @@ def measure(job: Job, kernel: str, rounds: int) -> tuple[float, float, float]:
 
 
 def fit(seconds: dict[Job, float]) -> np.ndarray:
-    """Return the costs with the least relative errors, and print how they hold."""
+    """Fit the costs by least relative error, and print the quality of the fit."""
     amounts = {job: job.amounts(resources.default_worker_count()) for job in seconds}
     shares = np.array([amounts[job] / seconds[job] for job in seconds if job.fitted])
     unit = shares.max(axis=0)
@@ -168,22 +168,23 @@ def fit(seconds: dict[Job, float]) -> np.ndarray:
         )
     peer, byte, worker, array = 1e3 * costs
     print(
-        f"ms: a peer {peer:.3f}, a megabyte {1e6 * byte:.2f}, a worker {worker:.2f}, "
-        f"an array {array:.2f}"
+        f"ms per peer {peer:.3f}, per MB {1e6 * byte:.2f}, per worker {worker:.2f}, "
+        f"per array {array:.2f}"
     )
     write_table("cluster", rows)
     return costs
 
 
 def predict(costs: np.ndarray, evaluating: float, args: argparse.Namespace) -> None:
-    """Print what the model says of machines with one worker each.
+    """Print the model's prediction for machines with one worker each.
 
-    - evaluating: Seconds that the driver takes to fetch and evaluate one peer.
+    ``evaluating`` is the driver's time, in seconds, to fetch and evaluate one peer.
     """
     wire, peers = 8 / (args.gigabits * 1e9), args.machines * EACH
     print(
-        f"PREDICTED, not measured: {args.machines} machines, {peers:,} peers, assuming "
-        f"{args.gigabits:g} Gbit/s each way at each and {args.latency_ms:g} ms"
+        f"PREDICTED, not measured: {args.machines} machines, {peers:,} peers, "
+        f"assuming {args.gigabits:g} Gbit/s full duplex each and {args.latency_ms:g} "
+        "ms latency"
     )
     for network in ("ring", "torus", "random-regular"):
         amounts = Job(network, args.machines, EACH).amounts(args.machines)
@@ -191,8 +192,9 @@ def predict(costs: np.ndarray, evaluating: float, args: argparse.Namespace) -> N
         rows += amounts[1] * wire + TRIPS * args.latency_ms / 1e3
         whole = work + rows + sum(calls)
         print(
-            f"{network:15} a round {whole:.2f} s (work {work:.2f}, rows {rows:.2f}, "
-            f"calls {sum(calls):.2f}), {args.machines * work / whole:.1f} x one worker"
+            f"{network:15} round {whole:.2f} s (compute {work:.2f}, transfer "
+            f"{rows:.2f}, calls {sum(calls):.2f}), {args.machines * work / whole:.1f} "
+            "x one worker"
         )
     print(
         f"an evaluation at the driver {peers * (evaluating + ROW_BYTES * wire):.1f} s"

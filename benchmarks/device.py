@@ -1,14 +1,13 @@
-"""A GPU against two CPU cores: seconds per round, memory, and whether they agree.
+"""Comparison of a GPU with two CPU cores: time per round, memory and agreement.
 
-1,000 peers with an MLP and 100 with a CNN, the job of ``peers.py``. Both sides are
-calls of ``simulate`` that neither evaluate nor keep states on the way; the cores are
-two Ray workers. The first round is not timed. The losses of all peers are compared in
-the second round, since rounding grows from round to round in the CNN, and the accuracy
-at the end.
+Runs the job of ``peers.py`` for 1,000 peers with an MLP and 100 with a CNN. Both sides
+call ``simulate`` without intermediate evaluation or checkpoints; the CPU side uses two
+Ray workers. The first round is not timed. The peers' losses are compared in the second
+round, since rounding differences grow over rounds in the CNN, and accuracy at the end.
 
-    python benchmarks/device.py                      # says so where torch sees no GPU
-    python benchmarks/device.py --chunks 128,1024 --kernels auto,vmap   # to tune one
-    python benchmarks/device.py --device cpu --peers 32   # tries the script without one
+    python benchmarks/device.py                      # exits if there is no GPU
+    python benchmarks/device.py --chunks 128,1024 --kernels auto,vmap   # for tuning
+    python benchmarks/device.py --device cpu --peers 32   # smoke test without a GPU
 """
 
 import argparse
@@ -35,11 +34,11 @@ from dfl_unlearn.engine.training.device_memory import device_sizes
 from dfl_unlearn.errors import DflUnlearnError
 
 JOBS = {"mlp": 1000, "small-cnn": 100}
-LOSS, ACCURACY = 1e-3, 0.005  # how far the two may be apart
+LOSS, ACCURACY = 1e-3, 0.005  # tolerances for agreement
 
 
 def trained(job: Job, config: SimulationConfig, **execution: Any) -> SimpleNamespace:
-    """Return what is compared of one run."""
+    """Train once and return the values to compare."""
     rounds = []
     run = simulate(
         job.topology,
@@ -59,7 +58,7 @@ def trained(job: Job, config: SimulationConfig, **execution: Any) -> SimpleNames
 
 
 def compare(job: Job, args: argparse.Namespace) -> Iterator[dict[str, Any]]:
-    """Yield a row for every kernel and size of chunks on the device."""
+    """Yield a table row for every kernel and chunk size on the device."""
     record = RecordPlan(parts=frozenset({"gradient_norms"}))
     plain = replace(job.config, evaluate_every=0, evaluate_rows=100, record=record)
     configs = [
@@ -68,7 +67,7 @@ def compare(job: Job, args: argparse.Namespace) -> Iterator[dict[str, Any]]:
     ]
     cores, gpu = trained(job, plain, engine="ray", workers=2), args.device != "cpu"
     for config in configs:
-        name = device_name(config)  # starts CUDA, which has no statistics before
+        name = device_name(config)  # initializes CUDA, which its statistics require
         if gpu:
             torch.cuda.reset_peak_memory_stats(args.device)
         there = trained(job, config)
@@ -110,16 +109,18 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--device", default="cuda")
-    parser.add_argument("--job", choices=JOBS, help="one of the two alone")
-    parser.add_argument("--peers", type=int, help="in place of 1000 and 100")
+    parser.add_argument("--job", choices=JOBS, help="run only this job")
+    parser.add_argument("--peers", type=int, help="override 1000 and 100")
     parser.add_argument("--rounds", type=int, default=12)
-    parser.add_argument("--kernels", default="auto", help="of the device")
-    parser.add_argument("--chunks", type=numbers, default=["auto"], help="its peers")
+    parser.add_argument("--kernels", default="auto", help="kernels on the device")
+    parser.add_argument(
+        "--chunks", type=numbers, default=["auto"], help="peers per chunk"
+    )
     args, rows = parser.parse_args(), []
     if args.rounds < 2:
         parser.error(f"--rounds: must be at least 2, got {args.rounds}")
     if args.device != "cpu" and not torch.cuda.is_available():
-        print("torch sees no GPU here: nothing to compare")
+        print("no GPU is available to torch: nothing to compare")
         return
     for name in [args.job] if args.job else JOBS:
         job = Job.of(name, args.peers or JOBS[name], rounds=args.rounds)

@@ -1,12 +1,12 @@
-"""Seconds per round: the engine against a plain Python loop over nn.Module peers.
+"""Time per round of the engine and of a plain Python loop over nn.Module peers.
 
-Both sides train the same job in the same process, round by round in turn: N peers on a
-random 4-regular graph, 200 samples of 784 floats each, one reshuffled epoch of plain
-SGD in batches of 32 per round, then Metropolis mixing; one thread. The plain loop is
-what one writes first: a list of modules, a list of torch optimizers.
+Both sides train the same job in one process and thread, alternating by round: N peers
+on a random 4-regular graph, each with 200 samples of 784 floats. A round is one
+shuffled epoch of SGD in batches of 32, followed by Metropolis mixing. The plain loop is
+the naive implementation, with a list of modules and a list of torch optimizers.
 
-The last column is the share of what the core can multiply at that moment: arithmetic of
-the matrix products over that of one large product, measured after every round.
+The last column is the engine's matrix multiplication throughput as a fraction of that
+of one large product, which is measured after every round.
 
     python benchmarks/engine.py                 # the table of docs/benchmarks.md
     python benchmarks/engine.py --jobs cnn --peers 16 --rounds 3
@@ -62,9 +62,9 @@ JOBS = {
     "resnet8": (4,),
 }
 AIMS = {"softmax": 6.0, "mlp": 2.7, "cnn": 1.5}  # of others 1: not slower
-SHARES = {"softmax": 0.15, "mlp": 0.30, "cnn": 0.30}  # aims at the largest size
-# Operations of a sample's products, forwards and back; the first layer's inputs need no
-# gradient.
+SHARES = {"softmax": 0.15, "mlp": 0.30, "cnn": 0.30}  # at the largest size
+# Operations per sample in matrix products, forward and backward; the first layer's
+# inputs need no gradient.
 OPERATIONS = {
     "softmax": 4 * 784 * 10,
     "mlp": 4 * 784 * 64 + 6 * 64 * 10,
@@ -73,7 +73,7 @@ OPERATIONS = {
 
 
 def make_data(n: int) -> PeerData:
-    """Return n peers with 200 rows of class-dependent Gaussians each."""
+    """Return n peers, each with 200 samples from class-dependent Gaussians."""
     rng = np.random.default_rng(0)
     labels = rng.integers(0, 10, size=n * SAMPLES)
     inputs = rng.standard_normal((n * SAMPLES, 784), dtype=np.float32)
@@ -113,7 +113,7 @@ class Attending(nn.Module):
 
 
 def module_of(job: str) -> nn.Module:
-    """Return the module of a job, of torch's own layers."""
+    """Return a job's module, built from standard torch layers."""
     if job in ("gru", "lstm"):
         return Rows(nn.GRU if job == "gru" else nn.LSTM)
     if job in ("transformer", "transformer-drop"):
@@ -175,7 +175,7 @@ def model_of(job: str) -> FlatModel:
 
 
 class Engine:
-    """The same job here: inline, or on some Ray workers."""
+    """The same job on this package's engine, inline or on Ray workers."""
 
     def __init__(
         self,
@@ -197,7 +197,7 @@ class Engine:
         config = select_kernel(data, model, config)
         self.backend: Backend = Inline()
         if workers > 1:
-            # Copies for recovery are taken rarely here, as in a long run.
+            # Recovery checkpoints are infrequent, as in a long run.
             self.backend = RayBackend(
                 ExecutionConfig(engine="ray", workers=workers, checkpoint_every=25)
             )
@@ -228,7 +228,7 @@ def seconds(work: PlainLoop | Engine) -> float:
 
 
 def peak() -> float:
-    """Return the operations per second of a large product, now."""
+    """Measure the current operations per second of a large matrix product."""
     began = time.perf_counter()
     np.matmul(LARGE, LARGE, out=PRODUCT)
     return 2 * len(LARGE) ** 3 / (time.perf_counter() - began)
@@ -256,7 +256,7 @@ def main() -> None:
                     Engine(job, data, topology, kernel=args.kernel),
                 )
                 for side in sides:
-                    side.round()  # buffers are made here
+                    side.round()  # allocates the buffers
                 rounds = args.rounds if n < 1000 else min(args.rounds, 3)
                 pairs, shares = [], []
                 for _ in range(rounds):
@@ -275,7 +275,7 @@ def main() -> None:
                 )
                 if job in SHARES:
                     share = 100 * statistics.median(shares)
-                    print(f"  {share:.0f} % of a product's speed", end="")
+                    print(f"  {share:.0f} % of peak matmul throughput", end="")
                     if n == JOBS[job][-1]:
                         print(f" (aim {100 * SHARES[job]:.0f})", end="")
                 print(flush=True)

@@ -1,12 +1,13 @@
-"""The share of evaluation in a run with one every ten rounds, and what it gets wrong.
+"""Time spent on evaluation every ten rounds, and the error of its estimates.
 
-The run has default settings and shows its progress. Whatever time passes outside the
-rounds, from the end of the first to the end of the last, counts as evaluation; the
-start and the end of the run, which would lower the share, are left out.
+The run uses default settings and shows progress. All time outside the rounds, from the
+end of the first to the end of the last, counts as evaluation. Setup and teardown are
+excluded, since they would lower the fraction.
 
-``--errors`` compares the last scores with those on all test rows, which it times beside
-a large product of as many multiplications. ``--overlap`` needs two cores: it times a
-round and an evaluation one after the other, and in two threads.
+``--errors`` compares the final estimates with evaluation on the full test set, and
+times the latter against a large matrix product with as many multiplications.
+``--overlap`` needs two cores: it times a round and an evaluation sequentially and in
+two threads.
 
     python benchmarks/evaluation.py --errors
     python benchmarks/evaluation.py --kernel compiled --test-on-training-rows
@@ -36,7 +37,7 @@ from dfl_unlearn.rng import RngTree
 
 
 class Stamps:
-    """Notes the seconds of every round, and those that passed beside it."""
+    """Callback that records the time within and between rounds."""
 
     def __init__(self) -> None:
         self.rounds: list[float] = []
@@ -58,16 +59,16 @@ def timed(work, *args, **more):
 
 
 def errors(run: TrainedRun) -> None:
-    """Print how far estimates and plain samples are from the scores on all rows."""
+    """Print the errors of estimates and subsamples against the full test set."""
     given = run.model, run.state.params, run.data
     square = np.ones((2048, 2048), dtype=np.float32)
     pace = min(timed(np.matmul, square, square)[0] for _ in range(3)) / 2048**3
     seconds, true = timed(peer_scores, *given, rows="all")
     print(
-        f"all rows: {seconds:.1f} s (a large product "
+        f"full test set: {seconds:.1f} s (one large product "
         f"{pace * len(run.data.test) * run.state.params.numel():.1f} s); mean "
-        f"{true.mean():.4f}, worst {true.min():.4f}\n"
-        "root mean square errors in points: the mean, a peer, the worst score"
+        f"{true.mean():.4f}, worst {true.min():.4f}\nroot mean square errors in "
+        "points: mean, per peer, worst peer"
     )
     ways = {
         "estimated, 10 seeds": [
@@ -82,7 +83,7 @@ def errors(run: TrainedRun) -> None:
 
 
 def overlap(run: TrainedRun) -> None:
-    """Print what a second thread saves; the round then needs a copy of the state."""
+    """Print the saving of a second thread, which needs a copy of the state."""
     used, engine = run.info["arithmetic"], Inline()
     nothing = RecordPlan(parts=frozenset())
     config = replace(run.config, kernel=used["kernel"], record=nothing)
@@ -103,7 +104,7 @@ def overlap(run: TrainedRun) -> None:
     rounds = range(run.state.round, run.state.round + 14, 2)
     pairs = [(timed(in_turn, t)[0], timed(together, t + 1)[0]) for t in rounds]
     one, two = np.median(pairs, axis=0)
-    print(f"an evaluation and a round: in turn {one:.2f} s, in two threads {two:.2f} s")
+    print(f"evaluation and round: sequential {one:.2f} s, two threads {two:.2f} s")
 
 
 def main() -> None:

@@ -1,7 +1,7 @@
-"""What a round under faults costs, against one without; ratios within one run.
+"""Time of a round with faults relative to one without.
 
-Rounds with and without faults are run in turn, so a busy machine slows both. Prints the
-median ratio and the milliseconds of each, for several plans and networks.
+Rounds with and without faults alternate, so a busy machine slows both. Prints the
+median ratio and the milliseconds of each, for several fault plans and network sizes.
 
     python benchmarks/faults.py --rounds 60
 """

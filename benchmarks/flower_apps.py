@@ -1,15 +1,15 @@
-"""What a Flower app costs among peers: a message, and a round beside Flower's engine.
+"""Overhead of Flower apps among peers: per message, and per round against Flower.
 
     python benchmarks/flower_apps.py            # both parts
     python benchmarks/flower_apps.py messages
 
-A message is the median processor time from one call of a client to the next, where
-clients only unpack and pack their arrays. Beside it stands a client's share of the
-whole round, with the server's average, the check of it and the gossip.
+The message time is the median CPU time between consecutive client calls, with clients
+that only unpack and pack their arrays. A second value is the round's time per client,
+which includes the server's aggregation, its verification and gossip.
 
-A round is the median elapsed time of ``experiments/flower_app`` with eight clients that
-train and evaluate. Flower's engine gets a Ray actor per core, at most eight; ours has
-one thread. The first round, with all that starts, is shown apart.
+The round time is the median wall time of ``experiments/flower_app`` with eight clients
+that train and evaluate. Flower's engine gets one Ray actor per core, at most eight;
+ours uses one thread. The first round includes startup and is shown separately.
 """
 
 import argparse

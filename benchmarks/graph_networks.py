@@ -1,8 +1,8 @@
-"""A training step of graph networks: ours on sparse features against PyTorch Geometric.
+"""Training step of graph neural networks: sparse features against PyTorch Geometric.
 
-Both take full-batch steps of Adam on the same graph from the same parameters, with the
-networks' usual dropout, in turn, in one process and with one thread. That they compute
-the same is a test (tests/graph/test_graph_models.py). Needs the extra graph.
+Both take full-batch Adam steps on the same graph from the same parameters, with the
+usual dropout, alternating in one process and thread. tests/graph/test_graph_models.py
+checks that they compute the same values. Needs the extra ``graph``.
 
     python benchmarks/graph_networks.py                       # Cora, from local files
     python benchmarks/graph_networks.py --graph karate
@@ -31,7 +31,7 @@ AIM = 2.0
 
 
 class Theirs(torch.nn.Module):
-    """The same two layers of PyTorch Geometric."""
+    """The same two layers in PyTorch Geometric."""
 
     def __init__(self, backbone, features, classes):
         super().__init__()

@@ -1,9 +1,9 @@
-"""What knowing everybody's influence costs beside the training it describes.
+"""Cost of computing all peers' influence, relative to training.
 
-1,000 peers on a random 4-regular graph, softmax regression, 1,000 rounds: influence of
-all peers on all peers from the network alone, and the bounds from recorded gradient
-norms; the training is timed on some of its rounds. Then what recording these norms
-costs a round.
+Softmax regression with 1,000 peers on a random 4-regular graph, for 1,000 rounds. Times
+the pairwise influence from the topology alone and the bounds from recorded gradient
+norms; the training time is extrapolated from a few rounds. Also measures the overhead
+of recording the norms.
 
     python benchmarks/influence.py
 """
@@ -35,7 +35,7 @@ def main() -> None:
         side = Engine("softmax", make_data(PEERS), topology)
         side.round()
         pairs = []
-        for _ in range(25):  # the same round with and without the norms, in turn
+        for _ in range(25):  # alternate rounds with and without the norms
             with_norms = seconds(side)
             stacked._squared_norms = lambda gradient: np.zeros(len(gradient))
             pairs.append((with_norms, seconds(side)))
@@ -46,7 +46,7 @@ def main() -> None:
         influence_matrix(topology, ROUNDS)
         alone = time.perf_counter() - began
         began = time.perf_counter()
-        # As long a record as the training would have left.
+        # Extend the record to the length of a full training run.
         long = replace(
             record,
             step_sizes=np.resize(record.step_sizes, ROUNDS),

@@ -1,7 +1,8 @@
-"""Where a round of the races goes, and what the compiled kernel gains with other steps.
+"""Time breakdown of a round, and the compiled kernel's speed-up on other steps.
 
-The limit is the time of a round's matrix products, forth and back, at the speed of one
-large product. Beside it stands the time of reading the rows once. One thread.
+``limit`` is the time that a round's forward and backward matrix products would take at
+the throughput of one large product. ``reading`` is the time to read all samples once.
+Uses one thread.
 
     python benchmarks/kernel_parts.py
 """
@@ -33,7 +34,7 @@ PARTS = {
 
 
 def milliseconds(job: Job) -> dict[str, float]:
-    """Return the medians of the parts over a run's rounds but the first."""
+    """Return each part's median time over all rounds except the first."""
     rounds: list[Counter] = []
 
     def timed(part, method):
@@ -65,7 +66,7 @@ def limits(job: Job) -> dict[str, float]:
     rows = job.data.store.inputs
     program = require_program(job.model, rows)
     first = next(i for i, op in enumerate(program.operations) if op.weight >= 0)
-    # Three products a layer; the first one's inputs need no gradient.
+    # Three products per layer; the first layer's inputs need no gradient.
     spared = replace(program, operations=program.operations[: first + 1]).products
     operations = 2 * len(rows) * (3 * program.products - spared)
     speed = statistics.median(engine.peak() for _ in range(9))

@@ -1,7 +1,7 @@
-"""One step of a method for one model against the same step in plain torch.
+"""Time of one step of a single-model method, against the same step in plain torch.
 
-A method's step works on one flat vector; plain torch has one tensor per parameter of
-the module. Prints the microseconds of both, medians of the same run in turn, and their
+A method's step works on one flat vector, while plain torch has one tensor per
+parameter. Prints the median microseconds of both, measured alternately, and their
 ratio, for two optimizers and batch sizes.
 
     python benchmarks/local_methods.py
@@ -95,7 +95,7 @@ def main() -> None:
                         times.append(1e6 * (time.perf_counter() - began))
             flat, plain = (statistics.median(times) for times in took)
             print(
-                f"{rows:>4} rows, {spec.kind:<5} flat {flat:6.0f} us, plain "
+                f"batch {rows:>3}, {spec.kind:<5} flat {flat:6.0f} us, plain "
                 f"{plain:6.0f} us, ratio {flat / plain:.2f}"
             )
 

@@ -1,6 +1,6 @@
-"""Accounting 10,000 equal steps of private training, at all default orders.
+"""Time to account for 10,000 identical private training steps at all default orders.
 
-Ours against Opacus's accountant, which is told every step, as its users tell it.
+Compares this package with Opacus's accountant, which is called once per step as usual.
 
     python benchmarks/many_steps.py
 """
@@ -37,7 +37,7 @@ def theirs() -> float:
 def main() -> None:
     rows = []
     for name, account in (("this package", ours), ("opacus", theirs)):
-        account()  # libraries are loaded, nothing else is kept
+        account()  # warm-up: loads libraries but caches no result
         taken = []
         for _ in range(5):
             began = time.perf_counter()

@@ -1,8 +1,8 @@
-"""Peak memory of training beside its estimate, each size in a fresh process.
+"""Peak memory of training against its estimate, each size in a fresh process.
 
-Prints, per size, what the process held before, the estimate of what comes, the measured
-peak and the ratio peak / estimate: of everything, and of what came alone. With Ray the
-processes of the run are added up, shared pages counted in parts (PSS), every 50 ms.
+For each size, prints the memory held before training, the estimate, the measured peak,
+and the ratio of peak to estimate, both in total and for the increase alone. With Ray,
+the proportional set sizes (PSS) of all the run's processes are summed every 50 ms.
 
     python benchmarks/memory.py            # all sizes, about two minutes
     python benchmarks/memory.py logistic-1000
@@ -21,7 +21,7 @@ from typing import Any
 
 @dataclass(frozen=True, kw_only=True)
 class Size:
-    """One run: synthetic rows of MNIST's shape, a ring."""
+    """One run on a ring, with synthetic samples of MNIST's shape."""
 
     peers: int
     model: str
@@ -47,7 +47,7 @@ SIZES = {
 
 
 def data_for(size: Size):
-    """Return uint8 images of random bytes, the same for every peer's share."""
+    """Return random uint8 images, equally many for every peer."""
     import torch
 
     from dfl_unlearn import PeerData
@@ -101,7 +101,7 @@ def own_peak() -> int:
 
 
 def one(name: str) -> dict[str, Any]:
-    """Train one size in this process and return its figures."""
+    """Train one size in this process and return its measurements."""
     from dfl_unlearn import SimulationConfig, load_topology, simulate
     from dfl_unlearn.engine.config import ExecutionConfig
     from dfl_unlearn.engine.training.memory import training_memory
@@ -145,7 +145,7 @@ def main() -> None:
         return
     print(
         f"{'size':<22}{'held':>8}{'estimate':>10}{'peak':>8}{'ratio':>8}"
-        f"{'of what came':>14}   (MB)"
+        f"{'increase only':>14}   (MB)"
     )
     for name in args.names or SIZES:
         done = subprocess.run(

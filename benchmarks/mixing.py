@@ -1,8 +1,8 @@
-"""Mixing against copying memory, and whether training keeps its memory.
+"""Time of mixing relative to a memory copy, and memory growth during training.
 
-One gossip average of 1,000 peers with 50,890 parameters, written into the second
-buffer, against one copy of the same array; then 100 rounds in which the resident memory
-must not grow.
+Compares one gossip average of 1,000 peers with 50,890 parameters, written to the second
+buffer, with one copy of the same array. Then measures the growth of resident memory
+over 100 rounds.
 
     python benchmarks/mixing.py
 """
@@ -65,7 +65,7 @@ def mixing() -> list[dict[str, object]]:
 
 
 def growth(rounds: int = 100) -> float:
-    """Return by how much the resident memory grows, in MB."""
+    """Return the growth of resident memory, in MB."""
     side = Engine("mlp", make_data(100), load_topology("random-regular", n=100))
     process = psutil.Process()
     for _ in range(5):

@@ -1,11 +1,11 @@
-"""What Newton/Fisher costs and forgets with its defaults, beside retraining.
+"""Cost and effect of Newton/Fisher with its defaults, compared with retraining.
 
-Prints the tables of ``docs/newton.md``. Seconds are those of the processor.
+Prints the tables of ``docs/newton.md``. Seconds are CPU time.
 
     python benchmarks/newton.py [--only convex|networks|accuracy] [--fashion-mnist FILE]
 
-``accuracy`` needs MNIST below ``DFL_UNLEARN_DATA``. It includes Fashion-MNIST if given
-a file for the data set ``arrays``.
+``accuracy`` needs MNIST in ``DFL_UNLEARN_DATA``. It includes Fashion-MNIST if given a
+file in the format of the dataset ``arrays``.
 """
 
 import argparse
@@ -48,7 +48,7 @@ REQUESTS = {
     "class": ForgetRequest.class_(CLASS),
 }
 PARTITIONS = {"IID": {}, "non-IID": {"partition": "dirichlet", "alpha": 0.5}}
-# Model, data set, peers, rounds (None is the default) and seeds; none was used to tune.
+# Model, dataset, peers, rounds (None is the default) and seeds, none used for tuning.
 ACCURACY = (
     ("mlp", "digits", 8, None, (20, 21, 22)),
     ("mlp", "mnist", 8, None, (20, 21, 22)),
@@ -65,7 +65,7 @@ def digits(peers):
 
 
 def scores(run, state):
-    """Return the peers' mean accuracy, and how often a planted trigger works."""
+    """Return the peers' mean accuracy, and any backdoor's attack success rate."""
     x, y = run.data.test.inputs, run.data.test.labels
     asked = {"accuracy": (x, y)}
     if run.data.backdoor is not None:
@@ -120,7 +120,7 @@ def networks():
     for title, model, graph, rounds in (
         ("mlp", "mlp", nx.cycle_graph(8), None),
         ("small-cnn", "small-cnn", nx.cycle_graph(8), None),
-        ("own CNN", own, nx.barabasi_albert_graph(30, 2, seed=0), None),
+        ("custom CNN", own, nx.barabasi_albert_graph(30, 2, seed=0), None),
         ("resnet8", "resnet8", nx.cycle_graph(4), 25),
     ):
         data, _ = backdoored(

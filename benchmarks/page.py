@@ -1,10 +1,10 @@
-"""The page of a run with 64 peers and 200 rounds: its size, and how soon it is there.
+"""Size and load time of the HTML report of a run with 64 peers and 200 rounds.
 
-Prints the seconds that writing takes, the size, and the median time that Chromium needs
-until the page can be read, until its first figure, the network, is drawn, and until all
-are; then the same for plotly's own way of a slider, a frame of numbers per round and
-source, which is only parsed here (plotly would also have to take them in).
-Needs the extra browser and a Chromium.
+Prints the time to write the report, its size, and the median time that Chromium needs
+to show the text, the first figure (the topology) and all figures. The same is measured
+for plotly's native slider, with one frame per round and source; those frames are only
+parsed here, although plotly would also have to load them. Needs the extra ``browser``
+and Chromium.
 
     python benchmarks/page.py --peers 64 --rounds 200
 """
@@ -39,7 +39,7 @@ def example(peers, rounds):
 
 
 def with_all_frames(page, run):
-    """The same page with what plotly's own frames would add to it."""
+    """Return the same report with plotly's native frames added."""
     rounds = np.arange(1, run.config.rounds + 1)
     shares = pairwise_influence(run, rounds).shares
     frames = [
@@ -59,7 +59,7 @@ def with_all_frames(page, run):
 
 
 def timed(browser, path, repeats):
-    """Median seconds until a page can be read, has its network, and all figures."""
+    """Return median seconds until the text, the topology and all figures appear."""
     readable, first, drawn = [], [], []
     for _ in range(repeats):
         tab = browser.new_page(viewport={"width": 1280, "height": 900})
@@ -87,21 +87,21 @@ def main():
     if missing():
         sys.exit(missing())
     view = ResultsView.of(example(given.peers, given.rounds))
-    view.table  # metrics are a run's work, not the page's  # noqa: B018
+    view.table  # compute the metrics before timing  # noqa: B018
     with tempfile.TemporaryDirectory() as folder, launched() as browser:
         start = time.perf_counter()
         page = write_report(view, Path(folder) / "report.html")
         print(f"written in {time.perf_counter() - start:.1f} s")
         for name, path in (
-            ("this page", page),
+            ("this report", page),
             ("with plotly's frames", with_all_frames(page, view.run)),
         ):
             size = path.stat().st_size / 1e6
             readable, first, drawn = timed(browser, path, given.repeats)
             print(
-                f"{name}: {size:.2f} MB, words after {readable:.2f} s, "
-                f"the network after {first:.2f} s, all figures after {drawn:.2f} s "
-                f"(median of {given.repeats})"
+                f"{name}: {size:.2f} MB, text after {readable:.2f} s, topology after "
+                f"{first:.2f} s, all figures after {drawn:.2f} s (median of "
+                f"{given.repeats})"
             )
 
 

@@ -1,15 +1,16 @@
-"""Races against gossipy, decentralizepy, Flower and a plain loop, on the same job.
+"""Speed comparison with gossipy, decentralizepy, Flower and a plain loop.
 
     python benchmarks/peers.py --write           # the table of docs/benchmarks.md
     python benchmarks/peers.py softmax mlp --against gossipy,loop
 
-Every side trains the same rows from the same model, in a process of its own that is
-held to the race's cores. The sides take turns; the median of the turns' ratios counts,
-and only if both learned the same. This package has its default settings and plans 200
-rounds, of which the first are timed. docs/benchmarks.md has the rules.
+Every side trains on the same data from the same initial model, in a separate process
+pinned to the comparison's cores. The sides alternate, and the result is the median
+ratio over repetitions; it counts only if both learned the same model. This package uses
+its default settings and plans 200 rounds, of which the first few are timed. See
+docs/benchmarks.md for the rules.
 
-A program that is not installed is skipped. decentralizepy's peers send each other
-pickles over ports of 127.0.0.1, so use a machine whose other users you trust.
+Programs that are not installed are skipped. decentralizepy's peers exchange pickles
+over ports of 127.0.0.1, so use a machine whose other users you trust.
 """
 
 import argparse
@@ -24,7 +25,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, get_args
 
-if __name__ == "__main__":  # for all sides; engine.py says why without the preset
+if __name__ == "__main__":  # for all sides; see engine.py on OPENBLAS_CORETYPE
     os.environ.update({f"{x}_NUM_THREADS": "1" for x in ("OMP", "MKL", "OPENBLAS")})
     os.environ.pop("OPENBLAS_CORETYPE", None)
 
@@ -45,23 +46,23 @@ SOURCES = {
     "decentralizepy": "see https://github.com/sacs-epfl/decentralizepy",
     "flower": "pip install flwr",
 }
-# Each program shuffles in its own way; these leave room for that.
+# Tolerances, since each program shuffles differently.
 ACCURACY_APART, MODELS_APART = 0.1, 0.2
 
 
 @dataclass(frozen=True)
 class Race:
-    """One job, who runs it and the ratios that are aimed at.
+    """One job and the programs that it is compared with.
 
     Attributes:
         model: A name for ``others.job.module_of``.
         peers: N.
-        aims: Who -> how many times as long a round shall take there, or None.
-        rounds: That every side trains; the first is not timed.
-        rows: Of each peer.
-        cores: That every side may use.
-        workers: Of this package: 1 is one process.
-        turns: How often every side trains.
+        aims: Keyed by the programs to compare with; the values are unused.
+        rounds: Rounds per side; the first is not timed.
+        rows: Samples per peer.
+        cores: Cores available to each side.
+        workers: Workers of this package; 1 is a single process.
+        turns: Repetitions per side.
     """
 
     model: str
@@ -100,14 +101,14 @@ RACES = {
 
 @dataclass(frozen=True, kw_only=True)
 class Turn:
-    """What one side did once.
+    """Measurements of one repetition of one side.
 
     Attributes:
-        seconds: Of the median round after the first.
-        first_s: Until the first round ended, with all that is started or compiled.
-        accuracy: Of the peers' mean model.
-        moved: That model less the first one, ``(P,)``.
-        kernel: That ran, on this package's side.
+        seconds: Median time per round, excluding the first.
+        first_s: Time until the first round ends, including startup and compilation.
+        accuracy: Test accuracy of the peers' mean model.
+        moved: That model minus the initial parameters, ``(P,)``.
+        kernel: The kernel that ran, on this package's side.
     """
 
     seconds: float
@@ -163,7 +164,7 @@ def take_turn(who: str, race: Race, args: argparse.Namespace) -> Turn:
 
 
 def in_new_process(who: str, race: Race, args: argparse.Namespace) -> Turn:
-    """Train one side in a process that has done nothing but import."""
+    """Train one side in a fresh process."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(
         ["dfl_unlearn.simulation.simulator", "torch._dynamo"]
@@ -173,7 +174,7 @@ def in_new_process(who: str, race: Race, args: argparse.Namespace) -> Turn:
 
 
 def compared(theirs: list[Turn], ours: list[Turn]) -> dict[str, Any]:
-    """Return the figures of two sides' turns."""
+    """Return the summary statistics of two sides' repetitions."""
     pairs, norm = list(zip(theirs, ours, strict=True)), np.linalg.norm
     ratios = [a.seconds / b.seconds for a, b in pairs]
     apart = float(np.max([norm(a.moved - b.moved) / norm(b.moved) for a, b in pairs]))
@@ -194,7 +195,7 @@ def compared(theirs: list[Turn], ours: list[Turn]) -> dict[str, Any]:
 
 
 def run(name: str, args: argparse.Namespace) -> Iterator[dict[str, Any]]:
-    """Yield a row for each opponent of a race: its figures, or why it was skipped."""
+    """Yield a row per competing program: its results, or why it was skipped."""
     race = RACES[name]
     theirs, ours = {who: [] for who in race.aims if who in args.against}, []
     skipped = {}
@@ -237,7 +238,7 @@ def line_of(row: dict[str, Any]) -> str:
 
 
 def with_rows(page: str, rows: list[dict[str, Any]]) -> str:
-    """Return the page with these rows in its table; those of other races stay."""
+    """Return the document with these rows updated in its table."""
     before, rest = page.split(HEAD)
     table, after = f"\n{rest}".split("\n\n", 1)
     lines = [*table.splitlines(), *map(line_of, rows)]
@@ -248,26 +249,28 @@ def with_rows(page: str, rows: list[dict[str, Any]]) -> str:
 
 
 def arguments(given: list[str] | None) -> argparse.Namespace:
-    """Return the checked command line."""
+    """Parse and validate the command line."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add, others = parser.add_argument, [LOOP, *SOURCES]
     add("races", nargs="*", default=list(RACES), help=", ".join(RACES))
     add("--against", type=lambda s: s.split(","), default=others, help=",".join(others))
-    add("--cores", type=int, choices=(1, 2), help="only the races on so many")
-    add("--turns", type=int, help="of every side; 3, in the longest races 1")
+    add("--cores", type=int, choices=(1, 2), help="only jobs with this core count")
+    add("--turns", type=int, help="repetitions (default 3; 1 for the longest jobs)")
     add("--planned", type=int, default=200, help="rounds that this package plans")
     add("--kernel", default="auto", choices=get_args(KernelName))
-    add("--port", type=int, default=21000, help="first of decentralizepy's 201")
-    add("--write", action="store_true", help="put the rows into docs/benchmarks.md")
+    add("--port", type=int, default=21000, help="first of decentralizepy's 201 ports")
+    add("--write", action="store_true", help="update the table in docs/benchmarks.md")
     args = parser.parse_args(given)
     for what, names, known in (
         ("races", args.races, RACES),
         ("--against", args.against, others),
     ):
         if unknown := [name for name in names if name not in known]:
-            parser.error(f"{what}: must be of {', '.join(known)}, got {unknown[0]!r}")
+            parser.error(
+                f"{what}: must be among {', '.join(known)}, got {unknown[0]!r}"
+            )
     args.races = [
         name
         for name in args.races
@@ -284,7 +287,7 @@ def arguments(given: list[str] | None) -> argparse.Namespace:
         "auto",
         parser.get_default("planned"),
     ):
-        parser.error("--write: is for the defaults; leave out --kernel and --planned")
+        parser.error("--write: needs the defaults; omit --kernel and --planned")
     if args.write and HEAD not in PAGE.read_text("utf-8"):
         parser.error(f"--write: {PAGE} must have a table that begins with\n{HEAD}")
     return args
@@ -304,7 +307,9 @@ def main(given: list[str] | None = None) -> None:
     if rows:
         write_table("peers", rows)
     if not all(row["same_work"] for row in rows):
-        sys.exit("two sides did not learn the same, so their times say nothing")
+        sys.exit(
+            "two sides did not learn the same model, so their times are not comparable"
+        )
 
 
 if __name__ == "__main__":

@@ -1,12 +1,12 @@
-"""Ray workers against one, and the automatic choice against both engines.
+"""Scaling with Ray workers, and the automatic engine choice against both engines.
 
-First table: seconds per round on a ring and on a random 4-regular graph, softmax
-regression and an MLP, 1,000 peers with 200 samples of 784 floats, one reshuffled epoch
-in batches of 32 per round. The inline engine, one Ray worker and two take their rounds
-in turn, in one program.
+The first table gives seconds per round on a ring and a random 4-regular graph, for
+softmax regression and an MLP. Each of 1,000 peers has 200 samples of 784 floats and
+trains one shuffled epoch in batches of 32 per round. The inline engine, one Ray worker
+and two workers alternate by round in one process.
 
-Second table: whole runs, the start of Ray included, on a grid of sizes, each the better
-of two; ``auto`` must not fall below 0.95 times the better of ``inline`` and ``ray``.
+The second table times entire runs, including Ray's startup, on a grid of sizes (best of
+two). It compares ``auto`` with the faster of ``inline`` and ``ray``.
 
     python benchmarks/ray_workers.py              # the rows of docs/benchmarks.md
     python benchmarks/ray_workers.py --skip-grid --jobs softmax --rounds 5
@@ -78,7 +78,7 @@ def started(
 
 
 def on_ray(workers: int) -> RayBackend:
-    # Copies for recovery are taken rarely here, as in a long run.
+    # Recovery checkpoints are infrequent, as in a long run.
     return RayBackend(
         ExecutionConfig(engine="ray", workers=workers, checkpoint_every=25)
     )
@@ -121,7 +121,7 @@ def per_round(jobs: list[str], peers: int, rounds: int) -> None:
 
 
 def whole_run(name: str, data: PeerData, rounds: int, epochs: float) -> float:
-    """Return the seconds of a run, from nothing to the gathered state."""
+    """Return the seconds of a run, from startup to the gathered state."""
     execution = ExecutionConfig(engine="ray", workers=2)
     backend: Backend = Inline()
     if name == "ray":

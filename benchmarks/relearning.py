@@ -1,9 +1,9 @@
-"""The default walk of RR-DU beside retraining, model by model.
+"""RR-DU's default walk compared with retraining, for several models.
 
     python benchmarks/relearning.py               # all models, a few minutes
     python benchmarks/relearning.py head mlp
 
-Digits at unlike peers (Dirichlet 0.3), default training; all of peer 7 is forgotten.
+Uses digits with non-IID peers (Dirichlet 0.3) and default training; unlearns peer 7.
 """
 
 import sys
@@ -20,7 +20,7 @@ MODELS = ("logistic", "head", "mlp", "small-cnn", "own-cnn")
 
 
 def trained(name: str) -> TrainedRun:
-    """Train 16 peers on a ring; an own CNN at 30 on a Barabási-Albert graph."""
+    """Train 16 peers on a ring, or 30 with a custom CNN on a Barabási-Albert graph."""
     own = name == "own-cnn"
     source = "digits-unit" if name == "head" else "digits"
     peers = 30 if own else 16

@@ -1,7 +1,7 @@
-"""Trainings a second: many replicas of one run together against one after the other.
+"""Training runs per second: replicas of one run, batched against sequential.
 
-Both sides give the same bits, which is checked. The setting is that of the audit grid:
-logistic regression of 4 numbers at 6 peers on a ring; and digits at 8 peers.
+The script checks that both results are bitwise identical. It uses the audit grid's
+setting (logistic regression on 4 features, 6 peers on a ring) and digits with 8 peers.
 
     python benchmarks/replicas.py
     python benchmarks/replicas.py --replicas 512
@@ -27,7 +27,7 @@ REPEATS = 3
 
 
 def small() -> TrainedRun:
-    """Return six peers with eight rows of four numbers each."""
+    """Return a run of six peers, each with eight samples of four features."""
     draw = np.random.default_rng(0)
     parts = [(draw.normal(size=(8, 4)), draw.integers(2, size=8)) for _ in range(6)]
     data = PeerData.from_tensors(parts, test=parts[0])
@@ -35,7 +35,7 @@ def small() -> TrainedRun:
 
 
 def digits() -> TrainedRun:
-    """Return eight peers with the digits."""
+    """Return a run of eight peers on digits."""
     data = PeerData.load("digits", peers=8, partition="dirichlet", alpha=0.5)
     return trained("ring", data, SimulationConfig(rounds=40))
 
@@ -57,7 +57,7 @@ def main() -> None:
     parser.add_argument("--replicas", type=int, default=128)
     count = parser.parse_args().replicas
     for title, run in (
-        ("6 peers of 8 rows of 4 numbers", small()),
+        ("6 peers, 8 samples of 4 features each", small()),
         ("digits, 8 peers", digits()),
     ):
         seeds = [run.config.seed + k for k in range(count)]
@@ -79,13 +79,12 @@ def main() -> None:
                 ]
             )
             end = time.perf_counter()
-            assert torch.equal(together, alone), "not the same bits"
+            assert torch.equal(together, alone), "not bitwise identical"
             ratios.append((end - middle) / (middle - began))
             rates = count / (middle - began), count / (end - middle)
         print(
-            f"{title}: {rates[0]:.0f} trainings a second together, {rates[1]:.0f} one "
-            f"by one, ratio {sorted(ratios)[1]:.2f} ({min(ratios):.2f} to "
-            f"{max(ratios):.2f})"
+            f"{title}: {rates[0]:.0f} runs/s batched, {rates[1]:.0f} sequential, "
+            f"ratio {sorted(ratios)[1]:.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
         )
 
 

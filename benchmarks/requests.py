@@ -1,9 +1,9 @@
-"""Fifty certified requests, one after the other, on a network of 100 peers.
+"""Time of fifty consecutive certified requests with 100 peers.
 
-Softmax regression on digits. Five owners ask ten times each, every time for another
-row; each request goes to the outcome of the one before, and the ledger adds up what an
-owner's releases have told. Prints the seconds and each owner's composed epsilon beside
-the exact value for ten Gaussian releases.
+Softmax regression on digits. Five requesters each delete ten samples, one at a time.
+Each request is applied to the previous outcome, and the ledger composes each
+requester's releases. Prints the time, and each requester's composed epsilon next to the
+exact value for ten Gaussian releases.
 
     python benchmarks/requests.py
 """

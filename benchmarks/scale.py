@@ -1,7 +1,7 @@
-"""100,000 peers of softmax regression on one machine: seconds and memory per peer.
+"""Time and memory of softmax regression with 100,000 peers on one machine.
 
-MNIST has too few images for so many peers, so each draws its own from it, with
-replacement. Settings are the defaults. Takes 8 GB, more with a folder; Linux only.
+MNIST has too few images for so many peers, so each samples its images with replacement.
+Settings are the defaults. Needs 8 GB, or more with a run folder; Linux only.
 
     DFL_UNLEARN_DATA=... python benchmarks/scale.py
     DFL_UNLEARN_DATA=... python benchmarks/scale.py --network ring --folder runs/large
@@ -27,7 +27,7 @@ from dfl_unlearn.rng import RngTree
 
 
 def drawn(source: PeerData, peers: int, rows: int) -> PeerData:
-    """Return peers that each hold some of the source's rows."""
+    """Return peers that each hold a random sample of the source's data."""
     store, test = source.store, source.test
     index = RngTree(0).numpy("data-split").integers(len(store), size=(peers, rows))
     index = torch.from_numpy(index)
@@ -38,7 +38,7 @@ def drawn(source: PeerData, peers: int, rows: int) -> PeerData:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--peers", type=int, default=100_000)
-    parser.add_argument("--rows", type=int, default=6, help="of each peer")
+    parser.add_argument("--rows", type=int, default=6, help="samples per peer")
     parser.add_argument("--rounds", type=int, default=20)
     parser.add_argument("--data", default="mnist")
     parser.add_argument("--network", default="random-regular")

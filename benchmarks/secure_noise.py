@@ -1,7 +1,8 @@
-"""Numbers a second: exact noise on a grid against simulated noise from the seed.
+"""Throughput of exact discrete noise against simulated, seeded noise.
 
-Both sides make a whole release: ledger entry, noise, sum. The scalar line is the same
-sampler one number at a time, in fractions, as the tests' oracle has it.
+Both perform a complete release: ledger entry, noise and sum. The third line is the test
+oracle's version of the exact sampler, which draws one number at a time in rational
+arithmetic.
 
     python benchmarks/secure_noise.py                       # the three lines
     python benchmarks/secure_noise.py --numbers 7850 --repeats 20
@@ -41,7 +42,7 @@ def rate(numbers: int, repeats: int, work: Callable[[], object]) -> float:
 
 
 def release(mode: str, value: torch.Tensor) -> torch.Tensor:
-    """Return a value with noise, charged to a ledger in memory."""
+    """Return a noisy release of a value, recorded in an in-memory ledger."""
     noisy = GaussianRelease(sensitivity=0.05, noise_std=NOISE_STD, mode=mode)
     return noisy(
         value,
@@ -54,7 +55,7 @@ def release(mode: str, value: torch.Tensor) -> torch.Tensor:
 
 
 def main() -> None:
-    """Print one line for each way to draw."""
+    """Print one line per sampler."""
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--numbers", type=int, default=100_000)
     parser.add_argument("--repeats", type=int, default=9)
@@ -83,7 +84,7 @@ def main() -> None:
     )
     for name, found in rates.items():
         share = rates["simulated"] / found
-        print(f"{name:22} {found:12,.0f} numbers a second  (1/{share:,.1f})")
+        print(f"{name:22} {found:12,.0f} numbers/s  (1/{share:,.1f})")
 
 
 if __name__ == "__main__":

@@ -1,8 +1,9 @@
-"""What a user waits for before and beside training: imports, a small case, the demo.
+"""Startup times: imports, the overhead of a small sweep case, and the demo.
 
-Every line but the small case's is a fresh process, timed from outside; that of torch
-alone is the floor of all that train. The small case is that of ``sweep.py``: its time
-includes retraining, two protocols, metrics, files and its share of the sweep's tables.
+Every line except the small case's is a fresh process, timed externally. Importing torch
+is the lower bound for any command that trains. The small case is that of ``sweep.py``;
+its time includes retraining, two protocols, metrics, files and its part of the sweep's
+tables.
 
     python benchmarks/start.py
 """
@@ -36,7 +37,7 @@ def seconds_of(arguments: list[str]) -> float:
 
 def small_case(place: Path) -> tuple[float, float]:
     """Return the mean seconds of a case, and of its training."""
-    run_sweep(sweep_of(2), place / "warm", share=False)  # libraries are loaded
+    run_sweep(sweep_of(2), place / "warm", share=False)  # warm up the imports
     began = time.perf_counter()
     run_sweep(sweep_of(CASES), place / "small")
     whole = time.perf_counter() - began
@@ -51,7 +52,7 @@ def main() -> None:
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as place:
         whole, training = small_case(Path(place))
-        print(f"{whole - training:5.2f} s  a small case besides its training")
+        print(f"{whole - training:5.2f} s  a small case, excluding training")
         print(f"{training:5.2f} s  its training", flush=True)
         program = ["-m", "dfl_unlearn"]
         commands = {line: ["-c", line] for line in IMPORTS} | {

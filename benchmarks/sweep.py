@@ -1,12 +1,12 @@
-"""Small cases side by side against one process: cases per second, and their ratio.
+"""Throughput of a sweep of small cases, in parallel against one process.
 
-Both are measured in this run, on the same cases in fresh folders, tables included; and
-it is checked that digests and rows are the same. ``--turns`` deals the cases to several
-sweeps, since disks and shared cores are faster in one minute than in the next; each of
-them starts its workers. Neither side imports libraries while it is timed: what that
-costs a program's first sweep with workers is printed by itself. Beside it stands what
-processes gain that only compute: cores of a virtual machine may be threads of one. A
-sweep can gain more, since its cases also wait for the disk.
+Both run the same cases in fresh folders, including the tables, and the script checks
+that digests and rows are identical. ``--turns`` splits the cases into several sweeps,
+since the speed of disks and shared cores varies over time; each sweep starts its own
+workers. Imports are not timed, and the cost of a program's first parallel sweep is
+printed separately. The speed-up of purely compute-bound processes is printed for
+reference, since a virtual machine's cores may be threads of one physical core. A sweep
+can exceed it, because its cases also wait for the disk.
 
     python benchmarks/sweep.py --cases 200 --jobs 2
 """
@@ -55,7 +55,7 @@ def measured(cases: int, turn: int, folder: Path, jobs: int):
 
 
 def gain(jobs: int) -> float:
-    """Return how much more processes compute side by side than one after the other."""
+    """Return the parallel speed-up of purely compute-bound processes."""
 
     def spent(count: int) -> float:
         began = time.perf_counter()
@@ -78,7 +78,7 @@ def main() -> int:
     seconds, same = {1: 0.0, args.jobs: 0.0}, True
     each = args.cases // args.turns
     with tempfile.TemporaryDirectory() as place:
-        run_sweep(sweep_of(2), Path(place) / "warm")  # libraries are loaded
+        run_sweep(sweep_of(2), Path(place) / "warm")  # warm up the imports
         began = time.perf_counter()
         run_sweep(sweep_of(2), Path(place) / "workers", args.jobs)
         print(f"the first two cases on workers: {time.perf_counter() - began:.1f} s")
@@ -91,8 +91,8 @@ def main() -> int:
                 seconds[jobs] += spent
             same &= found[1][1:] == found[args.jobs][1:]
             print(
-                f"ratio {found[1][0] / found[args.jobs][0]:.2f}; processes that only "
-                f"compute gain {gain(args.jobs):.2f}",
+                f"ratio {found[1][0] / found[args.jobs][0]:.2f}; speed-up of "
+                f"compute-bound processes {gain(args.jobs):.2f}",
                 flush=True,
             )
     print(

@@ -1,12 +1,12 @@
-"""What sweeps cost in this checkout, against another one: CPU seconds and wall time.
+"""CPU and wall time of sweeps in this checkout, compared with another checkout.
 
-Each side is a fresh process in an empty folder, timed after two cases that load the
-libraries. With several jobs, this checkout with one job is a further side. Sides take
-turns, and ratios are medians over the turns. It is checked that digests, the models of
-all attempts and all rows but measured times are the same wherever the recorded kernels
-are; with ``--other-solvers`` the digests alone. ``epsilons`` is four values of epsilon
-with three protocols and training that converges; ``small`` is that of ``sweep.py``, two
-cases a seed, which share nothing.
+Each side is a fresh process in an empty folder, timed after two warm-up cases. With
+several jobs, this checkout with one job is an additional side. Sides alternate, and
+ratios are medians over repetitions. If the recorded kernels match, the script checks
+that digests, all unlearned models and all rows except timings are identical; with
+``--other-solvers``, only the digests. ``epsilons`` sweeps four values of epsilon with
+three protocols and training to convergence. ``small`` is the sweep of ``sweep.py``,
+with two independent cases per seed.
 
     python benchmarks/sweep_cost.py epsilons --seeds 3 --against ../other
     python benchmarks/sweep_cost.py small --seeds 100 --jobs 2 --against ../other
@@ -47,7 +47,7 @@ def sweep_for(args):
 
 
 def cpu_seconds() -> float:
-    """Return what this process and all below it have used, ended workers included."""
+    """Return the CPU time of this process and its descendants, even exited ones."""
     import psutil
 
     here = psutil.Process()
@@ -100,7 +100,7 @@ def measured_in(checkout: Path, jobs: int) -> dict:
 
 
 def compared(title: str, above: list[dict], below: list[dict], parts=RESULTS) -> bool:
-    """Print the ratios of two sides; return whether results differ that must not."""
+    """Print the ratios of two sides; return whether results differ unexpectedly."""
     pairs = list(zip(above, below, strict=True))
     cpu, wall = ([a[part] / b[part] for a, b in pairs] for part in ("cpu", "wall"))
     differing = [p for p in parts if any(a[p] != b[p] for a, b in pairs)]
@@ -123,11 +123,13 @@ def main() -> int:
     parser.add_argument("sweep", choices=["epsilons", "small"])
     parser.add_argument("--against", type=Path, help="the root of another checkout")
     parser.add_argument(
-        "--other-solvers", action="store_true", help="it forgets with other defaults"
+        "--other-solvers",
+        action="store_true",
+        help="the other checkout has different unlearning defaults",
     )
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--jobs", type=int, default=1)
-    parser.add_argument("--turns", type=int, default=1, help="sweeps of each side")
+    parser.add_argument("--turns", type=int, default=1, help="repetitions per side")
     parser.add_argument("--peers", type=int, default=8, help="for epsilons")
     parser.add_argument("--data", default="digits", help="for epsilons")
     parser.add_argument("--third", default="retrain", help="protocol, for epsilons")
@@ -137,7 +139,7 @@ def main() -> int:
         print(json.dumps(measure(args)))
         return 0
     if args.against and not (args.against / "dfl_unlearn").is_dir():
-        parser.error(f"--against: must hold dfl_unlearn/, got {args.against}")
+        parser.error(f"--against: must contain dfl_unlearn/, got {args.against}")
     here = Path(__file__).resolve().parents[1]
     alone, ours, theirs = [], [], []
     for _ in range(args.turns):

@@ -1,4 +1,4 @@
-"""The small table that every benchmark leaves."""
+"""Output helpers shared by the benchmarks."""
 
 import csv
 from collections.abc import Sequence
@@ -7,7 +7,7 @@ from typing import Any
 
 
 def write_table(name: str, rows: Sequence[dict[str, Any]]) -> None:
-    """Write rows with equal keys to ``runs/benchmarks/<name>.csv`` and say so."""
+    """Write rows to ``runs/benchmarks/<name>.csv`` and print the path."""
     place = Path("runs/benchmarks") / f"{name}.csv"
     place.parent.mkdir(parents=True, exist_ok=True)
     with place.open("w", newline="", encoding="utf-8") as file:
@@ -24,7 +24,7 @@ def write_table(name: str, rows: Sequence[dict[str, Any]]) -> None:
 
 
 def verdict(value: float, aim: float, *, at_most: bool = False) -> str:
-    """Say whether a figure reaches its aim."""
+    """Return a label stating whether a value meets a threshold."""
     reached = value <= aim if at_most else value >= aim
     sign = "<=" if at_most else ">="
     return f"aim {sign} {aim:g}: {'met' if reached else 'MISSED'}"

@@ -1,9 +1,9 @@
-"""Thousands of peers on a ring share MNIST's 60,000 rows: seconds and memory.
+"""Time and memory for thousands of peers on a ring with MNIST's 60,000 samples.
 
-Softmax regression, one batch of 32 rows (or all that a peer has) a round, gradient
-norms recorded. Prints the engine's seconds, the peak memory of its run, and then the
-seconds of the same local steps done peer by peer with torch modules in the same
-process. Memory is the process's own: the library files that it maps are told apart.
+Softmax regression with one batch of 32 samples (or all of a peer's) per round,
+recording gradient norms. Prints the engine's time and peak memory, then the time of the
+same local steps in a loop over torch modules in the same process. Memory-mapped library
+files are reported separately.
 
     DFL_UNLEARN_DATA=... python benchmarks/thousand_peers.py
     DFL_UNLEARN_DATA=... python benchmarks/thousand_peers.py --peers 10000 --rounds 20
@@ -23,7 +23,7 @@ from dfl_unlearn.engine.record.plan import RecordPlan
 
 
 def peak() -> tuple[float, float]:
-    """Return the process's peak memory and what it maps of files, in GB (Linux)."""
+    """Return peak memory excluding mapped files, and those files, in GB (Linux)."""
     lines = Path("/proc/self/status").read_text().splitlines()
     found = dict(line.split(":") for line in lines)
     total, files = (int(found[k].split()[0]) / 1e6 for k in ("VmHWM", "RssFile"))
@@ -31,7 +31,7 @@ def peak() -> tuple[float, float]:
 
 
 class Clock:
-    """Adds up the seconds of the rounds alone."""
+    """Callback that sums the time within rounds."""
 
     seconds = 0.0
 
@@ -62,7 +62,7 @@ def main() -> None:
     data = PeerData.load("mnist", peers=args.peers, partition="iid", seed=0)
     test = data.test  # every peer is scored on these
     data = replace(data, test=TensorBatch(test.inputs[:1000], test.labels[:1000]))
-    print(f"loaded {data.n} peers x {data.sizes[0]} rows, peak {peak()[0]:.2f} GB")
+    print(f"loaded {data.n} peers x {data.sizes[0]} samples, peak {peak()[0]:.2f} GB")
     clock = Clock()
     began = time.perf_counter()
     run = simulate(

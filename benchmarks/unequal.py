@@ -1,7 +1,7 @@
-"""Samples per second of peers with unequal numbers of rows against equal ones.
+"""Training throughput with unequal against equal local dataset sizes.
 
-1,000 peers, on average 200 rows each, softmax regression and an MLP; the unequal sizes
-are log-normal (sigma 1, about 8 to 2,000 rows), the total is the same.
+Softmax regression and an MLP with 1,000 peers and 200 samples each on average. The
+unequal sizes are log-normal (sigma 1, about 8 to 2,000 samples), with the same total.
 
     python benchmarks/unequal.py
 """
@@ -44,8 +44,8 @@ def main() -> None:
                 PEERS * SAMPLES / statistics.median(t) for t in zip(*turns, strict=True)
             )
             print(
-                f"{job}, {kernel}: equal {a:,.0f} samples/s, {sizes.min()} to "
-                f"{sizes.max()} rows {b:,.0f} samples/s, ratio {ratio:.2f}  "
+                f"{job}, {kernel}: equal {a:,.0f} samples/s, sizes {sizes.min()} to "
+                f"{sizes.max()} {b:,.0f} samples/s, ratio {ratio:.2f}  "
                 f"{verdict(ratio, 0.9)}"
             )
             rows.append(

@@ -1,13 +1,13 @@
-"""What forgetting costs against training again: time, gradients and bytes.
+"""Cost of unlearning relative to retraining: time, gradients and bytes.
 
-Peers on a random 4-regular graph with 200 rows each train softmax regression or an MLP
-for as many rounds as ``--rounds`` says, one batch of 32 a round; then one peer forgets
-a fifth of its rows. Every ratio is over ``retrain`` of the same run.
+Peers on a random 4-regular graph, with 200 samples each, train softmax regression or an
+MLP for ``--rounds`` rounds of one batch of 32. One peer then unlearns a fifth of its
+samples. All ratios are relative to ``retrain`` on the same run.
 
-The Fisher diagonal of softmax regression does not come within the usual cap of the
-exact minimizer, and 1,000 peers are farther from it after as many rounds than a walk's
-cap allows; caps are higher here, which changes the noise and not the cost. Walks on the
-MLP have the published noise, since nothing proves a bound for them.
+With the Fisher diagonal, softmax regression does not come within the usual public bound
+of the exact minimizer, and 1,000 peers end farther from it than the walk's bound
+allows. The bounds are therefore larger here, which changes the noise but not the cost.
+Walks on the MLP use the published noise, since no bound is proven for them.
 
     python benchmarks/unlearning.py                 # half an hour with 1,000 peers
     python benchmarks/unlearning.py --peers 16

@@ -1,9 +1,9 @@
-"""What a run spends outside training and mixing.
+"""Fraction of a run's time spent outside training and mixing.
 
-1,000 peers on a random 4-regular graph train an MLP for 200 rounds in a run folder,
-with a checkpoint and an evaluation of all peers on 1,000 rows every 20 rounds; then the
-influence of one peer is followed through all rounds. Prints the share of the time that
-is neither local steps nor mixing.
+1,000 peers on a random 4-regular graph train an MLP for 200 rounds in a run folder.
+Every 20 rounds, a checkpoint is written and all peers are evaluated on 1,000 samples.
+One peer's influence is then traced through all rounds. Prints the fraction of time
+spent on neither local steps nor mixing.
 
     python benchmarks/whole_run.py
     python benchmarks/whole_run.py --rounds 40
@@ -28,7 +28,7 @@ from dfl_unlearn.tracing.influence_trace import best_trace
 
 
 class Rounds:
-    """Adds up the seconds of the rounds alone."""
+    """Callback that sums the time within rounds."""
 
     seconds = 0.0
 
@@ -42,7 +42,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=200)
     args = parser.parse_args()
     data = make_data(args.peers)
-    rows = make_data(5).store  # 1,000 rows that nobody trains on
+    rows = make_data(5).store  # 1,000 held-out samples
     data = replace(data, test=TensorBatch(rows.inputs, rows.labels))
     topology = load_topology("random-regular", n=args.peers, degree=4)
     config = SimulationConfig(

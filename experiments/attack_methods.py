@@ -1,15 +1,15 @@
-"""Can the strongest attack here tell that rows were unlearned, method by method?
+"""Membership inference (U-LiRA) on unlearned samples, for each unlearning method.
 
     python experiments/attack_methods.py                  # digits, about 8 minutes
     python experiments/attack_methods.py --preset quick   # seconds
     python experiments/attack_methods.py 'settings=["random-10"]' 'methods=["salun"]'
 
-U-LiRA knows the method: shadow models are trained with half of the targets and forget
-them by that very method; every shadow is then attacked by the others, row by row, on
-forgotten rows against rows that it never had. 0.5 is what retraining has by right; its
-row, and that of the model that forgets nothing, say how far the numbers reach.
+The attacker knows the method. Each shadow model is trained on half of the target
+samples and unlearns them with that method. Each is then attacked using the others, per
+sample, to distinguish unlearned samples from non-members. Retraining has an expected
+AUC of 0.5; its row and that of the original model give the range of the metric.
 
-Fields of methods are those of ``compare_methods.py``. Prints a table, and writes it to
+Hyperparameters are those of ``compare_methods.py``. Prints a table and writes it to
 ``runs/attack_methods/table.csv``. After Hayes et al. (2024), Inexact unlearning needs
 more careful evaluations to avoid a false sense of privacy.
 """
@@ -34,15 +34,15 @@ from dfl_unlearn.unlearning.single_model.interface import methods
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What is attacked.
+    """Methods and forget sets to attack.
 
     Attributes:
-        data: A data set of ``TRAININGS``.
-        settings: Forget sets, of ``SETTINGS``.
-        methods: Names in tables; () is all, and retraining.
-        seed: Of the training and the forget set.
+        data: Dataset, a key of ``TRAININGS``.
+        settings: Forget sets, keys of ``SETTINGS``.
+        methods: Method names as in the tables; () selects all. Retraining always runs.
+        seed: Seed of training and the forget set.
         shadows: Models per attack, an even number.
-        pairs: Most forgotten rows that are judged.
+        pairs: Maximum number of unlearned samples to attack.
     """
 
     data: str = "digits"
@@ -53,7 +53,7 @@ class Settings:
     pairs: int = 100
 
     def __post_init__(self) -> None:
-        """Refuse names that nothing has.
+        """Reject unknown names.
 
         Raises:
             InvalidArgumentError: Naming the setting and the nearest known name.
@@ -92,7 +92,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def attacked(settings: Settings) -> Iterator[dict[str, str | float | int]]:
-    """Yield what the attack finds, the controls first; say which methods it skips."""
+    """Yield the attack's results, controls first, and print skipped methods."""
     recipes = method_recipes.of(settings.data, tuple(SETTINGS))
     for setting in settings.settings:
         every = recipes.methods(setting, network=False)
@@ -131,12 +131,12 @@ def attacked(settings: Settings) -> Iterator[dict[str, str | float | int]]:
 def attack(
     outcome: Outcome, settings: Settings
 ) -> LiraResult | UnsupportedRequestError:
-    """Return what the attack finds, or why the method cannot be attacked."""
+    """Return the attack's result, or the error if the method is unsupported."""
     view = EvaluationView.of(outcome)
     try:
         return attack_method(view, shadows=settings.shadows, pairs=settings.pairs)
     except UnsupportedRequestError as error:
-        return error  # shadows forget rows, which methods for classes do not
+        return error  # shadow models unlearn samples, not classes
 
 
 if __name__ == "__main__":

@@ -1,20 +1,20 @@
-"""Does an audit ever refute a certificate of ours, and would it have seen a broken one?
+"""Empirical privacy audits of certificates, with negative controls.
 
     python experiments/audit_grid.py                    # 66 configurations, both cores
     python experiments/audit_grid.py --preset quick     # 2 small ones, seconds
     python experiments/audit_grid.py replicas=400 jobs=1
 
-Every row is one certified configuration: a network, a protocol and an epsilon. Both
-worlds are trained and released ``replicas`` times; half of them fit the guesser, half
-are counted. A row is ``consistent`` only where both negative controls (the correction
-left out; the noise left out) were refuted at the same epsilon, and where the measured
-shift and noise are what the certificate says (noise once per network and protocol: it
-only scales with epsilon). Convex models in float64: logistic
-regression on the rows of the oracle L6 (ridge regression on those of R4 for the stacked
-target), carried on to other numbers of peers; peer 1 forgets three of its rows.
+Each row is one certified configuration: a topology, a protocol and an epsilon. On both
+neighbouring datasets, a model is trained and released ``replicas`` times; half of the
+releases fit the distinguisher and half evaluate it. A row is ``consistent`` only if
+both negative controls (no correction; no noise) were refuted at the same epsilon, and
+the measured L2 distance and noise agree with the certificate. Noise is checked once per
+topology and protocol, since epsilon only rescales it. The models are convex, in
+float64: logistic regression on the data of test oracle L6 (ridge regression on R4 for
+the stacked target), extended to other numbers of peers. Peer 1 unlearns three samples.
 
-A finished row is not run again; delete the table to start anew. The script ends with
-code 3 if a certificate was refuted. Writes ``runs/audit_grid/table.csv``.
+Completed rows are not rerun; delete the table to start from scratch. The exit code is 3
+if a certificate was refuted. Writes ``runs/audit_grid/table.csv``.
 """
 
 import json
@@ -87,14 +87,14 @@ PROTOCOLS: dict[str, UnlearningProtocol] = {
     "token": RrDu(hops=8, residual_cap=2.0, natural_visit="relay"),
     "fine-tune": FineTune(epsilon=1.0, rounds=15, residual_cap=1.0),
     "one-shot": OneShotNewton(),
-    "one-shot solver": OneShotNewton(residual_cap=1e-4),  # the one step misses this cap
+    "one-shot solver": OneShotNewton(residual_cap=1e-4),  # a single step exceeds it
 }
 TWICE = ("newton model", "newton own", "newton correction")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """Size of every audit, and how many run side by side."""
+    """Size of each audit and number of parallel jobs."""
 
     networks: tuple[str, ...] = tuple(NETWORKS)
     replicas: int = 2000
@@ -118,7 +118,7 @@ def main(arguments: list[str] | None = None) -> None:
     done = read(path, settings)
     left = [c for c in configurations(settings) if "/".join(map(str, c)) not in done]
     rows = list(done.values())
-    print(f"{len(rows)} rows are there, {len(left)} to run", flush=True)
+    print(f"{len(rows)} rows completed, {len(left)} to run", flush=True)
     for row in run_all(settings, left):
         rows.append(row)
         write(path, rows)
@@ -126,9 +126,9 @@ def main(arguments: list[str] | None = None) -> None:
     table = pd.DataFrame(rows)
     counts = table.verdict.value_counts().to_dict()
     print(
-        f"{len(table)} configurations: {counts}; largest bound over its claim "
-        f"{(table.epsilon_lower / table.epsilon).max():.3f}; seconds mean "
-        f"{table.seconds.mean():.1f}, largest {table.seconds.max():.1f}"
+        f"{len(table)} configurations: {counts}; largest ratio of lower bound to "
+        f"certified epsilon {(table.epsilon_lower / table.epsilon).max():.3f}; "
+        f"seconds: mean {table.seconds.mean():.1f}, max {table.seconds.max():.1f}"
     )
     print(f"table: {path}")
     if "refuted" in counts:
@@ -136,7 +136,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def configurations(settings: Settings) -> Iterator[tuple[str, str, float]]:
-    """Yield network, protocol and epsilon; every protocol meets every epsilon."""
+    """Yield (topology, protocol, epsilon); each protocol gets every epsilon."""
     found = 0
     for i, network in enumerate(settings.networks):
         for j, name in enumerate(PROTOCOLS):
@@ -150,7 +150,7 @@ def configurations(settings: Settings) -> Iterator[tuple[str, str, float]]:
 def run_all(
     settings: Settings, left: list[tuple[str, str, float]]
 ) -> Iterator[dict[str, Any]]:
-    """Yield one row after the other as they are finished."""
+    """Yield the rows in order of completion."""
     if settings.jobs == 1:
         for configuration in left:
             yield audited(settings, configuration)
@@ -202,7 +202,7 @@ def audited(settings: Settings, which: tuple[str, str, float]) -> dict[str, Any]
 
 
 def controls(result: AuditResult) -> dict[str, Any]:
-    """Return what the negative controls proved."""
+    """Return the lower bounds and verdicts of the negative controls."""
     found: dict[str, Any] = {}
     for key, control in zip(
         ("no_correction", "no_noise"), result.negative_controls, strict=True
@@ -243,7 +243,7 @@ def trained(settings: Settings, network: str, *, stacked: bool) -> TrainedRun:
 
 
 def l6_rows(peers: int) -> PeerData:
-    """Return the oracle L6 carried on to so many peers: 8 rows of 4 numbers each."""
+    """Return test oracle L6 extended to ``peers``: 8 samples of 4 features each."""
     i, j, k = np.meshgrid(np.arange(peers), np.arange(8), np.arange(4), indexing="ij")
     x = np.sin(1.3 * i + 0.7 * j + 2.1 * k)
     x /= np.maximum(1.0, np.linalg.norm(x, axis=2, keepdims=True))
@@ -252,7 +252,7 @@ def l6_rows(peers: int) -> PeerData:
 
 
 def r4_rows(peers: int) -> PeerData:
-    """Return the oracle R4 carried on: 6 rows of 2 numbers each, a regression."""
+    """Return regression oracle R4 extended to ``peers``: 6 samples of 2 features."""
     i, j = np.meshgrid(np.arange(peers), np.arange(6), indexing="ij")
     x = np.stack([np.cos(i + 2 * j), np.sin(2 * i - j)], axis=2)
     return peer_data(x, np.cos(i * j).astype(np.float64), 0)
@@ -267,13 +267,13 @@ def peer_data(x: np.ndarray, y: np.ndarray, classes: int) -> PeerData:
 
 
 def identity(settings: Settings) -> str:
-    """Return what rows of one table must have in common."""
+    """Return the settings that all rows of a table must share."""
     same = ("replicas", "gamma", "rounds", "seed")
     return json.dumps({key: asdict(settings)[key] for key in same})
 
 
 def read(path: Path, settings: Settings) -> dict[str, dict[str, Any]]:
-    """Return the finished rows of the same settings by their case."""
+    """Return the completed rows with the same settings, keyed by case."""
     if not path.exists():
         return {}
     rows = pd.read_csv(path).to_dict("records")
@@ -286,7 +286,7 @@ def read(path: Path, settings: Settings) -> dict[str, dict[str, Any]]:
 
 
 def write(path: Path, rows: list[dict[str, Any]]) -> None:
-    """Write the table whole, in a fixed order."""
+    """Write the table atomically, in a fixed order."""
     part = path.with_suffix(".part")
     pd.DataFrame(rows).sort_values("case").to_csv(part, index=False)
     part.replace(path)

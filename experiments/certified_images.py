@@ -1,23 +1,23 @@
-"""Certified forgetting on photographs: what does the certificate cost in accuracy?
+"""Accuracy and cost of certified unlearning on frozen image features.
 
     DFL_UNLEARN_DATA=... python experiments/certified_images.py
     python experiments/certified_images.py --preset quick    # digits, no model hub
 
-Sixteen peers hold unlike shares (Dirichlet 0.3) of 5,000 images of CIFAR-10 and train a
-linear head on frozen features by gossip, on a ring and on a random 4-regular graph,
-with three seeds. They forget a class, a whole peer, and the rows by which that peer
-planted a backdoor, by every protocol with its defaults (epsilon 1, delta 1e-5). The
-same peers also train a ``ridge-head``, with the same l2, and unlearn by
-``one-shot-newton``; its rows begin with ``ridge``. The references:
+Sixteen peers hold a non-IID partition (Dirichlet 0.3) of 5,000 CIFAR-10 images and
+train a linear head on frozen features by gossip, on a ring and on a random 4-regular
+graph, with three seeds. Each protocol, with its defaults (epsilon 1, delta 1e-5),
+unlearns a class, an entire peer, and that peer's backdoor samples. The same peers also
+train a ``ridge-head`` with the same l2 and unlearn with ``one-shot-newton``; those rows
+start with ``ridge``. The baselines are:
 
-- the exact minimizer of the retain set, retraining by gossip, and ``fast-retrain``;
-- private training of the same head, with epsilon 1 for a single row, which is far less
-  than any of the requests takes away;
-- models of the zoo on the pixels, before any request (first seed, last network).
+- the exact minimizer on the retain set, retraining by gossip, and ``fast-retrain``;
+- private training of the same head with epsilon 1 for a single sample, far fewer than
+  any of the requests removes;
+- built-in models trained on pixels, without unlearning (first seed, last topology).
 
-Accuracies are means over the peers, after a class has gone on the other classes.
-Seconds are CPU time. Finished cases are kept, so the script goes on where it stopped.
-It writes ``table.csv`` and ``certified_images.png`` to ``runs/certified_images/``.
+Accuracies are means over peers; after class unlearning they cover the remaining
+classes. Seconds are CPU time. Completed cases are cached, so the script can resume.
+Writes ``table.csv`` and ``certified_images.png`` to ``runs/certified_images/``.
 """
 
 import time
@@ -78,7 +78,7 @@ GONE, TARGET = 3, 0  # in CIFAR-10: cats, and airplanes
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What is trained and what is forgotten; ``rounds=None`` is the default recipe."""
+    """Data, model and training; ``rounds=None`` uses the default recipe."""
 
     dataset: str = "cifar10"
     rows: int | None = 5000
@@ -91,7 +91,7 @@ class Settings:
     patch: int = 6
     poisoned: int = 200
     private_rounds: int = 100
-    private_rate: float = 0.5  # the best of 0.5, 2 and 6 on the test rows
+    private_rate: float = 0.5  # best of 0.5, 2 and 6 on the test set
     pixel_rounds: int = 150
     on_pixels: tuple[str, ...] = ("logistic", "mlp", "small-cnn", "resnet8")
     networks: tuple[str, ...] = NETWORKS
@@ -146,7 +146,7 @@ def main(arguments: list[str] | None = None) -> None:
 def forgetting(
     settings: Settings, seed: int, network: str, kind: str
 ) -> Iterator[Line]:
-    """Yield the network before a request, the exact minimizer, and every protocol."""
+    """Yield rows for the original model, the exact minimizer and each protocol."""
     data = images(settings, seed)
     others = [np.flatnonzero(data.local(i).labels != TARGET) for i in range(data.n)]
     peer = sorted(range(data.n), key=lambda i: len(others[i]))[data.n // 2]
@@ -168,13 +168,13 @@ def forgetting(
     exact = exact_minimizer(run, run.data.without(request), gradient_norm=1e-8).theta
     yield {**case, "method": "exact minimizer", **scores(run, exact[None], kind)}
     for protocol in PROTOCOLS + (FOR_PEERS if kind == "peer" else ()):
-        if (protocol, kind) != ("at-peer", "peer"):  # it trains on what the owner keeps
+        if (protocol, kind) != ("at-peer", "peer"):  # needs local retain data
             yield {**case, **attempt(run, request, protocol, kind)}
     yield from ({**case, **line} for line in ridge(run, request, kind))
 
 
 def ridge(softmax: TrainedRun, request: ForgetRequest, kind: str) -> Iterator[Line]:
-    """Yield the least-squares head on the same peers, and what unlearning gives."""
+    """Yield rows for a ridge head on the same peers, before and after unlearning."""
     parts = softmax.topology, softmax.data, "ridge-head"
     run = simulate(*parts, seed=softmax.config.seed)
     yield {"method": "ridge before", **scores(run, run.state.params, kind)}
@@ -191,7 +191,7 @@ def ridge(softmax: TrainedRun, request: ForgetRequest, kind: str) -> Iterator[Li
 
 
 def private(settings: Settings, seed: int, network: str, method: str) -> Iterator[Line]:
-    """Yield the head that is trained with noise for one row, and forgets that row."""
+    """Yield the row of a head trained privately for one sample, then unlearned."""
     noise = noise_multiplier_for(1.0, 1e-5, steps=settings.private_rounds)
     config = SimulationConfig(
         rounds=settings.private_rounds,
@@ -209,7 +209,7 @@ def private(settings: Settings, seed: int, network: str, method: str) -> Iterato
 def on_pixels(
     settings: Settings, seed: int, network: str, method: str
 ) -> Iterator[Line]:
-    """Yield a model of the zoo that is trained end to end, two steps a round."""
+    """Yield the row of a built-in model trained end to end, two steps per round."""
     data = images(settings, seed)
     config = converging(data, method, rounds=settings.pixel_rounds, seed=seed)
     config = replace(config, local=replace(config.local, steps=2), evaluate_every=0)
@@ -240,7 +240,7 @@ def features(settings: Settings, data: PeerData) -> PeerData:
 
 
 def topology(settings: Settings, seed: int, network: str) -> Topology:
-    """Return the network of a name."""
+    """Return the named topology."""
     if network == "ring":
         return load_topology("ring", n=settings.peers)
     return load_topology("random-regular", n=settings.peers, degree=4, seed=seed)
@@ -248,7 +248,7 @@ def topology(settings: Settings, seed: int, network: str) -> Topology:
 
 @lru_cache(maxsize=1)
 def trained(settings: Settings, data: PeerData, seed: int, network: str) -> TrainedRun:
-    """Return the head after training; requests on the same images share it."""
+    """Return the trained head, cached across requests on the same images."""
     graph, rows = topology(settings, seed, network), features(settings, data)
     return simulate(graph, rows, "head", rounds=settings.rounds, seed=seed)
 
@@ -260,7 +260,7 @@ def attempt(
     kind: str,
     retrained: Tensor | None = None,
 ) -> Line:
-    """Return scores, claim and cost; also whether the result equals ``retrained``."""
+    """Return metrics, status, cost, and whether the result equals ``retrained``."""
     began = time.process_time()
     outcome = unlearn(run, request, VARIANTS.get(protocol, protocol))
     seconds, certificate = time.process_time() - began, outcome.certificate
@@ -285,7 +285,7 @@ def attempt(
 
 
 def scores(run: TrainedRun, params: Tensor, kind: str) -> Line:
-    """Return the test accuracy, and what is ``left`` of a class or a backdoor, in %."""
+    """Return test accuracy and forget accuracy or attack success (``left``) in %."""
 
     def percent(hits: Tensor) -> float:
         return round(100 * float(hits.double().mean()), 2)
@@ -302,7 +302,7 @@ def scores(run: TrainedRun, params: Tensor, kind: str) -> Line:
 
 
 def report(table: pd.DataFrame) -> None:
-    """Print the means over seeds and networks, and the worst cases."""
+    """Print the means over seeds and topologies, and the worst cases."""
     groups = table.groupby(["request", "method"], sort=False)
     costs = ["gradients", "megabytes", "peers", "simulated_seconds"]
     costs += ["preparation_gradients", "preparation_megabytes"]

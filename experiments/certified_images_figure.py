@@ -1,4 +1,4 @@
-"""The figure of ``certified_images.py``: accuracy, forgetting and bytes, as bars."""
+"""Figure of ``certified_images.py``: accuracy, unlearning and communication cost."""
 
 from pathlib import Path
 
@@ -11,10 +11,10 @@ from matplotlib.patches import Patch
 from dfl_unlearn.reporting.plots._style import GREY, INK, STATUS, STYLE
 
 NAMES = {
-    "ridge before": "Ridge head, before the request",
+    "ridge before": "Ridge head, original",
     "ridge one-shot-newton": "one-shot-newton",
     "ridge fast-retrain": "fast-retrain",
-    "before": "Softmax head, before the request",
+    "before": "Softmax head, original",
     "newton-fisher": "newton-fisher",
     "rr-du": "rr-du",
     "fast-retrain": "fast-retrain",
@@ -32,31 +32,33 @@ BEFORE = {"facecolor": "#b6bcc6", "edgecolor": "#b6bcc6"}
 
 
 def draw(table: pd.DataFrame, setting: str, path: Path) -> None:
-    """Write the figure: a bar is the mean of all cases, its line their range."""
+    """Save the figure: bars are means over all cases, and lines their ranges."""
     of = dict(list(table.groupby("request")))
     names, kept = dict(NAMES), [of["peer"], of["row"]]
-    names["dp-gossip"] = "Private training, for one row"
+    names["dp-gossip"] = "Private training (one sample)"
     if "nothing" in of:
         kept.append(of["nothing"].nlargest(1, "accuracy"))
         best = kept[-1].method.item()
         names[best] = f"No pretraining ({best})"
     panels = (
-        ("A peer is forgotten", "test accuracy", pd.concat(kept), "accuracy"),
-        ("A class is forgotten", "its images recognized", of["class"], "left"),
-        ("A backdoor is forgotten", "the trigger works", of["backdoor"], "left"),
-        ("Cost for a peer", "MB sent, log scale", of["peer"], "megabytes"),
+        ("Peer unlearning", "test accuracy", pd.concat(kept), "accuracy"),
+        ("Class unlearning", "forget accuracy", of["class"], "left"),
+        ("Backdoor removal", "attack success rate", of["backdoor"], "left"),
+        ("Cost of peer unlearning", "MB sent, log scale", of["peer"], "megabytes"),
     )
     with rc_context(STYLE):
         figure = Figure(figsize=(10.4, 4.8), layout="constrained")
         figure.get_layout_engine().set(rect=(0, 0, 1, 0.87))
-        figure.text(0.01, 0.95, "Forgetting with a certificate", size=13, weight="bold")
+        figure.text(0.01, 0.95, "Certified unlearning", size=13, weight="bold")
         figure.text(0.01, 0.905, f"{setting}; noise at ε = 1, δ = 10⁻⁵", color=GREY)
         row = figure.subplots(1, 4, sharey=True)
         for axes, (title, unit, lines, column) in zip(row, panels, strict=True):
             axes.set_title(title, pad=17)
             axes.text(0, 1.02, unit, color=GREY, transform=axes.transAxes)
             bars(axes, lines, column, list(names))
-        prepared = f"preparation, once: {of['peer'].preparation_megabytes.mean():.0f}"
+        prepared = (
+            f"one-time preparation: {of['peer'].preparation_megabytes.mean():.0f}"
+        )
         row[3].text(0.13, 0, prepared, va="center", color=GREY)
         row[0].set_yticks(range(len(names)), names.values())
         for name, label in zip(names, row[0].get_yticklabels(), strict=True):
@@ -69,7 +71,7 @@ def draw(table: pd.DataFrame, setting: str, path: Path) -> None:
 
 
 def bars(axes: Axes, lines: pd.DataFrame, column: str, methods: list[str]) -> None:
-    """Draw one bar for each method, coloured by the weakest claim of its cases."""
+    """Draw one bar per method, coloured by the weakest status among its cases."""
     places, sent = [], column == "megabytes"
     for place, method in enumerate(methods):
         cases = lines[lines.method == method]

@@ -1,21 +1,22 @@
-"""Certified forgetting in networks with hidden layers, beside what else one can do.
+"""Certified unlearning in linearized neural networks, compared with alternatives.
 
     python experiments/certified_networks.py                  # 22 minutes of one core
     python experiments/certified_networks.py --preset quick   # one small case, seconds
     python experiments/certified_networks.py 'datasets=["digits"]' kernel=auto
 
-Peers on a ring hold equal shares, and half of one peer's rows are forgotten. 60 rows
-that no peer holds are public: a perceptron and a convolutional network are trained on
-them, which gives the *start*. MNIST is a subset: 640 rows for the peers, drawn by the
-seed, and the first 1,000 test rows, cropped and averaged to 12 x 12 pixels. Accuracy is
-that of the peers' mean model on the test rows; delta is 1e-5.
+Peers on a ring hold equal partitions, and one peer unlearns half of its samples. An MLP
+and a CNN are pretrained on 60 public samples that no peer holds; the tables call the
+result the *start*. MNIST is a subset: 640 samples for the peers, chosen by the seed,
+and the first 1,000 test samples, cropped and pooled to 12 x 12 pixels. Accuracy is the
+test accuracy of the peers' mean model; delta is 1e-5.
 
-``linearized`` and ``head alone`` are trained by gossip and forget by newton-fisher.
-``private training`` begins at the start as well, and its epsilon is for ONE row.
-``noisy-fine-tune`` restarts the network that was trained from drawn weights.
+``linearized`` and ``head alone`` are trained by gossip and unlearn with newton-fisher.
+``private training`` also begins at the pretrained model, and its epsilon covers only
+ONE sample. ``noisy-fine-tune`` restarts a model that was trained from random
+initialization.
 
-Writes ``table.csv`` and ``accuracy.png`` to ``runs/certified_networks``. Finished cases
-are kept there, and are not computed again.
+Writes ``table.csv`` and ``accuracy.png`` to ``runs/certified_networks``, where
+completed cases are cached.
 """
 
 from collections.abc import Iterator
@@ -68,7 +69,7 @@ Row = dict[str, Any]
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The cases, and how long each kind of model is trained."""
+    """Cases, and training rounds for each kind of model."""
 
     datasets: tuple[str, ...] = ("digits", "mnist")
     networks: tuple[str, ...] = ("mlp", "cnn")
@@ -78,12 +79,12 @@ class Settings:
     public_rows: int = 60
     mnist_rows: int = 640
     test_rows: int = 1000
-    l2: float = 2e-4  # chosen on held-out training rows of digits, seeds 10 to 14
+    l2: float = 2e-4  # chosen on held-out training data of digits, seeds 10 to 14
     rounds: int = 300
     convex_rounds: int = 150
     private_rounds: int = 50
     private_step: float = 1.0  # learning rate times noise multiplier, at 8 peers
-    kernel: KernelName = "compiled"  # of ordinary networks
+    kernel: KernelName = "compiled"  # for the non-linearized models
 
 
 FULL = Settings()
@@ -175,7 +176,7 @@ def rows_of(
 def shared_out(
     settings: Settings, dataset: str, peers: int, seed: int
 ) -> tuple[PeerData, tuple[torch.Tensor, torch.Tensor]]:
-    """Return the peers' data, and public rows that are none of theirs."""
+    """Return the peers' data and a disjoint set of public samples."""
     source = datasets.build(dataset)
 
     def taken(rows: Any, index: Any) -> tuple[torch.Tensor, torch.Tensor]:
@@ -198,7 +199,7 @@ def shared_out(
 def convex_run(
     settings: Settings, data: PeerData, model: FlatModel, bound: float, seed: int
 ) -> TrainedRun:
-    """Train by gossip, at a rate that follows from the public rows' largest norm."""
+    """Train by gossip, with a learning rate set by the largest public norm."""
     local = LocalSteps(
         batch_size=max(1, 256 // data.n),
         learning_rate=50 / bound**2,
@@ -214,7 +215,7 @@ def convex_run(
 def corrected(
     run: TrainedRun, request: ForgetRequest, epsilons: tuple[float, ...]
 ) -> list[Outcome]:
-    """Forget at every epsilon; only the noise differs, so that the solve is shared."""
+    """Unlearn at every epsilon with one shared solve; only the noise differs."""
     protocol = NewtonFisher(epsilon=epsilons[0], state_policy="secret_state")
     first = unlearn(run, request, protocol)
     solved = PeerState(params=first.state.slots[UNNOISED], round=run.state.round)
@@ -226,7 +227,7 @@ def corrected(
 def private(
     settings: Settings, epsilon: float, peers: int, seed: int
 ) -> SimulationConfig:
-    """Return private training that hides one row at an epsilon."""
+    """Return a configuration for private training at ``epsilon`` per sample."""
 
     def excess(noise: float) -> float:
         steps = sampled_gaussian(
@@ -251,13 +252,13 @@ def private(
 
 
 def accuracy(model: FlatModel, params: torch.Tensor, data: PeerData) -> float:
-    """Return the share of the test rows that a model gets right."""
+    """Return a model's test accuracy."""
     guessed = model.predict(params.float(), data.test.inputs).argmax(1)
     return float((guessed == data.test.labels).double().mean())
 
 
 def trained(method: str, run: TrainedRun) -> Row:
-    """Return the row of a training."""
+    """Return the table row of a training run."""
     return {
         "method": method,
         "accuracy": accuracy(run.model, run.state.mean(), run.data),
@@ -266,7 +267,7 @@ def trained(method: str, run: TrainedRun) -> Row:
 
 
 def forgotten(method: str, epsilon: float, outcome: Outcome) -> Row:
-    """Return the row of a request, with what its certificate says."""
+    """Return the table row of an outcome, including its certificate."""
     run, claim = outcome.run, outcome.certificate
     assert claim is not None
     return {
@@ -297,11 +298,14 @@ def draw(table: pd.DataFrame, path: Path) -> None:
 
     curves = {
         "linearized": "linearized network",
-        "head alone": "head alone",
+        "head alone": "linear head only",
         "noisy-fine-tune": "noisy-fine-tune (a restart)",
-        "private training": "private training (hides one row)",
+        "private training": "private training (protects one sample)",
     }
-    levels = {"retraining": (INK, "--"), "start alone": (GREY, ":")}
+    levels = {
+        "retraining": ("retraining", INK, "--"),
+        "start alone": ("pretrained model", GREY, ":"),
+    }
     with rc_context(STYLE):
         figure = Figure(figsize=(7.6, 4.0), layout="constrained", dpi=150)
         panels = table.groupby(["dataset", "network"], sort=False)
@@ -314,10 +318,10 @@ def draw(table: pd.DataFrame, path: Path) -> None:
                 axes.fill_between(
                     mean.index, found.min(), found.max(), alpha=0.12, lw=0, **look
                 )
-            for method, (colour, dashes) in levels.items():
+            for method, (label, colour, dashes) in levels.items():
                 level = part[part.method == method].accuracy.mean()
                 axes.axhline(
-                    level, color=colour, ls=dashes, lw=1, label=method, zorder=10
+                    level, color=colour, ls=dashes, lw=1, label=label, zorder=10
                 )
             axes.set_xscale("log", base=2)
             axes.set_xticks(mean.index, [f"{e:g}" for e in mean.index])
@@ -325,7 +329,7 @@ def draw(table: pd.DataFrame, path: Path) -> None:
             axes.set_title(f"{network.upper()}, {name}", fontsize=9)
             axes.set_xlabel("ε at δ = 1e-5")
         percent_axis(grid[0])
-        grid[0].set_ylabel("test accuracy after forgetting")
+        grid[0].set_ylabel("test accuracy after unlearning")
         figure.legend(
             *grid[0].get_legend_handles_labels(), loc="outside lower center", ncols=3
         )

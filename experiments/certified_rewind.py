@@ -1,29 +1,29 @@
-"""What does a real certificate of rewinding (R2D) cost, and when does it say nothing?
+"""Cost of certified rewinding (R2D), and the cases in which its bound is vacuous.
 
     python experiments/certified_rewind.py                  # two minutes of one core
     python experiments/certified_rewind.py --preset quick
     python experiments/certified_rewind.py draws=1000
 
-One model, trained by full batches; some rows are forgotten by going back K of T steps
-and taking them again without them, plus noise for (epsilon, delta). Three cases have
-proven constants (rows of norm 1, a model that is linear), so that their certificates
-are real: ``cancer`` (breast cancer, logistic, l2 = 0.03) and ``digits`` (softmax, l2 =
-0.01, and 0). Every row of the table has the true distance to retraining beside its
-bound, the noise, and the mean accuracy over many draws of it.
+One model is trained with full batches. To unlearn, R2D rewinds K of the T steps,
+repeats them on the retain set, and adds noise for (epsilon, delta). Three cases have
+proven constants (unit-norm samples, a linear model) and hence valid certificates:
+``cancer`` (breast cancer, logistic, l2 = 0.03) and ``digits`` (softmax, l2 = 0.01 and
+0). Each table row gives the true distance to the retrained model, its bound, the noise
+scale, and the mean accuracy over many noise samples.
 
-``cancer`` scales its features by means and deviations of all rows, as is usual. Its
-certificates are conditional on their being public, and the script measures how far the
-forgotten rows move retraining through them alone. ``cancer, public scaling`` takes them
-from the test rows instead, so that nothing is left out.
+``cancer`` standardizes features with the statistics of all samples, as is common. Its
+certificates assume that these statistics are public, and the script measures how far
+the forget set moves the retrained model through them alone. ``cancer, public scaling``
+computes them on the test set and needs no such assumption.
 
-A fourth case, ``network``, is a smooth MLP whose constants can only be estimated: no
-certificate, and a bound that says nothing. The same is computed from the constants that
-the paper gives for its own network (eICU): the noise that epsilon 1 needs, and the
-epsilon that the published noise 0.01 stands for. ``tradeoff`` is the share of training
-to repeat in order to divide the noise of a loss that is not convex.
+A fourth case, ``network``, is a smooth MLP whose constants can only be estimated: it
+has no certificate and its bound is vacuous. The same quantities are computed from the
+constants that the paper reports for its model (eICU): the noise required for epsilon 1,
+and the epsilon implied by the published noise of 0.01. ``tradeoff`` is the fraction of
+training to repeat to reduce the noise by a given factor for a non-convex loss.
 
-``cancer, public scaling`` is audited: the certificate must stand, and must fall once
-the noise is cut in half on purpose.
+``cancer, public scaling`` is audited: the audit must accept the certificate, and refute
+it when the noise is deliberately halved.
 
 Writes ``table.csv``, ``vacuity.csv``, ``tradeoff.csv`` and ``certified_rewind.png`` to
 ``runs/certified_rewind``. After Mu and Klabjan (2025), Rewind-to-delete.
@@ -62,8 +62,8 @@ from dfl_unlearn.topology.graph import Topology
 from dfl_unlearn.unlearning.methods.rewind.r2d import R2d
 from dfl_unlearn.unlearning.protocols.at_peer.protocol import AtPeer
 
-# What the paper reports for its network on eICU; delta and the forgotten rows are those
-# of the authors' code.
+# Constants that the paper reports for its eICU model; delta and the size of the forget
+# set are from the authors' code.
 EICU = {
     "smoothness": 0.2065,
     "gradient_bound": 0.5946,
@@ -79,10 +79,10 @@ PUBLISHED_NOISE = 0.01
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """How long is trained, how far is rewound, how often noise is drawn.
+    """Training length, rewind fractions and number of noise samples.
 
-    ``states`` are kept of every training; rewinds must be multiples of their distance,
-    else an earlier one is taken.
+    Each training run stores ``states`` checkpoints. A rewind that is not a multiple of
+    their spacing uses the preceding checkpoint.
     """
 
     rewinds: tuple[float, ...] = (
@@ -128,7 +128,10 @@ def main(arguments: list[str] | None = None) -> None:
     }
     rows = []
     for name, (run, forgotten) in cases.items():
-        print(f"\n{name}: {forgotten} of {run.data.sizes[0]} rows go", flush=True)
+        print(
+            f"\n{name}: unlearning {forgotten} of {run.data.sizes[0]} samples",
+            flush=True,
+        )
         for row in rewound(settings, run, forgotten):
             rows.append({"case": name, **row})
             print(told(row), flush=True)
@@ -144,14 +147,15 @@ def main(arguments: list[str] | None = None) -> None:
         ]
     )
     tradeoff.to_csv(folder / "tradeoff.csv", index=False, float_format="%.6g")
-    print("\nnot convex: share of training to repeat in order to divide the noise")
+    print(
+        "\nnon-convex loss: fraction of training to repeat to divide the noise by 2, "
+        "10 or 100"
+    )
     print(tradeoff.to_string(index=False, float_format="%.3f"))
 
     vacuity = pd.DataFrame([*published(), *own_network(settings)])
     vacuity.to_csv(folder / "vacuity.csv", index=False, float_format="%.4g")
-    print(
-        "\nnetworks: what the bound says where constants are estimated (no certificate)"
-    )
+    print("\nneural networks: bounds from estimated constants (no certificate)")
     print(vacuity.to_string(index=False, float_format="%.4g"))
 
     print()
@@ -163,7 +167,7 @@ def main(arguments: list[str] | None = None) -> None:
 def trained(
     settings: Settings, case: str, l2: float | None = None, **source: Any
 ) -> TrainedRun:
-    """Return one model, trained by full batches, with the states to go back to."""
+    """Return one model trained with full batches, with checkpoints for rewinding."""
     options: dict[str, Any] = {"bias": False, "zero_start": True}
     dataset, name, rate = "digits-unit", "logistic", 1.0
     rounds, l2 = settings.digits_rounds, 0.01 if l2 is None else l2
@@ -200,7 +204,7 @@ def trained(
 def rewound(
     settings: Settings, run: TrainedRun, forgotten: int
 ) -> Iterator[dict[str, Any]]:
-    """Yield one row for every share of training that is repeated."""
+    """Yield one table row per rewind fraction."""
     request = first_rows(forgotten)
     target = unlearn(run, request, "retrain").state.params
     original, retrained = (accuracy(run, x) for x in (run.state.params, target))
@@ -232,7 +236,7 @@ def rewound(
 def noised(
     settings: Settings, run: TrainedRun, params: torch.Tensor, noise_std: float
 ) -> np.ndarray:
-    """Return the test accuracy of the release under many draws of its noise."""
+    """Return the test accuracy of the release for many noise samples."""
     if noise_std == 0:
         return np.array([accuracy(run, params)])
     tree = RngTree(settings.seed).child("draws")
@@ -248,7 +252,7 @@ def noised(
 
 
 def scaling_moves(run: TrainedRun, forgotten: int) -> float:
-    """Return how far retraining moves if the forgotten rows never scaled anything."""
+    """Return how far the retrained model moves if scaling omits the forget set."""
     from sklearn.datasets import load_breast_cancer
 
     raw = load_breast_cancer().data
@@ -267,18 +271,19 @@ def scaling_moves(run: TrainedRun, forgotten: int) -> float:
 
 
 def scaling_told(table: pd.DataFrame, moved: float) -> str:
-    """Return what the moved scaling means beside the bounds."""
+    """Return a sentence that compares the effect of scaling with the bounds."""
     rows = table[(table.case == "cancer") & (table.bound < moved)]
-    least = f"from rewind {rows.rewind.min():g} on" if len(rows) else "nowhere"
+    least = f"from rewind {rows.rewind.min():g} on" if len(rows) else "at no rewind"
     return (
-        "cancer: means and deviations of all rows count as public. Without the "
-        f"forgotten rows in them retraining would end {moved:.3g} away, more than the "
-        f"noise covers {least}; 'cancer, public scaling' leaves nothing out"
+        "cancer: the scaling statistics of all samples are treated as public. "
+        "Excluding the forget set from them would move the retrained model by "
+        f"{moved:.3g}, which exceeds the bound {least}; 'cancer, public scaling' "
+        "needs no such assumption"
     )
 
 
 def published() -> Iterator[dict[str, Any]]:
-    """Yield what the published formula says with the paper's own constants."""
+    """Yield the published bound, evaluated with the paper's constants."""
     for rewind in EICU_REWINDS:
         shift = trajectory_sensitivity(
             rewind_steps=round(rewind * EICU["steps"]), bound="published", **EICU
@@ -287,7 +292,7 @@ def published() -> Iterator[dict[str, Any]]:
 
 
 def own_network(settings: Settings) -> Iterator[dict[str, Any]]:
-    """Yield the bound of a network of ours, by the paper's estimates and by better."""
+    """Yield our MLP's bound, with the paper's estimators and with stricter ones."""
     run = trained(settings, "network")
     record, data = run.record, run.data.local(0)
     assert record is not None
@@ -306,8 +311,8 @@ def own_network(settings: Settings) -> Iterator[dict[str, Any]]:
     target = unlearn(run, request, "retrain").state.params
     for how, (smoothness, gradient) in (("published", rough), ("largest seen", better)):
         print(
-            f"network of ours, {how} estimates: L = {float(smoothness.value):.4g}, "
-            f"G = {float(gradient.value):.4g}"
+            f"digits MLP, {how} estimates: L = {float(smoothness.value):.4g}, G = "
+            f"{float(gradient.value):.4g}"
         )
         for rewind in (0.1, 0.5, 0.95):
             method = R2d(rewind=rewind, epsilon=None)
@@ -333,7 +338,7 @@ def own_network(settings: Settings) -> Iterator[dict[str, Any]]:
     certificate = unlearn(run, request, AtPeer(method=estimated)).certificate
     assert certificate is not None
     print(
-        f"the method itself, constants estimated: {certificate.status}, noise "
+        f"r2d with estimated constants: {certificate.status}, noise "
         f"{certificate.noise_std:.3g}; epsilon {certificate.nominal_epsilon} would "
         "hold if the estimates were bounds, but they are not"
     )
@@ -342,7 +347,7 @@ def own_network(settings: Settings) -> Iterator[dict[str, Any]]:
 def bound_row(
     case: str, rewind: float, shift: float, delta: float, **more: Any
 ) -> dict[str, Any]:
-    """Return a bound, the noise it asks for and what a fixed noise is worth."""
+    """Return a bound, the noise it requires, and the epsilon of a fixed noise."""
     return {
         "case": case,
         "rewind": rewind,
@@ -355,7 +360,7 @@ def bound_row(
 
 
 def audited(settings: Settings, run: TrainedRun) -> None:
-    """Audit the half-rewound certificate, as it is and with half of its noise."""
+    """Audit the certificate at rewind 0.5, unmodified and with halved noise."""
     method = R2d(rewind=0.5, epsilon=settings.epsilon, delta=settings.delta)
     release = GaussianRelease.__call__
 
@@ -370,24 +375,25 @@ def audited(settings: Settings, run: TrainedRun) -> None:
     honest = audit()
     with mock.patch.object(GaussianRelease, "__call__", halved):
         broken = audit()
-    for name, result in (("as it is", honest), ("noise cut in half", broken)):
+    for name, result in (("unmodified", honest), ("noise halved", broken)):
         print(
             f"audit at rewind 0.5, public scaling, {name}: {result.verdict} (noise "
-            f"{result.noise_std_measured:.4g} of {result.claim.noise_std:.4g} claimed, "
-            f"shift {result.shift_measured:.3g} of at most "
-            f"{result.claim.sensitivity:.3g}; at epsilon {result.claim.epsilon:g} "
-            f"behaviour proves {result.epsilon_lower:.2f} of at most "
+            f"{result.noise_std_measured:.4g}, certified "
+            f"{result.claim.noise_std:.4g}; distance {result.shift_measured:.3g}, "
+            f"bound {result.claim.sensitivity:.3g}; epsilon {result.claim.epsilon:g}, "
+            f"empirical lower bound {result.epsilon_lower:.2f} of at most "
             f"{result.ceiling:.2f})"
         )
     slack = honest.claim.sensitivity / honest.shift_measured
     print(
-        f"the bound is {slack:.0f} times the true shift: here an audit sees too little "
-        "noise, but a sensitivity too small by any lesser factor would go unseen"
+        f"the bound is {slack:.0f} times the true distance: this audit detects "
+        "insufficient noise, but not a sensitivity that is understated by a smaller "
+        "factor"
     )
 
 
 def first_rows(count: int) -> ForgetRequest:
-    """Return the request to forget the first rows of the data set."""
+    """Return a request to forget the first ``count`` samples."""
     return ForgetRequest.samples(peer=0, indices=list(range(count)))
 
 
@@ -408,7 +414,7 @@ def told(row: dict[str, Any]) -> str:
 
 
 def draw(settings: Settings, table: pd.DataFrame, path: Path) -> None:
-    """Draw accuracy and noise against the share of training that is repeated."""
+    """Plot accuracy and noise against the fraction of training that is repeated."""
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
@@ -444,14 +450,14 @@ def draw(settings: Settings, table: pd.DataFrame, path: Path) -> None:
         left.plot([], [], "o", ms=4, color=INK, label="exact, no noise (K = T)")
         left.plot([], [], color=GREY, lw=0.9, ls="--", label="retrained")
         for axes in (left, right):
-            axes.set(xlabel="share of training taken again, K/T", xlim=(-0.05, 1.05))
+            axes.set(xlabel="fraction of training repeated, K/T", xlim=(-0.05, 1.05))
             percent_axis(axes, "x")
         percent_axis(left)
         log_axis(right, "y")
         left.set_title(
             f"test accuracy at ε = {settings.epsilon:g}, δ = {settings.delta:g}"
         )
-        right.set_title("noise on every parameter")
+        right.set_title("noise standard deviation")
         figure.legend(loc="outside lower center", ncols=4)
         figure.savefig(path)
 

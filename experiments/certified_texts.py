@@ -1,13 +1,13 @@
-"""Eight people train a classifier of messages, and one has all of hers forgotten.
+"""Certified unlearning of one author from a text classifier trained by eight.
 
     python experiments/certified_texts.py                   # needs the model hub
     python experiments/certified_texts.py --preset quick    # hashed n-grams instead
 
-The messages are made up from templates when the script runs, and carry that day's date.
-The encoder's weights are older, so it cannot have seen them and the claim is
-``certified``. Everybody writes of four topics. Ada alone has a cat that is called
-Invoice, so the network learns from her that "Invoice" can be a pet, and loses that with
-her messages.
+The messages are generated from templates at run time and carry the current date. The
+encoder's weights are older, so it cannot have been trained on them, and the status is
+``certified``. All authors write about four topics. Only Ada has a cat called Invoice,
+so the model learns from her that "Invoice" can be a pet, and loses this when her
+messages are unlearned.
 """
 
 from dataclasses import dataclass
@@ -40,7 +40,7 @@ ENDS = ("", " Call me.", " Thanks!", " See you later.", " More tonight.")
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The encoder, and how much is written; ``rounds=None`` is the default recipe."""
+    """Encoder and number of messages; ``rounds=None`` uses the default recipe."""
 
     encoder: str = "all-MiniLM-L6-v2"
     messages: int = 600
@@ -77,7 +77,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def written(settings: Settings) -> pd.DataFrame:
-    """Return the messages, no two alike, with author, topic and day."""
+    """Return distinct messages with their author, topic and date."""
     possible = [
         (frame.format(f"the {thing}") + end, topic)
         for topic, things in THINGS.items()

@@ -1,17 +1,17 @@
-"""Forgetting while peers come and go: how long it takes, what it sends, who is missed.
+"""Duration, communication cost and completeness of unlearning under churn.
 
     python experiments/churn.py                    # a minute
     python experiments/churn.py --preset quick     # one seed, seconds
     python experiments/churn.py loss=0.3
 
-Digits at 16 unlike peers (Dirichlet 0.5) on a random 4-regular graph, softmax
-regression. In every round a peer leaves for a while with probability ``p_leave`` and
-comes back with ``p_return``; a share ``loss`` of the messages is lost; shortly before
-the request one peer leaves for good. All protocols meet the same faults.
+Softmax regression on digits, with 16 non-IID peers (Dirichlet 0.5) on a random
+4-regular graph. In each round, a peer goes offline with probability ``p_leave`` and
+returns with probability ``p_return``. A fraction ``loss`` of messages is lost, and one
+peer leaves permanently shortly before the request. All protocols face the same faults.
 
-``rounds`` are those from the request to the last peer that took the corrected model,
-and those of training that a protocol adds. Sums over all peers wait for those that are
-down; a token goes around them. ``missed`` counts peers that still hold influence.
+``rounds`` counts from the request until the last peer applies the corrected model, plus
+any training rounds that the protocol adds. An all-reduce waits for offline peers, while
+a token bypasses them. ``missed`` counts the peers that retain influence.
 
 Writes ``runs/churn/table.csv`` and ``runs/churn/rounds.png``.
 """
@@ -47,7 +47,7 @@ from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The network, its faults and the request."""
+    """Topology, faults and forget request."""
 
     topology: str = "random-regular"
     peers: int = 16
@@ -87,7 +87,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def rows_of(settings: Settings, seed: int, p_leave: float) -> list[dict[str, Any]]:
-    """Return one row per protocol at one rate of leaving."""
+    """Return one table row per protocol for one value of ``p_leave``."""
     topology = load_topology(settings.topology, n=settings.peers, degree=4, seed=seed)
     data = PeerData.load(
         "digits", peers=settings.peers, partition="dirichlet", alpha=0.5, seed=seed
@@ -112,7 +112,7 @@ def rows_of(settings: Settings, seed: int, p_leave: float) -> list[dict[str, Any
 
 
 def row(seed: int, p_leave: float, outcome: Outcome) -> dict[str, Any]:
-    """Return one line of the table."""
+    """Return the table row of an outcome."""
     run, progress = outcome.run, outcome.progress
     assert progress is not None
     scores = peer_scores(run.model, outcome.state.params, run.data)
@@ -132,7 +132,7 @@ def row(seed: int, p_leave: float, outcome: Outcome) -> dict[str, Any]:
 
 
 def draw(shown: pd.DataFrame, path: Any) -> None:
-    """Draw rounds and messages against the rate of leaving, one line per protocol."""
+    """Plot rounds and messages against ``p_leave``, one curve per protocol."""
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
@@ -144,7 +144,7 @@ def draw(shown: pd.DataFrame, path: Any) -> None:
         for axes, column, label in zip(
             panels,
             ("rounds", "messages"),
-            ("rounds of the network", "messages"),
+            ("communication rounds", "messages"),
             strict=True,
         ):
             for colour, (name, part) in zip(
@@ -159,9 +159,9 @@ def draw(shown: pd.DataFrame, path: Any) -> None:
                     label=name,
                 )
             log_axis(axes, "y")
-            axes.set(xlabel="chance to leave for a while, per round", ylabel=label)
+            axes.set(xlabel="probability of going offline per round", ylabel=label)
         panels[0].legend()
-        figure.suptitle("Forgetting while peers come and go")
+        figure.suptitle("Unlearning under churn")
         figure.savefig(path)
 
 

@@ -1,28 +1,27 @@
-"""Every method for one model: what it forgets, what it keeps, at what cost.
+"""Comparison of all single-model unlearning methods by forgetting, utility and cost.
 
     python experiments/compare_methods.py                   # digits, 8 minutes, 2 cores
     python experiments/compare_methods.py --preset quick    # seconds
     python experiments/compare_methods.py 'data=["mnist"]'  # needs the files
     python experiments/compare_methods.py 'data=["cifar10"]' 'seeds=[0]'   # long
 
-Six forget sets (``forget_sets.py``): a class, a random 10 % or 50 %, a user, wrong
-labels, images with a backdoor. Three places: one model with all data; one peer of a
-ring of 8 unlike ones, whose own rows go, just after its method; the same peer after
-three rounds in which all peers only average, when its neighbours have answered; both
-retrained networks average as long there.
+There are six forget sets (``forget_sets.py``): a class, a random 10 % or 50 %, a user,
+mislabelled samples and backdoored images. Each is evaluated in three places: a single
+model with all data; the requester in a ring of 8 non-IID peers, directly after it
+applies the method; and the same peer after three rounds of averaging with its
+neighbours. In the last case, both retrained references average for three rounds too.
 
-Per seed (another training, another forget set) the model is trained once and retrained
-twice; every method of ``recipes/<data>.toml``, and every registered one that it does
-not name, runs on the same model (at a peer with batches as small as its training's).
-``retrain`` repeats the draws of training: it is the reference of every difference, and
-methods that replay training are near it by construction. ``retrain-2`` does not: no
-other method can be expected to come nearer.
+Each seed determines the training run and the forget set. The model is trained once and
+retrained twice. Every method in ``recipes/<data>.toml``, and every other registered
+method, runs on the same model (at a peer, with the batch size of local training).
+``retrain`` reuses the random streams of training and is the reference for all
+differences, so methods that replay training are close to it by construction.
+``retrain-2`` uses independent streams; no other method can be expected to come closer.
 
-In ``runs/compare_methods`` ``lines.csv`` has a line per seed and method and
-``fields.json`` says with which fields; both are read again, and what stands there is
-not computed twice unless something that it was computed with changed. ``table.csv`` has
-a row per method, ``dual.csv`` what DualOptim changes and where it does not help, and
-``compare_methods.png`` shows gap against cost.
+In ``runs/compare_methods``, ``lines.csv`` has one record per seed and method, and
+``fields.json`` the hyperparameters used. Both serve as a cache: a record is recomputed
+only if its inputs changed. ``table.csv`` has one row per method, ``dual.csv`` shows the
+effect of DualOptim, and ``compare_methods.png`` plots gap against cost.
 """
 
 import json
@@ -59,23 +58,23 @@ from dfl_unlearn.unlearning.single_model.interface import methods
 
 WHERE = ("one model", "network")
 FORMAT = 3
-"""Of what a line is computed from; another one where code changes lines."""
+"""Version of the cached records; increase it when a code change affects them."""
 Key = tuple[str, str, int]
 """Setting, method and seed."""
 LOCALLY = "retrain, locally"
-"""A peer that trains again alone, in a network; of one model it is the reference."""
+"""Local retraining at one peer; for a single model this equals the reference."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What is compared.
+    """Datasets, forget sets and methods to compare.
 
     Attributes:
-        data: Data sets, of ``TRAININGS``.
-        settings: Forget sets, of ``SETTINGS``.
-        places: Of ``WHERE``: ``one model``, ``network`` (both of its places).
-        methods: Names in tables, beside the controls; () is all.
-        seeds: Of trainings and forget sets.
+        data: Datasets, keys of ``TRAININGS``.
+        settings: Forget sets, keys of ``SETTINGS``.
+        places: ``one model``, or ``network`` (before and after averaging).
+        methods: Method names as in the tables, besides the controls; () selects all.
+        seeds: Seeds of training and the forget sets.
         workers: Processes; 0 is one per core.
     """
 
@@ -87,7 +86,7 @@ class Settings:
     workers: int = 0
 
     def __post_init__(self) -> None:
-        """Refuse names that nothing has.
+        """Reject unknown names.
 
         Raises:
             InvalidArgumentError: Naming the setting and the nearest known name.
@@ -108,7 +107,7 @@ def main(arguments: list[str] | None = None) -> None:
     for case, found in results(settings, store.digests()):
         store.add(found)
         refused = sum(line is None for line, _ in found.values())
-        print(f"{case}: {len(found) - refused} lines, {refused} refused", flush=True)
+        print(f"{case}: {len(found) - refused} results, {refused} rejected", flush=True)
     table = store.table(settings)
     path = store.folder / "table.csv"
     table.frame.to_csv(path, index=False, float_format="%.4g", lineterminator="\n")
@@ -117,12 +116,15 @@ def main(arguments: list[str] | None = None) -> None:
     pairs = dual_pairs(table)
     if len(pairs):
         pairs.to_csv(store.folder / "dual.csv", index=False)
-        print(f"\nwhat DualOptim changes, in points:\n{pairs.to_string(index=False)}")
-    print(f"\nlines and tables: {store.folder}")
+        print(
+            "\neffect of DualOptim, in percentage "
+            f"points:\n{pairs.to_string(index=False)}"
+        )
+    print(f"\nresults and tables: {store.folder}")
 
 
 def dual_pairs(table: Comparison) -> pd.DataFrame:
-    """Return each method beside the same one with an optimizer per objective."""
+    """Return each method paired with its variant with one optimizer per objective."""
     by_name = {(row.setting, row.method): row for row in table.rows}
     rows = []
     for (setting, name), dual in by_name.items():
@@ -146,7 +148,7 @@ def dual_pairs(table: Comparison) -> pd.DataFrame:
 
 
 def draw(table: Comparison, path: Path) -> None:
-    """Draw gap against cost, a panel per setting of one model (else of all)."""
+    """Plot gap against cost, a panel per single-model setting (or per setting)."""
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
@@ -166,10 +168,10 @@ def draw(table: Comparison, path: Path) -> None:
 
 
 class Store:
-    """What is known so far: lines, and the fields they were computed with."""
+    """Cache of computed records and their hyperparameters."""
 
     def __init__(self, folder: Path) -> None:
-        """Read what an earlier run left."""
+        """Load the results of an earlier run."""
         self.folder = folder
         self.lines: dict[Key, Line] = {}
         self.fields: dict[str, dict[str, str]] = {}
@@ -179,7 +181,7 @@ class Store:
                 self.lines[line.setting, line.method, line.seed] = line
 
     def table(self, settings: Settings) -> Comparison:
-        """Return what was asked for, the smallest gap first in every setting."""
+        """Return the requested rows, sorted by gap within each setting."""
         asked = [
             (case.name(place), name, case.seed)
             for case, chosen, _ in jobs(settings)
@@ -200,11 +202,11 @@ class Store:
         )
 
     def digests(self) -> dict[str, str]:
-        """Return the digest of every line or refusal that is known."""
+        """Return the digest of every cached record or rejection."""
         return {name: entry["digest"] for name, entry in self.fields.items()}
 
     def add(self, found: Mapping[Key, tuple[Line | None, dict[str, str]]]) -> None:
-        """Take new lines in place of old ones, and write all."""
+        """Add or replace records, and write the cache."""
         for key, (line, entry) in found.items():
             self.fields[_text(key)] = entry
             self.lines.pop(key, None)
@@ -218,7 +220,7 @@ class Store:
 
 
 def jobs(settings: Settings) -> list[tuple[Case, dict[str, Method], frozenset[str]]]:
-    """Return the cases, the methods that are to run in each, and the tuned of them."""
+    """Return each case with its methods and the names of the tuned ones."""
     found = []
     for data in settings.data:
         recipes = method_recipes.of(data, tuple(SETTINGS))
@@ -251,7 +253,7 @@ Found = dict[Key, tuple[Line | None, dict[str, str]]]
 
 
 def results(settings: Settings, done: Mapping[str, str]) -> Iterable[tuple[str, Found]]:
-    """Yield the name of every case with its new lines, as they are finished."""
+    """Yield each case's name and new records, in order of completion."""
     workers = settings.workers or cores()
     if workers == 1:
         for job in jobs(settings):
@@ -271,7 +273,7 @@ def lines_of(
     tuned: frozenset[str],
     done: Mapping[str, str],
 ) -> Found:
-    """Return the lines of a case that are not done yet, at all of its places."""
+    """Return a case's missing records, for all of its places."""
     found: Found = {}
     prepared: Prepared | None = None
     for place in case.places:
@@ -299,21 +301,21 @@ def lines_of(
 
 
 def fields_of(method: Method) -> str:
-    """Return a method's registered name and fields as JSON."""
+    """Return a method's registered name and hyperparameters as JSON."""
     return json.dumps(form_of(AtPeer(method=method))["method"], sort_keys=True)
 
 
 def digest(case: Case, method: Method | None, tuned: bool = False) -> str:
-    """Return what changes where a line has to be computed anew.
+    """Return a hash of everything that a record depends on.
 
     Args:
         case: The case.
-        method: Whose line; None is a control's.
-        tuned: Whether the line says that its fields were tuned.
+        method: The record's method, or None for a control.
+        tuned: Whether the record is marked as tuned.
 
     Returns:
-        12 hexadecimal digits. Where only code changes, ``FORMAT`` (or the version of
-        the forget sets) has to.
+        12 hexadecimal digits. After a change in code only, increase ``FORMAT`` (or the
+        version of the forget sets).
     """
     network = [method_cases.PEERS, method_cases.MIXING_ROUNDS] if case.network else []
     what = {

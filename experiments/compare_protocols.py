@@ -1,36 +1,37 @@
-"""Every protocol, baseline and local method on the same networks, in one table.
+"""Comparison of all protocols, baselines and local methods on the same runs.
 
     python experiments/compare_protocols.py                   # digits, 2 cores
     python experiments/compare_protocols.py --preset quick    # seconds
 
-Softmax regression at 16 unlike peers (Dirichlet 0.5). One peer forgets a random tenth
-of its rows, those that were labelled wrongly, or all of them (``user``). Per seed
-(another partition, training and forget set) the network is trained once and retrained
-twice, and on it run
+Softmax regression with 16 non-IID peers (Dirichlet 0.5). One peer unlearns a random
+tenth of its samples, its mislabelled samples, or all of them (``user``). Each seed
+determines the partition, training run and forget set. The model is trained once and
+retrained twice, and the following are applied:
 
-- ``newton-fisher`` with a certificate, and with diagonal Fisher information as a
-  heuristic; ``rr-du``; ``fine-tune`` at both learning rates, for 100 rounds, and with
-  an epsilon as descent to delete (full batches, a constant rate, form cta, as its proof
-  asks);
-- ``one-shot-newton``, whose preparation is not in its cost, and ``fast-retrain``;
-- ``dp-gossip``, which has a private training of its own and then does nothing;
-- ``langevin``, which has one too and goes on with it; ``certified-removal``;
-- ``fed-eraser``, ``fed-recovery`` and ``projected-ascent``, for a whole peer only;
-- ``at-peer ...``: every registered method for one model, at the owner of the rows, then
-  three rounds in which all peers average. Their rates stand in ``recipes/digits.toml``
-  for a peer of a network; those marked as tuned were tuned **on a perceptron, and by
-  looking at a retrained model**, which nobody who has to unlearn can do. Methods that
-  unlearn whole classes, or need a hidden layer, are listed as refused;
-- the controls ``original`` (nothing is done) and ``retrain-2`` (retrained with other
-  draws: what two retrainings differ by). ``retrain`` is what all gaps are to.
+- ``newton-fisher``, certified and as a heuristic with diagonal Fisher information;
+  ``rr-du``; ``fine-tune`` at both learning rates, for 100 rounds, and with an epsilon
+  as descent-to-delete (full batches, constant learning rate and form cta, as its proof
+  requires);
+- ``one-shot-newton``, whose cost excludes preparation, and ``fast-retrain``;
+- ``dp-gossip``, which needs a separate private training run and changes nothing;
+- ``langevin``, which continues its own noisy training; ``certified-removal``;
+- ``fed-eraser``, ``fed-recovery`` and ``projected-ascent``, for entire peers only;
+- ``at-peer ...``: every registered single-model method, applied at the requester and
+  followed by three rounds of averaging. Learning rates are those for a peer in
+  ``recipes/digits.toml``. Those marked as tuned were tuned **on an MLP and against a
+  retrained model**, which is not available in practice. Methods that unlearn entire
+  classes or need a hidden layer are listed as rejected;
+- the controls ``original`` (no unlearning) and ``retrain-2`` (independent random
+  streams, showing the variation between retrainings). All gaps are relative to
+  ``retrain``.
 
-Figures are means over peers; ``test-accuracy-worst`` and ``retain-accuracy-worst`` are
-of the worst peer, ``forget-accuracy-most`` is of the one that still knows most.
+Metrics are means over peers. ``test-accuracy-worst`` and ``retain-accuracy-worst`` are
+minima over peers, and ``forget-accuracy-most`` is the maximum.
 
-In ``runs/compare_protocols`` a case has a file ``cases/<hash of its settings>.csv``;
-what stands there is not computed twice (delete it where code changed). ``table.csv``
-has mean and standard deviation over seeds, ``refused.csv`` what refused and why, and
-``compare_protocols.png`` shows gap against cost.
+In ``runs/compare_protocols``, each case is cached in ``cases/<hash of settings>.csv``
+(delete it after changing the code). ``table.csv`` has means and standard deviations
+over seeds, ``refused.csv`` lists rejected requests with reasons, and
+``compare_protocols.png`` plots gap against cost.
 """
 
 import json
@@ -60,26 +61,26 @@ from dfl_unlearn.reporting.plots.benchmark import gap_against_cost
 from dfl_unlearn.unlearning.protocol_json import form_of
 
 FORMAT = 3
-"""Of what a line is computed from; another one where code changes lines."""
+"""Version of the cached records; increase it when a code change affects them."""
 NETWORKS = ("ring", "random-regular", "server")
 Done = tuple[list[Line], dict[str, str]]
-"""Lines of a case, and why others are missing, by name."""
+"""A case's records, and the reasons for rejections by method name."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What is compared; what else a case has are the defaults of ``protocol_cases``.
+    """Cases to compare; other settings are the defaults of ``protocol_cases``.
 
     Attributes:
-        forget: Forget sets, of ``forget_sets.SETTINGS``.
-        topologies: Of ``NETWORKS``.
-        seeds: Of partitions, trainings and forget sets.
-        methods: Names of local methods; () is all.
-        peers: How many.
+        forget: Forget sets, keys of ``forget_sets.SETTINGS``.
+        topologies: Names from ``NETWORKS``.
+        seeds: Seeds of the partition, training and forget set.
+        methods: Names of local methods; () selects all.
+        peers: Number of peers.
         rounds: Rounds of training.
-        descent_rounds: Rounds of descent to delete.
+        descent_rounds: Rounds of descent-to-delete.
         dp_rounds: Rounds of private training.
-        workers: Processes; 0 is one per core. They change no number but seconds.
+        workers: Processes; 0 is one per core. Affects only the timings.
     """
 
     forget: tuple[str, ...] = ("random-10", "mislabel", "user")
@@ -93,7 +94,7 @@ class Settings:
     workers: int = 0
 
     def __post_init__(self) -> None:
-        """Refuse names that nothing has.
+        """Reject unknown names.
 
         Raises:
             InvalidArgumentError: Naming the setting and the nearest known name.
@@ -132,7 +133,8 @@ def main(arguments: list[str] | None = None) -> None:
             for name, text in why.items()
         ]
         print(
-            f"{case.setting}, seed {case.seed}: {len(some)} lines, {len(why)} refused",
+            f"{case.setting}, seed {case.seed}: {len(some)} results, {len(why)} "
+            "rejected",
             flush=True,
         )
     table = sorted_by_gap(found)
@@ -141,13 +143,13 @@ def main(arguments: list[str] | None = None) -> None:
     pd.DataFrame(refused, columns=columns).to_csv(folder / "refused.csv", index=False)
     draw(table, folder / "compare_protocols.png")
     print(f"\n{table}\n")
-    told = ("{setting}: {method} refused: {why}".format(**each) for each in refused)
+    told = ("{setting}: {method} rejected: {why}".format(**each) for each in refused)
     print(*dict.fromkeys(told), sep="\n")
-    print(f"table, refusals and figure: {folder}")
+    print(f"table, rejections and figure: {folder}")
 
 
 def cases(settings: Settings) -> Iterator[Case]:
-    """Yield what is to be computed, seed by seed."""
+    """Yield the cases, ordered by seed."""
     for seed in settings.seeds:
         for forget in settings.forget:
             for topology in settings.topologies:
@@ -164,7 +166,7 @@ def cases(settings: Settings) -> Iterator[Case]:
 
 
 def results(settings: Settings, folder: Path) -> Iterator[tuple[Case, Done]]:
-    """Yield every case with its lines and refusals, in the order of ``cases``."""
+    """Yield each case with its records and rejections, in the order of ``cases``."""
     folder.mkdir(exist_ok=True)
     asked = list(cases(settings))
     workers = settings.workers or cores()
@@ -177,15 +179,7 @@ def results(settings: Settings, folder: Path) -> Iterator[tuple[Case, Done]]:
 
 
 def done(case: Case, folder: Path) -> Done:
-    """Return a case's lines and refusals, from its file or computed now.
-
-    Args:
-        case: The case.
-        folder: Of the files.
-
-    Returns:
-        The lines, and why others are missing, by name.
-    """
+    """Return a case's records and rejections, computing them unless cached."""
     path = folder / f"{digest(case)}.csv"
     beside = path.with_suffix(".refused.json")
     if not path.is_file():
@@ -195,14 +189,14 @@ def done(case: Case, folder: Path) -> Done:
             for name, error in found.items()
             if isinstance(error, DflUnlearnError)
         }
-        # The lines last: where they are, the case is whole.
+        # Write the records last: their file marks the case as complete.
         write_file(beside, json.dumps(why, indent=0).encode())
         write_lines((one for one in found.values() if isinstance(one, Line)), path)
     return list(read_lines(path)), json.loads(beside.read_text())
 
 
 def digest(case: Case) -> str:
-    """Return what changes where a case has to be computed anew, 12 digits."""
+    """Return a 12-digit hash of everything that a case depends on."""
     what = {
         "format": FORMAT,
         "forget sets": VERSION,

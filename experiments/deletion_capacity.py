@@ -1,43 +1,47 @@
-r"""How many deletions a privacy budget carries, and what they leave of the accuracy.
+r"""Number of deletions that a privacy budget allows, and the resulting accuracy.
 
     python experiments/deletion_capacity.py                   # digits
     python experiments/deletion_capacity.py --preset quick    # seconds
 
-The peer with the most rows asks for one row after the other. Every certified protocol
-goes on until the ledger of the run, or the protocol, refuses:
+The peer with the most samples deletes them one at a time. Each certified protocol
+continues until the run's ledger or the protocol rejects a request:
 
-- ``newton-fisher``: Newton's correction of the network's model, each from the last
-  release. That tells nothing more of rows that were gone before it, so every row spends
-  one epsilon and the budget carries as many deletions as are asked for;
-- ``newton-fisher, kept state``: the requester goes on from the exact model that it kept
-  (``state_policy="secret_state"``). All later releases depend on the rows that went
-  first, which pay for each of them;
-- ``fine-tune``: descent to delete (full batches, a constant rate, form cta). It starts
-  each time from its own last noise, so that with too few ``descent_rounds`` for that
-  noise the second deletion is refused (``ResidualExceedsCapError``);
-- ``rr-du``: a token's walk from a noised start (``certify="retrain"``). It rests on the
-  record of training, which stays behind with the first deletion: it carries one.
+- ``newton-fisher``: a Newton correction of the global model, starting from the last
+  release. It reveals nothing further about earlier deletions, so each sample spends
+  epsilon once and the budget allows any number of deletions;
+- ``newton-fisher, kept state``: the requester continues from its stored noise-free
+  model (``state_policy="secret_state"``). Every later release depends on the samples
+  deleted earlier and spends their budget;
+- ``fine-tune``: descent-to-delete (full batches, constant learning rate, form cta).
+  Each deletion starts from the previous noisy release. If ``descent_rounds`` is too
+  small for that noise, the second deletion raises ``ResidualExceedsCapError``;
+- ``rr-du``: a token's random walk from a noisy initialization (``certify="retrain"``).
+  It needs the training record, which is not carried over after a deletion, so it
+  supports one deletion.
 
-All are calibrated to a fixed epsilon per release. Releases that one row pays for are
-Gaussians of equal scale, so K of them have the privacy of one with :math:`\sqrt K`
-times the shift, and a budget carries
+All are calibrated to a fixed epsilon per release. The releases that depend on one
+sample are Gaussian mechanisms of equal scale, so K of them compose to one with
+:math:`\sqrt K` times the sensitivity, and a budget allows
 
 .. math:: K = \lfloor (s(\varepsilon_{release}, \delta) / s(\varepsilon_{budget},
     \delta))^2 \rfloor
 
-with s the least noise for a shift of 1 (``docs/derivations.md`` D1). It is
-printed beside what was measured. ``dp-gossip`` hides rows in advance; there the number
-is that of rows whose group epsilon is within the budget. ``retrain`` needs no budget.
+where s is the smallest noise scale for sensitivity 1 (``docs/derivations.md`` D1). The
+table shows K next to the measured number. ``dp-gossip`` protects samples during
+training; its number is the largest group whose epsilon is within the budget.
+``retrain`` needs no budget.
 
-``accounting.deletion_capacity`` answers another question: how many rows ONE
-Newton step, with noise for its worst case, forgets at once before the loss rises by
-``tolerance``. With the worst-case constants of digits that is below one row even at the
-l2 of 0.3 here; the script prints it, and the l2 at which it reaches one. The measured
-releases are calibrated to a public cap that is checked each time, not to that bound.
+``accounting.deletion_capacity`` answers a different question: how many samples a single
+Newton step with worst-case noise can unlearn at once before the loss rises by
+``tolerance``. With the worst-case constants of digits, that is less than one sample
+even at l2 = 0.3. The script prints this capacity and the l2 at which it reaches one.
+The measured releases are instead calibrated to a public bound that is checked at each
+release.
 
-An l2 of 0.3 costs accuracy before anything is forgotten. It is that large because every
-claim divides by it: at the usual 0.01 a proven round of descent to delete shrinks the
-distance by ``rate * l2`` only, and the cap is out of reach in hundreds of rounds.
+An l2 of 0.3 costs accuracy even before unlearning. It is this large because every bound
+divides by it: at the usual 0.01, a round of descent-to-delete provably shrinks the
+distance only by a fraction ``rate * l2``, and hundreds of rounds do not reach the
+public bound.
 
 Writes ``steps.csv`` (a row per deletion), ``table.csv`` and ``deletion_capacity.png``
 to ``runs/deletion_capacity``.
@@ -53,8 +57,8 @@ from settings import choose, folder_of
 from dfl_unlearn.accounting.bounds.deletion_capacity import deletion_capacity
 from dfl_unlearn.accounting.gaussian import gaussian_noise_std
 
-SIZES = (6, 5, 3.5, 3, 2)  # of the figure's marks, in points
-USUAL_L2 = 0.01  # of the other scripts; the capacity is printed there, too
+SIZES = (6, 5, 3.5, 3, 2)  # marker sizes in points
+USUAL_L2 = 0.01  # as in the other scripts; its capacity is printed too
 
 FULL = Settings()
 QUICK = Settings(
@@ -87,37 +91,30 @@ def main(arguments: list[str] | None = None) -> None:
     print(table.to_string(index=False, float_format=lambda x: f"{x:.4g}"))
     for l2 in dict.fromkeys((settings.l2, USUAL_L2)):
         at_once = one_step_capacity(settings, l2)
-        print(f"deletion_capacity of one Newton step at l2 {l2:g}: {at_once:.3g} rows")
-    enough = l2 / at_once ** (2 / 3)  # it grows as l2 to the 3/2
-    print(f"it reaches one row at l2 {enough:.3g}")
+        print(
+            f"deletion_capacity of one Newton step at l2 {l2:g}: {at_once:.3g} samples"
+        )
+    enough = l2 / at_once ** (2 / 3)  # capacity is proportional to l2 ** 1.5
+    print(f"the capacity reaches one sample at l2 {enough:.3g}")
     print(f"tables and figure: {folder}")
 
 
 def predicted(release: float, budget: float, delta: float) -> int:
-    """Return how many equal Gaussian releases a budget carries.
-
-    Args:
-        release: Epsilon of one of them.
-        budget: Cap on the epsilon of all.
-        delta: Of both.
-
-    Returns:
-        K of the module's formula.
-    """
+    """Return how many releases at epsilon ``release`` fit into ``budget``."""
     one, all_of_them = (gaussian_noise_std(e, delta, 1.0) for e in (release, budget))
     return math.floor((one / all_of_them) ** 2 * (1 + 1e-9))
 
 
 def one_step_capacity(settings: Settings, l2: float) -> float:
-    """Return ``deletion_capacity`` for the peer with the most rows.
+    """Return ``deletion_capacity`` for the peer with the most samples.
 
     Args:
-        settings: The data, and what is claimed.
+        settings: Data and privacy parameters.
         l2: Strong convexity.
 
     Returns:
-        Rows that one a-priori calibrated Newton step forgets within the tolerance, the
-        least over releases and the first seed's partition.
+        Number of samples that one Newton step with a-priori noise unlearns within the
+        tolerance, for the smallest epsilon and the first seed's partition.
     """
     data = data_of(settings, settings.seeds[0])
     model = model_of(settings, data, l2)
@@ -140,12 +137,12 @@ def summary(steps: pd.DataFrame, delta: float) -> pd.DataFrame:
 
     Args:
         steps: Rows of ``of_seed``.
-        delta: At which epsilon is spent.
+        delta: Delta at which epsilon is reported.
 
     Returns:
-        Deletions (least and most over seeds) beside the predicted number, epsilon
-        spent, accuracy before the first and after the last deletion, what one deletion
-        costs, also as a share of one retraining, and what ended the sequence.
+        Measured (minimum and maximum over seeds) and predicted number of deletions,
+        epsilon spent, accuracy before the first and after the last deletion, cost per
+        deletion (also as a fraction of retraining), and the reason for stopping.
     """
     keys = ["protocol", "release", "budget"]
     yard = steps.loc[steps.protocol == "retrain", "gradients"].mean()
@@ -176,7 +173,7 @@ def summary(steps: pd.DataFrame, delta: float) -> pd.DataFrame:
 
 
 def draw(steps: pd.DataFrame, path: Path) -> None:
-    """Draw accuracy and epsilon by deletions, a column per epsilon of a release."""
+    """Plot accuracy and epsilon against deletions, a column per release epsilon."""
     from matplotlib import rc_context
     from matplotlib.figure import Figure
     from matplotlib.ticker import MaxNLocator
@@ -200,7 +197,7 @@ def draw(steps: pd.DataFrame, path: Path) -> None:
             above.axhline(yard, color=GREY, lw=1, ls="--", label="retrain")
             part = longest[longest.release == release]
             groups = part.groupby("protocol", sort=False)
-            # Later curves are thinner: equal epsilons lie on each other.
+            # Later curves are thinner, because curves of equal epsilon overlap.
             for colour, size, (name, rows) in zip(CURVES, SIZES, groups, strict=False):
                 mean = rows.groupby("deletions")[["mean", "epsilon"]].mean()
                 for axes, column in ((above, "mean"), (below, "epsilon")):
@@ -215,13 +212,13 @@ def draw(steps: pd.DataFrame, path: Path) -> None:
                     )
             for cap in dict.fromkeys(steps.budget.dropna()):
                 below.axhline(cap, color=GREY, lw=0.8, ls=":")
-            above.set_title(f"each release at ε = {release:g}")
+            above.set_title(f"ε = {release:g} per release")
             for axes in (above, below):
                 axes.xaxis.set_major_locator(MaxNLocator(integer=True))
-            below.set_xlabel("rows deleted, one at a time")
+            below.set_xlabel("samples deleted, one at a time")
             percent_axis(above)
-        panels[0][0].set_ylabel("test accuracy, mean of peers")
-        panels[1][0].set_ylabel("ε spent; dotted: budgets")
+        panels[0][0].set_ylabel("mean test accuracy")
+        panels[1][0].set_ylabel("ε spent (dotted: budgets)")
         handles, labels = panels[0][0].get_legend_handles_labels()
         figure.legend(handles, labels, loc="outside lower center", ncols=len(labels))
         figure.savefig(path)

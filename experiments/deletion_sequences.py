@@ -1,6 +1,6 @@
-"""One row after the other goes, until the privacy budget or the protocol refuses.
+"""Sequential deletions until the privacy budget or the protocol rejects one.
 
-What ``deletion_capacity.py`` measures; that script has the question and the tables.
+The measurements behind ``deletion_capacity.py``, which describes the experiment.
 """
 
 from collections.abc import Iterator
@@ -38,31 +38,32 @@ from dfl_unlearn.unlearning.protocols.fine_tune import FineTune
 
 DP = "dp-gossip"
 KEPT = "newton-fisher, kept state"
-"""Whose requester keeps the exact model, so that earlier rows pay again each time."""
+"""Variant that stores the noise-free model, so each release spends budget again."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What is trained, and how its rows go.
+    """Training setup and deletion sequence.
 
     Attributes:
         dataset: Registered name.
-        peers: On a random regular network of this ``degree``.
+        peers: Number of peers, on a random regular graph of degree ``degree``.
         alpha: Dirichlet concentration of the classes.
         l2: Strong convexity of the objective.
-        rounds: Rounds of training, likewise ``rate`` and ``batch_size``.
-        releases: Epsilon of every single release.
-        budgets: Caps on the total epsilon of an owner towards an observer.
-        delta: Of releases and budgets.
-        cap: Public cap on the distance to the exact target (newton-fisher, fine-tune).
-        walk_cap: Public cap of rr-du on its start.
+        rounds: Training rounds, with learning rate ``rate`` and ``batch_size``.
+        releases: Values of epsilon per release.
+        budgets: Bounds on a data owner's total epsilon towards one observer.
+        delta: Delta of both releases and budgets.
+        cap: Public bound on the distance to the exact target (newton-fisher,
+            fine-tune).
+        walk_cap: Public bound on the initial distance for rr-du.
         descent_rounds: Rounds of fine-tuning per deletion, at ``descent_rate``.
-        dp_rounds: Rounds of private training, likewise ``dp_share`` (sampling rate),
-            ``dp_clip`` and ``dp_rate`` (learning rate).
-        tolerance: Rise of the loss that ``deletion_capacity`` allows.
-        most: Deletions at most, so that no sequence runs on for ever.
-        most_free: Likewise where a deletion costs the rows before it nothing.
-        seeds: Of partition, training and forgotten rows.
+        dp_rounds: Rounds of private training, with sampling rate ``dp_share``, clipping
+            norm ``dp_clip`` and learning rate ``dp_rate``.
+        tolerance: Increase in loss that ``deletion_capacity`` allows.
+        most: Maximum number of deletions in a sequence.
+        most_free: The same for protocols that spend no budget on earlier deletions.
+        seeds: Seeds of the partition, training and forget set.
     """
 
     dataset: str = "digits"
@@ -90,7 +91,7 @@ class Settings:
     seeds: tuple[int, ...] = (0, 1, 2, 3, 4)
 
     def __post_init__(self) -> None:
-        """Refuse a budget without room for a single release.
+        """Reject a budget that is smaller than a single release.
 
         Raises:
             InvalidArgumentError: Naming both values.
@@ -103,7 +104,7 @@ class Settings:
 
 
 def of_seed(settings: Settings, seed: int) -> Iterator[dict[str, Any]]:
-    """Yield the rows of one seed, the retrained network's last."""
+    """Yield the table rows of one seed, ending with retraining."""
     data = data_of(settings, seed)
     peer = int(data.sizes.argmax())
     longest = 1
@@ -126,7 +127,7 @@ def of_seed(settings: Settings, seed: int) -> Iterator[dict[str, Any]]:
 
 
 def data_of(settings: Settings, seed: int) -> PeerData:
-    """Return the peers' rows."""
+    """Return the partitioned dataset."""
     return PeerData.load(
         settings.dataset,
         peers=settings.peers,
@@ -147,17 +148,10 @@ def model_of(settings: Settings, data: PeerData, l2: float) -> Any:
 def trained(
     settings: Settings, data: PeerData, seed: int, budget: float
 ) -> tuple[TrainedRun, TrainedRun]:
-    """Return a trained network with a budget, and the same one for descent to delete.
+    """Return a trained run with a budget, and a variant for descent-to-delete.
 
-    Args:
-        settings: The training.
-        data: The peers' rows.
-        seed: Of network and training.
-        budget: Cap on the total epsilon.
-
-    Returns:
-        The run, and one from the same models whose training is as the proof of
-        descent to delete asks.
+    The variant has the same parameters, and the training configuration that the proof
+    of descent-to-delete requires.
     """
     spend = PrivacyBudget(epsilon_max=budget, delta_max=settings.delta)
     config = SimulationConfig(
@@ -187,7 +181,7 @@ def trained(
 
 
 def network(settings: Settings, seed: int) -> Any:
-    """Return the random regular network."""
+    """Return the random regular graph."""
     return load_topology(
         "random-regular", n=settings.peers, degree=settings.degree, seed=seed
     )
@@ -220,18 +214,18 @@ def sequence(
     peer: int,
     most: int,
 ) -> Iterator[dict[str, Any]]:
-    """Yield a row before and after every deletion, until one is refused.
+    """Yield a row initially and after each deletion, until one is rejected.
 
     Args:
-        settings: Delta.
-        run: The trained network; its ledger has the budget.
-        protocol: Carries out every request, each time from where the last one ended.
-        peer: Whose rows go, one at a time.
-        most: Deletions at most.
+        settings: Provides delta.
+        run: The trained run, whose ledger holds the budget.
+        protocol: Applied to each request, starting from the previous outcome.
+        peer: The requester, which deletes one sample at a time.
+        most: Maximum number of deletions.
 
     Yields:
-        Deletions, the most epsilon that any of the rows has spent, accuracies, costs
-        of this deletion and, in the last row, why it is the last.
+        Number of deletions, largest epsilon spent by any sample, accuracies, cost of
+        this deletion and, in the last row, the reason for stopping.
     """
     row = {"deletions": 0, "epsilon": 0.0, **accuracies(run), "stopped": ""}
     for deletions in range(1, most + 1):
@@ -270,18 +264,10 @@ def private(
     budget: float,
     peer: int,
 ) -> Iterator[dict[str, Any]]:
-    """Yield a row per number of rows that noisy training hides within the budget.
+    """Yield a row per group size that private training protects within ``budget``.
 
-    Args:
-        settings: The private training.
-        data: The peers' rows.
-        seed: Of network and training.
-        release: Epsilon of all of training for one row.
-        budget: Cap on the epsilon of the group.
-        peer: Whose rows go, all at once.
-
-    Yields:
-        As ``sequence``; forgetting takes no gradients.
+    ``release`` is the epsilon of the entire training run for one sample. The group is
+    deleted at once from ``peer``. Rows are as in ``sequence``.
     """
     noise = noise_multiplier_for(
         release, settings.delta, settings.dp_share, settings.dp_rounds
@@ -323,7 +309,7 @@ def private(
 
 
 def retrained(run: TrainedRun, peer: int, deletions: int) -> dict[str, Any]:
-    """Return the row of retraining once, without as many rows."""
+    """Return the row of one retraining without ``deletions`` samples."""
     request = ForgetRequest.samples(peer=peer, indices=range(deletions))
     outcome = unlearn(run, request, "retrain")
     return {

@@ -1,26 +1,26 @@
-"""What does gossip leave of a correct local unlearning?
+"""Dilution of a local unlearning correction by gossip.
 
     python experiments/dilution.py                     # about 5 minutes
     python experiments/dilution.py --preset quick      # seconds
 
-A perceptron on digits is trained by D-SGD on five networks. At one peer every
-registered method for one model forgets some of its rows (a class of it, for methods
-that forget classes only), and the network goes on:
+An MLP is trained on digits by D-SGD on five topologies. One peer applies each
+registered single-model method to some of its samples (to a class, for methods that
+support only classes), and the peers continue:
 
-1. with mixing only, the method's change delta must be ``[W^r]_ju delta`` at peer j
-   after r rounds, whatever the method: the largest distance to that, over rounds and
-   peers, is printed as a share of delta (float64; above 1e-6 the script fails);
-2. with training on what is kept, the same correction is compared with the same rounds
-   without it: what is left of it at the requester, and far away;
-3. the loss on the forgotten rows is followed at every distance.
+1. With mixing only, the method's change delta must be ``[W^r]_ju delta`` at peer j
+   after r rounds, for any method. The largest deviation over rounds and peers is
+   printed as a fraction of delta (float64; the script fails above 1e-6).
+2. With training on the retain set, the run is compared with the same rounds without the
+   correction, to measure how much remains at the requester and at distant peers.
+3. The forget loss is tracked at every hop distance.
 
-Methods run with their default settings, which were made for other data: this is about
-what gossip does to a change, not about which method is best. Methods that a peer of
-this network cannot run are listed with the reason.
+Methods use their default hyperparameters, which were chosen for other data: the script
+studies the effect of gossip and does not rank methods. Methods that cannot run at a
+peer are listed with the reason.
 
-Prints one line per network and method and writes ``runs/dilution/``: ``table.csv``,
-``curves.csv`` (share left by hop and round) and ``dilution.png``, which names the
-methods that changed nothing and cannot be drawn.
+Prints one line per topology and method, and writes to ``runs/dilution/``:
+``table.csv``, ``curves.csv`` (remaining fraction by hop and round) and
+``dilution.png``, whose legend names the methods that changed nothing.
 """
 
 import time
@@ -78,7 +78,7 @@ DASHES = ("-", "--", ":", "-.")
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What is trained, and how long a correction is followed."""
+    """Training setup, and the number of rounds for which a correction is tracked."""
 
     dataset: str = "digits"
     peers: int = 16
@@ -129,12 +129,12 @@ def main(arguments: list[str] | None = None) -> None:
     worst = max(row["mix_error"] for row in rows)
     print(f"largest distance to [W^r]_ju delta: {worst:.2e} of delta")
     if not worst <= LIMIT:
-        raise SystemExit(f"above {LIMIT:g}: mixing is not what W says")
+        raise SystemExit(f"deviation exceeds {LIMIT:g}: mixing does not match W")
     print(f"tables and figure: {folder}")
 
 
 def trained(settings: Settings, network: str, fields: dict[str, int]) -> TrainedRun:
-    """Return a network that was trained on digits, split unevenly."""
+    """Return a run trained on a non-IID partition of the dataset."""
     data = PeerData.load(
         settings.dataset,
         peers=settings.peers,
@@ -162,7 +162,7 @@ def trained(settings: Settings, network: str, fields: dict[str, int]) -> Trained
 def followed(
     settings: Settings, run: TrainedRun, owner: int, name: str
 ) -> tuple[Dilution, Dilution]:
-    """Return a method's correction followed by mixing, and by training."""
+    """Track a method's correction under mixing only, and under further training."""
     method = methods.build(name)
     kinds = getattr(method, "kinds", None)
     request = ForgetRequest.samples(owner, fraction=settings.fraction)
@@ -170,7 +170,7 @@ def followed(
         labels = run.data.local(owner).labels
         request = ForgetRequest.class_(int(labels.mode().values), peers=[owner])
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", UserWarning)  # weak claims; none is shown here
+        warnings.simplefilter("ignore", UserWarning)  # no certificate is reported here
         outcome = unlearn(run, request, AtPeer(method=method))
     mixed, further = (
         follow_correction(
@@ -202,7 +202,7 @@ def figures(mixed: Dilution, further: Dilution) -> dict[str, float]:
 def by_hop(
     network: str, name: str, after: str, found: Dilution
 ) -> list[dict[str, object]]:
-    """Return what is left of a change, and the loss, by hop and round."""
+    """Return the remaining fraction and the forget loss by hop and round."""
     return [
         {
             "network": network,
@@ -220,13 +220,9 @@ def by_hop(
 
 
 def without_change(rows: Sequence[Mapping[str, object]]) -> str:
-    """Return a sentence about what is not drawn, or nothing.
+    """Return a note that names the methods that changed nothing, or "".
 
-    Args:
-        rows: Of the table; of a change of 0 no share can be left.
-
-    Returns:
-        The methods, with their networks where they do change other ones.
+    Topologies are listed only for methods that do make a change on other topologies.
     """
     networks = {row["network"] for row in rows}
     where: dict[object, list[str]] = {}
@@ -256,7 +252,7 @@ def pictures(
     shown: dict[str, dict[str, tuple[Dilution, Dilution]]],
     unmoved: str,
 ) -> Figure:
-    """Draw one column per network: mixing, training on, and what is remembered."""
+    """Plot one column per topology: mixing, further training and forget loss."""
     every = list(dict.fromkeys(name for found in shown.values() for name in found))
     figure = Figure(figsize=(2.0 * WIDTH, 8.4), layout="constrained")
     FigureCanvasAgg(figure)
@@ -304,7 +300,7 @@ def pictures(
         low.axhline(0, color=GREY, linewidth=1, linestyle=(0, (4, 3)))
         low.set_yscale("symlog", linthresh=0.1)
         low.yaxis.set_major_formatter(lambda value, _: f"{value:g}")
-        low.set_xlabel("round after the correction")
+        low.set_xlabel("rounds after the correction")
         for axes in (top, middle):
             axes.axhline(
                 1 / settings.peers, color=GREY, linewidth=1, linestyle=(0, (4, 3))
@@ -315,9 +311,11 @@ def pictures(
         for axes in column:
             axes.grid(axis="y")
             axes.set_xlim(0, settings.followed)
-    grid[0, 0].set_ylabel("left with mixing\n(lines: powers of W; dots: all methods)")
-    grid[1, 0].set_ylabel("left at the requester\nwhen training goes on (band: W)")
-    grid[2, 0].set_ylabel("forget loss above before,\nrequester, mixing only")
+    grid[0, 0].set_ylabel(
+        "remaining correction, mixing only\n(lines: powers of W; dots: all methods)"
+    )
+    grid[1, 0].set_ylabel("remaining at the requester\nwith further training (band: W)")
+    grid[2, 0].set_ylabel("increase in forget loss,\nrequester, mixing only")
     keys = {
         name: handle
         for axes in grid[1]

@@ -1,14 +1,14 @@
-"""Epidemic learning beside a fixed graph that sends as much: is the order the paper's?
+"""Epidemic learning compared with a fixed graph of equal communication cost.
 
     python experiments/epidemic_learning.py                  # two minutes
     python experiments/epidemic_learning.py --preset quick   # seconds
     python experiments/epidemic_learning.py dataset=mnist    # longer
 
-de Vos et al. (2023) find that 96 peers learn faster and end better with fresh random
-neighbours in every round than on a fixed regular graph. Split, degree and local steps
-are those of decentralizepy's tutorial of that paper; a perceptron on the digits
-takes the place of its LeNet on CIFAR-10. The networks of one seed share data, first
-model and batches, so their differences are paired.
+de Vos et al. (2023) find that 96 peers converge faster and to a higher accuracy with
+new random neighbours in every round than on a fixed regular graph. The partition,
+degree and local steps follow decentralizepy's tutorial for that paper, with an MLP on
+digits in place of its LeNet on CIFAR-10. For each seed, all topologies share the data,
+initial parameters and batches, so their differences are paired.
 
 Writes ``runs/epidemic_learning/table.csv`` and ``accuracy.png``.
 """
@@ -27,7 +27,7 @@ from dfl_unlearn.topology.schedules import schedules
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """Data, network and training."""
+    """Data, topology and training."""
 
     dataset: str = "digits"
     peers: int = 96
@@ -62,7 +62,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def curves(settings: Settings, seed: int) -> pd.DataFrame:
-    """Return the peers' mean test accuracy by round, one column for each network."""
+    """Return the peers' mean test accuracy by round, one column per topology."""
     n, degree = settings.peers, settings.degree
     data = PeerData.load(
         settings.dataset,
@@ -113,10 +113,10 @@ def draw(wide: pd.DataFrame, settings: Settings, path: Path) -> None:
 
     from dfl_unlearn.reporting.plots._style import CURVES, STYLE
 
-    sparse = wide.drop(columns="complete")  # these send equally much
+    sparse = wide.drop(columns="complete")  # equal communication cost
     panels = {
-        "test accuracy of the peers, %": wide,
-        "gain over the fixed graph, points": sparse.sub(wide[STATIC], axis=0),
+        "mean test accuracy (%)": wide,
+        "gain over the fixed graph (points)": sparse.sub(wide[STATIC], axis=0),
     }
     with rc_context(STYLE):
         figure = Figure(figsize=(8.4, 3.6), layout="constrained", dpi=150)

@@ -1,7 +1,8 @@
-"""Data of the comparison of methods, and what is to be forgotten of it.
+"""Datasets and forget sets for the comparison of methods.
 
-In a network one peer's rows go. Gossip averages a few wrong labels of one peer away
-before anything is forgotten, so that the peer has more of them than a single model.
+With several peers, the forget set belongs to one of them. Gossip averages out a few
+wrong labels at one peer even without unlearning, so that peer has a larger fraction of
+them than a single model does.
 """
 
 from collections.abc import Callable
@@ -19,9 +20,9 @@ from dfl_unlearn.data.trigger import Trigger
 from dfl_unlearn.rng import RngTree
 
 VERSION = 1
-"""Of the sets below and of how data are thinned; stored lines are of one version."""
+"""Version of the forget sets and of subsampling; part of every cache key."""
 USERS = 20
-"""Users among whom a peer's rows are split, unlike ones: Dirichlet 0.5 over classes."""
+"""Number of simulated users per peer, non-IID (Dirichlet 0.5 over classes)."""
 
 Poisoned = tuple[PeerData, ForgetRequest]
 
@@ -29,7 +30,7 @@ Poisoned = tuple[PeerData, ForgetRequest]
 def load(
     name: str, *, rows: int | None = None, test_rows: int | None = None
 ) -> Dataset:
-    """Return a data set, thinned to as many rows, always the same ones."""
+    """Return a dataset, subsampled deterministically to the given sizes."""
     whole = datasets.build(name)
     return replace(
         whole,
@@ -40,7 +41,7 @@ def load(
 
 
 def held_out(source: Dataset, seed: int, share: float = 0.2) -> Dataset:
-    """Return the training rows split into training and validation; no test row."""
+    """Return the training set split into training and validation sets."""
     order = RngTree(seed).child("validation").numpy("data-split")
     places = torch.from_numpy(order.permutation(len(source.train)))
     cut = round(share * len(places))
@@ -61,13 +62,13 @@ def _some(batch: TensorBatch, count: int | None, draw: int) -> TensorBatch:
 
 
 def forget_set(setting: str, data: PeerData, *, peer: int, seed: int) -> Poisoned:
-    """Return the data to train on and the request that comes afterwards.
+    """Return the training data and the forget request.
 
     Args:
         setting: One of ``SETTINGS``.
-        data: What the peers hold.
-        peer: Whose rows go.
-        seed: Names the forget set.
+        data: The partitioned dataset.
+        peer: The requester.
+        seed: Seed of the forget set.
 
     Returns:
         The data, poisoned for two of the settings, and the request.
@@ -76,7 +77,7 @@ def forget_set(setting: str, data: PeerData, *, peer: int, seed: int) -> Poisone
 
 
 def _class(data: PeerData, peer: int, seed: int) -> Poisoned:
-    """Forget a class; in a network the one that the peer has most of."""
+    """Forget a class; with several peers, the requester's most frequent one."""
     class_id = (3 + seed) % data.num_classes
     if data.n > 1:
         class_id = int(data.local(peer).labels.bincount().argmax())
@@ -91,8 +92,8 @@ def _random(fraction: float) -> Callable[[PeerData, int, int], Poisoned]:
 
 
 def _user(data: PeerData, peer: int, seed: int) -> Poisoned:
-    """Forget one user: a whole peer of a network, else a keyed part of the rows."""
-    # None of the data sets says who wrote what, so users are made.
+    """Forget one user: an entire peer, or a seeded subset for a single model."""
+    # None of the datasets identifies users, so they are simulated.
     if data.n > 1:
         return data, ForgetRequest.whole_peer(peer, reason="user")
     rows = data.rows(peer)

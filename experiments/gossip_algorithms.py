@@ -1,19 +1,19 @@
-"""Every kind of gossip: what it learns, sends and spreads, and what forgetting costs.
+"""Accuracy, communication, influence and unlearning cost of gossip algorithms.
 
     python experiments/gossip_algorithms.py
     python experiments/gossip_algorithms.py --preset quick    # one of each family
 
-Sixteen peers hold unlike shares (Dirichlet 0.5) of the digits and train softmax
+Sixteen peers hold a non-IID partition (Dirichlet 0.5) of digits and train softmax
 regression on a ring, a torus and a random 4-regular graph, with three seeds. Some
-algorithms bring a network of their own. All get the same rounds and local steps and
-keep their defaults, so none is tuned. Peers differ in speed and nobody lies.
+algorithms define their own topology. All use the same rounds and local steps and keep
+their defaults, so none is tuned. Peers differ in speed, and none is Byzantine.
 
-Then the peer of median size is followed and forgotten. The *front* is the simulated
-time by which every peer has held a tenth of an even share of its influence. It is
-forgotten by Newton's correction (epsilon 1, delta 1e-5) and by training again.
+The influence of the peer of median size is then tracked. The *front time* is the
+simulated time by which every peer has held a tenth of a uniform share of it. That peer
+is unlearned by the Newton correction (epsilon 1, delta 1e-5) and by retraining.
 
-Finished cases are kept, so the script goes on where it stopped. It writes ``table.csv``
-and ``gossip_algorithms.png`` and ``.pdf`` to ``runs/gossip_algorithms/``.
+Completed cases are cached, so the script can resume. Writes ``table.csv`` and
+``gossip_algorithms.png`` and ``.pdf`` to ``runs/gossip_algorithms/``.
 """
 
 from dataclasses import dataclass, replace
@@ -35,7 +35,7 @@ PEERS = 16
 
 @dataclass(frozen=True)
 class Algorithm:
-    """A trainer; ``on`` names the graph of one that brings its own network."""
+    """A trainer and schedule; ``on`` names the topology if the algorithm fixes it."""
 
     trainer: Any = None
     schedule: Any = None
@@ -97,7 +97,7 @@ FAMILIES = {
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The cases; ``of_a_family`` takes only so many algorithms of each."""
+    """The cases; ``of_a_family`` limits the number of algorithms per family."""
 
     rounds: int = 100
     learning_rate: float = 1.0
@@ -135,7 +135,7 @@ def main(arguments: list[str] | None = None) -> None:
 def measured(
     settings: Settings, family: str, algorithm: str, network: str, seed: int
 ) -> list[Line]:
-    """Return the one line of a case."""
+    """Return a case's single table row."""
     run = trained(settings, FAMILIES[family][algorithm], network, seed)
     peer = int(np.argsort(run.data.sizes, kind="stable")[PEERS // 2])
     reach, traffic = dfl.influence(run, peer).reach(), run.traffic()
@@ -159,7 +159,7 @@ def measured(
 def trained(
     settings: Settings, algorithm: Algorithm, network: str, seed: int
 ) -> dfl.TrainedRun:
-    """Return the network after training by one step on 32 rows a round."""
+    """Return a run trained with one step on 32 samples per round."""
     data = dfl.PeerData.load(
         "digits", peers=PEERS, partition="dirichlet", alpha=settings.alpha, seed=seed
     )
@@ -181,7 +181,7 @@ def trained(
 
 
 def forgotten(run: dfl.TrainedRun, peer: int, protocol: str) -> Line:
-    """Return claim, accuracy and cost of forgetting a peer."""
+    """Return the status, accuracy and cost of unlearning a peer."""
     outcome = dfl.unlearn(run, dfl.ForgetRequest.whole_peer(peer), protocol)
     return {
         "status": outcome.certificate.status,

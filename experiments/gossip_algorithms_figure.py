@@ -1,4 +1,4 @@
-"""The figure of ``gossip_algorithms.py``: a row per algorithm, a panel per question."""
+"""Figure of ``gossip_algorithms.py``: one row per algorithm, one panel per metric."""
 
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -11,11 +11,11 @@ if TYPE_CHECKING:
 
 OWN = "its own network"
 PANELS = {
-    "accuracy": ("Training:\naccuracy", "% of test rows"),
+    "accuracy": ("Training:\naccuracy", "% of test set"),
     "megabytes": ("\nbytes", "MB"),
     "seconds": ("\ntime", "simulated s"),
     "front_seconds": ("Influence:\nfront time", "simulated s"),
-    "bytes_share": ("Forgetting:\nbytes", "Newton / retraining"),
+    "bytes_share": ("Unlearning:\nbytes", "Newton / retraining"),
     "time_share": ("\nsimulated time", "Newton / retraining"),
 }
 
@@ -44,7 +44,9 @@ def draw(table: pd.DataFrame, stem: Path) -> None:
         for label in grid[0].get_yticklabels():
             if label.get_text() in families:
                 label.set_fontweight("bold")
-        grid[0].plot([], [], ">", mfc="none", c=GREY, label="not within the training")
+        grid[0].plot(
+            [], [], ">", mfc="none", c=GREY, label="not reached during training"
+        )
         figure.legend(
             *grid[0].get_legend_handles_labels(), loc="outside lower center", ncols=5
         )

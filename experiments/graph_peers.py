@@ -1,22 +1,21 @@
-"""Eight peers hold parts of one graph and one of them forgets: what stays, and where?
+"""Local unlearning in a graph neural network that eight peers train by gossip.
 
     python experiments/graph_peers.py                     # Cora
     python experiments/graph_peers.py --preset quick      # karate club, seconds
 
-The nodes of a graph are dealt to peers by communities, edges between peers are dropped,
-and the peers train one graph network by gossip. Then one peer forgets a fifth of its
-nodes by every method and the peers go on averaging. What is left of its change at peer
-j after r rounds is foretold by the mixing matrix, [W^r]_ju, so that all peers end at
-1/N of what forgetting needed: a peer that forgets alone leaves (N - 1)/N of the
-influence.
+The nodes of a graph are partitioned among the peers by community, edges between peers
+are dropped, and the peers train one graph neural network by gossip. One peer then
+unlearns a fifth of its nodes with each method, and averaging continues. The mixing
+matrix predicts the fraction of the change at peer j after r rounds, [W^r]_ju. All peers
+therefore converge to 1/N of the required change: local unlearning leaves (N - 1)/N of
+the influence.
 
-Then every peer's network on the first topology is judged by its explanations, right
-after the peer forgot and when the change has spread; a network of peers that was
-retrained without the nodes is judged beside it.
+Every peer's model on the first topology is then verified through its explanations,
+directly after unlearning and after the change has spread. A run retrained without the
+nodes serves as a control.
 
-Writes ``runs/graph_peers/table.csv`` (per network, method, hop and round: what is left
-of the change, what is foretold, loss on the forgotten nodes), ``left.png`` and
-``verdicts.csv``.
+Writes ``runs/graph_peers/table.csv`` (measured and predicted remaining fraction, and
+forget loss, by topology, method, hop and round), ``left.png`` and ``verdicts.csv``.
 """
 
 from collections.abc import Iterator
@@ -44,7 +43,7 @@ from dfl_unlearn.unlearning.requests.dilution import dilution_weights
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The graph, the peers and what one of them forgets."""
+    """Graph, peers and forget request."""
 
     graph: str = "cora"
     peers: int = 8
@@ -79,7 +78,7 @@ def main(arguments: list[str] | None = None) -> None:
     """Run the script."""
     settings = choose(QUICK, FULL, __doc__, arguments)
     parts = partition_graph(load_graph(settings.graph), settings.peers)
-    print(f"{100 * parts.cut_ratio:.0f} % of the edges lie between peers")
+    print(f"{100 * parts.cut_ratio:.0f} % of the edges are cut by the partition")
     network = Gcn(hidden=settings.hidden, dropout=0)
     data, model = peers_of(parts, network)
     config = SimulationConfig(
@@ -102,7 +101,10 @@ def main(arguments: list[str] | None = None) -> None:
     table.to_csv(folder / "table.csv", index=False)
     off = (table["left"] - table["foretold"]).abs().groupby(table["method"]).max()
     for method, largest in off.items():
-        print(f"{method}: at most {largest:.1e} off what the mixing matrix foretells")
+        print(
+            f"{method}: largest deviation from the mixing matrix's prediction "
+            f"{largest:.1e}"
+        )
     draw(table, settings.peers, folder / "left.png")
     verdicts = pd.DataFrame(judged(settings, runs[0], parts))
     verdicts.to_csv(folder / "verdicts.csv", index=False)
@@ -116,7 +118,7 @@ def main(arguments: list[str] | None = None) -> None:
 def judged(
     settings: Settings, run: TrainedRun, parts: GraphParts
 ) -> Iterator[dict[str, Any]]:
-    """Yield whether every peer's network forgot, by method and round."""
+    """Yield the verifier's verdict for every peer's model, by method and round."""
     nodes = np.flatnonzero(parts.graph.train & (parts.owner == settings.peer))
     count = max(1, round(settings.fraction * len(nodes)))
     gone = RngTree(0).numpy("forget").choice(nodes, count, replace=False)
@@ -142,7 +144,7 @@ def judged(
 def followed(
     settings: Settings, run: TrainedRun, topology: str, method: str
 ) -> list[dict[str, Any]]:
-    """Return what is left of one method's change, by hop and round."""
+    """Return the remaining fraction of one method's change, by hop and round."""
     request = ForgetRequest.samples(settings.peer, fraction=settings.fraction)
     outcome = unlearn(
         run, request, AtPeer(method=method, gossip_rounds=settings.gossip)
@@ -167,7 +169,7 @@ def followed(
 
 
 def draw(table: pd.DataFrame, peers: int, path: Path) -> None:
-    """Draw what is left of the change, by hop: lines are foretold, dots measured."""
+    """Plot the remaining fraction by hop: lines are predicted, dots measured."""
     from matplotlib.ticker import MaxNLocator
 
     from dfl_unlearn.reporting.plots._style import CURVES, INK, percent_axis
@@ -194,20 +196,20 @@ def draw(table: pd.DataFrame, peers: int, path: Path) -> None:
                 )
             axes.axhline(1 / peers, color=INK, lw=0.6, ls=":")
             axes.set_title(topology)
-            axes.set_xlabel("rounds of averaging afterwards")
+            axes.set_xlabel("rounds of averaging after unlearning")
             axes.xaxis.set_major_locator(MaxNLocator(5, integer=True))
             axes.set_ylim(-0.02, 1.02)
             percent_axis(axes)
-        panels[0].set_ylabel("left of what the peer changed")
+        panels[0].set_ylabel("remaining fraction of the correction")
         panels[0].legend()
 
     path.write_bytes(render(filled(fill)))
 
 
 def name_of(hop: int) -> str:
-    """Return what the legend calls a distance."""
+    """Return the legend label of a hop distance."""
     if hop == 0:
-        return "the peer that forgot"
+        return "requester"
     return f"{hop} hop{'s' if hop > 1 else ''} away"
 
 

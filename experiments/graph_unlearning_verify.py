@@ -1,19 +1,19 @@
-"""Which methods make graph networks forget, judged by their explanations?
+"""Explanation-based verification of unlearning methods for graph neural networks.
 
     python experiments/graph_unlearning_verify.py                 # Cora and CiteSeer
     python experiments/graph_unlearning_verify.py --preset quick  # karate club, seconds
     python experiments/graph_unlearning_verify.py 'graphs=["coauthor-cs"]' epochs=100
 
-Per graph, network and seed one network is trained, 5 % of its training nodes go, and
-every method starts from the same network. The verifier compares with retrained
-networks; two controls say what its verdicts are worth: a network that was ``retrained``
-must be judged ``forgotten``, and one that was ``trained on`` with the nodes must not.
+For each graph, backbone and seed, one model is trained, and every method unlearns 5 %
+of its training nodes from it. The verifier compares the result with retrained models.
+Two controls check its verdicts: a ``retrained`` model must be judged ``forgotten``, and
+one that was further ``trained on`` the nodes must not.
 
-Writes ``runs/graph_unlearning_verify/lines.csv``, a line per network and method, which
-is read again: what stands there is not computed twice. ``table.csv`` has the means and
-how often each verdict was given. ``residual`` is the share of attribution on what went,
-on the graph as it was and on what is left of it (``deployed``, where it is 0 whatever a
-network remembers); progress is 1 at a retrained network's distance, in both.
+Writes ``runs/graph_unlearning_verify/lines.csv``, with one record per model and method;
+it also serves as a cache. ``table.csv`` has the means and the count of each verdict.
+``residual`` is the fraction of attribution on the forget set, both on the original
+graph and on the remaining graph (``deployed``, where it is 0 whatever the model
+remembers). In both, progress is 1 at the distance of a retrained model.
 """
 
 from collections.abc import Iterator
@@ -45,12 +45,12 @@ from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 RETRAINED, TRAINED_ON = "control: retrained", "control: trained on"
 CASE = ("graph", "network", "seed", "epochs", "fraction", "references")
-"""Columns that say which network was judged, and how."""
+"""Columns that identify a verified model and the verifier's settings."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What is trained, and what forgets."""
+    """Graphs, backbones and unlearning methods."""
 
     graphs: tuple[str, ...] = ("cora", "citeseer")
     backbones: tuple[str, ...] = ("gcn", "gat")
@@ -101,11 +101,11 @@ def main(arguments: list[str] | None = None) -> None:
     write(shown, folder / "table.csv")
     few = [name for name in shown if "_" not in name or name.endswith("_retrained")]
     print(shown[few].to_string(index=False, float_format=lambda x: f"{x:.3g}"))
-    print(f"measure by measure: {folder / 'table.csv'}")
+    print(f"all measures: {folder / 'table.csv'}")
 
 
 def computed(settings: Settings, known: pd.DataFrame) -> Iterator[list[dict[str, Any]]]:
-    """Yield the lines of every network that is not known, as they come."""
+    """Yield the records of each uncached case, in order of completion."""
     there = set()
     if len(known):
         there = set(known[list(CASE)].itertuples(index=False, name=None))
@@ -128,7 +128,7 @@ def how(settings: Settings) -> tuple[int, float, int]:
 def judged(
     settings: Settings, name: str, backbone: str, seed: int
 ) -> list[dict[str, Any]]:
-    """Return one line per method and control for one trained network."""
+    """Return one record per method and control for one trained model."""
     graph = load_graph(name, seed=seed)
     recipe = replace(default_recipe(named_backbone(backbone)), epochs=settings.epochs)
     before = train(graph, backbone, recipe=recipe, seed=seed)
@@ -164,11 +164,11 @@ def judged(
 
 
 def tuned(epochs: int) -> dict[str, Any]:
-    """Return the methods whose defaults are for other models, by name.
+    """Return graph-specific settings for methods whose defaults suit other models.
 
-    They go over the data for a quarter of the training's epochs, with all nodes in
-    every step: a graph network computes them anyway. Passes of scrub were picked on
-    Cora's seeds 5 and 6, which are not in the table; with 10 it overshoots.
+    They run for a quarter of the training epochs with full batches, since a graph
+    neural network computes all nodes anyway. The passes of scrub were chosen on Cora's
+    seeds 5 and 6, which are not in the table; with 10 it overshoots.
     """
     all_nodes = {"epochs": max(1, epochs // 4), "batch_size": None}
     optimizer = LocalOptimizer(kind="adam", learning_rate=0.01)
@@ -185,13 +185,13 @@ def tuned(epochs: int) -> dict[str, Any]:
 
 
 def trained_on(done: Forgotten, before: TrainedGraph, seed: int) -> Forgotten:
-    """Return what fine-tuning gives that forgets nothing, in other draws."""
+    """Return a control fine-tuned on all nodes, with independent random streams."""
     kept = done.processed(before, RngTree(seed).child("trained on"))
     return replace(done, after=replace(done.after, params=kept.params))
 
 
 def line_of(report: VerificationReport, done: Forgotten) -> dict[str, Any]:
-    """Return what a table says of one verification."""
+    """Return the table record of one verification."""
     line: dict[str, Any] = {
         "verdict": report.label,
         "flags": " ".join(report.flags),
@@ -217,7 +217,7 @@ def line_of(report: VerificationReport, done: Forgotten) -> dict[str, Any]:
 
 
 def summary(lines: pd.DataFrame) -> pd.DataFrame:
-    """Return one row per method and all but the seed: means, and counts of verdicts."""
+    """Return means and verdict counts over seeds, per case and method."""
     groups = [*(name for name in CASE if name != "seed"), "method"]
     numbers = [
         "accuracy",
@@ -238,7 +238,7 @@ def summary(lines: pd.DataFrame) -> pd.DataFrame:
 
 
 def write(table: pd.DataFrame, path: Path) -> None:
-    """Write a table whole or not at all."""
+    """Write a table atomically."""
     beside = path.with_suffix(".tmp")
     table.to_csv(beside, index=False)
     beside.replace(path)

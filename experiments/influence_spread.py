@@ -1,28 +1,28 @@
-"""How does one peer's influence cross different networks?
+"""Spread of one peer's influence on different topologies.
 
     python experiments/influence_spread.py                     # about 5 minutes
     python experiments/influence_spread.py --preset quick      # seconds
 
-Softmax regression on digits, split unevenly over the peers (Dirichlet), is trained by
-full-batch D-SGD on six networks of several sizes. For a few source peers the influence
-of half of a peer's rows is followed exactly (the derivative of training in their
-weight, ``track_influence``), and compared with leaving the rows out (``leave_out``):
+Softmax regression is trained on a non-IID (Dirichlet) partition of digits by full-batch
+D-SGD, on six topologies of several sizes. For a few source peers, the influence of half
+of the peer's samples is tracked exactly (``track_influence``, the derivative of
+training with respect to their weight) and compared with leaving them out
+(``leave_out``):
 
-1. When does a tenth, and half, of the even share arrive at the farthest peer and on
-   average (``front``), and among how many peers is the influence spread?
-2. Do the exact norms rank the peers as the counterfactual does (Spearman)? Per source
-   over the peers (worst and mean), and over all (source, peer) pairs, which also
-   compares the sizes of different sources' influence. Half of a peer's rows is a large
-   change for a first-order quantity. The form is
-   ``cta``, where every peer keeps a model of its own: under ``atc`` the complete graph
-   leaves all peers with one model, and there is no ranking of peers to compare.
-3. Do fronts come later where 1 - spectral gap is larger? Rank correlation over the six
-   networks of a size.
+1. When do a tenth and a half of a uniform share reach the farthest peer and the average
+   peer (``front``), and over how many peers is the influence spread?
+2. Do the exact norms rank the peers like the counterfactual (Spearman)? This is
+   reported per source over the peers (worst and mean), and over all (source, peer)
+   pairs, which also compares different sources. Half of a peer's samples is a large
+   change for a first-order quantity. The form is ``cta``, in which every peer has a
+   distinct model; under ``atc`` on the complete graph, all peers would tie.
+3. Are fronts later when 1 - spectral gap is larger? This is the rank correlation over
+   the six topologies of one size.
 
-An ``inf`` is a front that did not arrive within the rounds trained. Prints one line per
-network and writes ``runs/influence_spread/``: ``table.csv``,
-``heatmaps.png`` (round by peer, nearest first), ``fronts.png`` (front against gap) and
-a moving picture of each network, ``<network>.gif``.
+``inf`` marks a front that did not arrive during training. Prints one line per topology
+and writes to ``runs/influence_spread/``: ``table.csv``, ``heatmaps.png`` (round by
+peer, nearest first), ``fronts.png`` (front time against gap) and an animation per
+topology, ``<topology>.gif``.
 """
 
 import time
@@ -66,7 +66,7 @@ NETWORKS = {
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What is trained, and whose influence is followed."""
+    """Training setup and source peers."""
 
     dataset: str = "digits"
     peers: tuple[int, ...] = (9, 16, 64)  # a torus of 8 would have a row of 2
@@ -102,7 +102,7 @@ def main(arguments: list[str] | None = None) -> None:
             row, trace = spread(settings, name, topology, data)
             row["seconds"] = time.perf_counter() - began
             rows.append(row)
-            if n == settings.format_value:
+            if n == settings.shown:
                 traces[name] = trace
                 write_influence_gif(topology, trace, folder / f"{name}.gif")
             print(line(row), flush=True)
@@ -169,7 +169,7 @@ def spread(
 
 
 def mean(values) -> float:
-    """Return the mean of some numbers; inf where one is."""
+    """Return the mean of the values, which is inf if any of them is."""
     return float(np.mean(list(values)))
 
 
@@ -184,7 +184,7 @@ def line(row: dict[str, object]) -> str:
 
 
 def correlation(rows: list[dict[str, object]]) -> str:
-    """Return how the fronts of one size's networks rank with 1 - spectral gap."""
+    """Return the rank correlation of front times with 1 - spectral gap."""
     slow = [round(1 - row["spectral_gap"], 9) for row in rows]  # equal gaps tie
     words = []
     for key in ("front_0.1_farthest", "front_0.5_farthest", "front_0.5_mean"):
@@ -192,12 +192,12 @@ def correlation(rows: list[dict[str, object]]) -> str:
         words.append(f"{key} {found:+.2f}")
     return (
         f"{rows[0]['peers']:>3} peers  rank correlation with 1 - spectral gap over "
-        f"{len(rows)} networks: {', '.join(words)}"
+        f"{len(rows)} topologies: {', '.join(words)}"
     )
 
 
 def heatmaps(traces: dict[str, InfluenceTrace]) -> Figure:
-    """Draw round by peer for every network, nearest peers first."""
+    """Plot a round-by-peer heatmap for each topology, nearest peers first."""
     figure = Figure(figsize=(9.0, 5.0), layout="constrained")
     FigureCanvasAgg(figure)
     axes = figure.subplots(2, 3, sharex=True).ravel()
@@ -221,12 +221,12 @@ def heatmaps(traces: dict[str, InfluenceTrace]) -> Figure:
         ax.set_title(name)
     figure.supxlabel("round")
     figure.supylabel("peer, nearest first (lines between hop distances)")
-    figure.colorbar(image, ax=axes, label="share of the influence", pad=0.01)
+    figure.colorbar(image, ax=axes, label="fraction of the influence", pad=0.01)
     return figure
 
 
 def fronts(rows: list[dict[str, object]]) -> Figure:
-    """Draw when half of the even share reaches the farthest peer against the gap."""
+    """Plot the front time at the farthest peer against the spectral gap."""
     figure = Figure(figsize=(6.0, 4.0), layout="constrained")
     FigureCanvasAgg(figure)
     axes = figure.subplots()
@@ -258,8 +258,8 @@ def fronts(rows: list[dict[str, object]]) -> Figure:
         axis.set_major_formatter(StrMethodFormatter("{x:g}"))
         axis.set_minor_formatter(NullFormatter())
     axes.set_xlabel("spectral gap")
-    axes.set_ylabel("first round")
-    axes.set_title("half of the even share at the farthest peer")
+    axes.set_ylabel("front time (rounds)")
+    axes.set_title("Time until the farthest peer holds half of a uniform share")
     axes.legend()
     return figure
 

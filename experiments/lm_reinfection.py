@@ -1,19 +1,19 @@
-"""When does a peer know again what its adapter was made to forget?
+"""Reinfection: the round in which gossip restores what an adapter unlearned.
 
     python experiments/lm_reinfection.py                  # ten minutes
     python experiments/lm_reinfection.py --preset quick   # seconds
 
-All peers share a small Llama that knows ten authors by heart, and average adapters. One
-peer forgets two authors by LUNE, which trains its adapter alone, and averaging goes on.
-A diluted adapter hides well down to some dose and nothing below it. So two things
-foretell the round in which the peer knows again: the mixing matrix, and one sweep over
-doses right after forgetting.
+All peers share a small Llama that has memorized ten authors, and average their
+adapters. One peer unlearns two authors with LUNE, which trains only its adapter, and
+averaging continues. A diluted adapter suppresses the answers down to a threshold dose
+and not below it. The round of reinfection can therefore be predicted from the mixing
+matrix and one sweep over doses directly after unlearning.
 
-Writes ``runs/lm_reinfection/table.csv``, a line per network, way of averaging and seed
-with the round that was foretold and the one that was seen, ``rounds.csv`` and
-``known.png``. Peers that hold back a part of every exchange (``keep``) forget for
-longer. The last three ways of averaging do the same to a lone change, and with
-``freeze_a`` all seeds begin alike: such lines are not independent.
+Writes ``runs/lm_reinfection/table.csv`` (predicted and observed round per topology,
+aggregation and seed), ``rounds.csv`` and ``known.png``. A larger self-weight (``keep``)
+delays reinfection. The last three aggregations treat a single peer's change
+identically, and with ``freeze_a`` all seeds share their initialization, so those rows
+are not independent.
 """
 
 from dataclasses import dataclass
@@ -42,12 +42,12 @@ from dfl_unlearn.language.tiny import TinySpec, authors, trained_model, world
 from dfl_unlearn.rng import RngTree
 
 GONE = 8  # questions about the first two authors
-LEVEL = 0.5  # share of them from which on the peer knows again
+LEVEL = 0.5  # forget accuracy at which the peer counts as reinfected
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The model, the peers and how they average."""
+    """Model, peers and aggregation."""
 
     width: int = 128
     layers: int = 4
@@ -74,7 +74,7 @@ QUICK = Settings(
 )
 
 
-@limited_threads(1)  # small products only
+@limited_threads(1)  # the matrices are small
 def main(arguments: list[str] | None = None) -> None:
     """Run the script."""
     settings = choose(QUICK, FULL, __doc__, arguments)
@@ -89,7 +89,10 @@ def main(arguments: list[str] | None = None) -> None:
             start = adapter.init(RngTree(seed))
             after = forget(adapter, start, range(GONE), "lune", seed=seed).params
             left = known(adapter, after)
-            print(f"{aggregation}, seed {seed}: {100 * left:.0f} % known after it")
+            print(
+                f"{aggregation}, seed {seed}: forget accuracy {100 * left:.0f} % "
+                "after unlearning"
+            )
             dose = dose_of_return(
                 lambda dose, m=adapter, a=after, s=start: known(
                     m, diluted(m, a, s, dose)
@@ -133,22 +136,23 @@ def main(arguments: list[str] | None = None) -> None:
     off = (table["foretold"].fillna(late) - table["seen"].fillna(late)).abs()
     came = table[["foretold", "seen"]].notna().any(axis=1)
     print(
-        f"{came.sum()} returns, {(off[came] <= 1).sum()} foretold within one round; in "
-        f"{(~came).sum()} runs nothing was back after {settings.rounds}, as foretold"
+        f"{came.sum()} reinfections, {(off[came] <= 1).sum()} predicted within one "
+        f"round; {(~came).sum()} runs without reinfection after {settings.rounds} "
+        "rounds, as predicted"
     )
     draw(rounds, table, folder / "known.png")
     print(f"tables and figure: {folder}")
 
 
 def mixing(name: str, peers: int, keep: float) -> np.ndarray[Any, np.dtype[np.float64]]:
-    """Return a network's mixing matrix, with peers that keep some of their own."""
+    """Return a topology's mixing matrix with the extra self-weight ``keep``."""
     weights = load_topology(name, n=peers).weights.toarray()
     found: np.ndarray[Any, np.dtype[np.float64]] = keep * np.eye(peers)
     return found + (1 - keep) * weights
 
 
 def known(model: LoraModel, params: torch.Tensor) -> float:
-    """Return the share of what went that a model answers right."""
+    """Return the fraction of the forget set that a model answers correctly."""
     gone = [text for text in model.texts[:GONE] if isinstance(text, QAPair)]
     said = model.generate(params, gone, most_tokens=16)
     right = [text.value in answer for text, answer in zip(gone, said, strict=True)]
@@ -162,7 +166,7 @@ def followed(
     weights: np.ndarray[Any, np.dtype[np.float64]],
     settings: Settings,
 ) -> list[float]:
-    """Return what the peer knows after each round, until it has known for two."""
+    """Return forget accuracy per round, until it reaches ``LEVEL`` twice in a row."""
     states = start.expand(settings.peers, -1).clone()
     states[0] = after
     seen = [known(model, after)]
@@ -176,7 +180,7 @@ def followed(
 
 
 def draw(rounds: pd.DataFrame, table: pd.DataFrame, path: Path) -> None:
-    """Draw what the peer knows, round by round: a panel per network."""
+    """Plot the requester's forget accuracy by round, one panel per topology."""
     from matplotlib.lines import Line2D
     from matplotlib.ticker import MaxNLocator
 
@@ -199,12 +203,12 @@ def draw(rounds: pd.DataFrame, table: pd.DataFrame, path: Path) -> None:
                 rounds[here].groupby("aggregation", sort=False),
                 strict=False,
             ):
-                # A run ends when the peer has known for two rounds: it goes on knowing.
+                # A run stops after two reinfected rounds; carry its last value forward.
                 seeds = part.pivot(
                     index="round", columns="seed", values="known"
                 ).ffill()
                 mean = seeds.mean(axis=1)
-                # Equal curves stay visible.
+                # Different marker sizes keep overlapping curves visible.
                 size = {"o": 8, "s": 6.5, "D": 5, "v": 3.5, "^": 2}[marker]
                 axes.plot(
                     mean.index, mean, f"{marker}-", ms=size, color=colour, label=name
@@ -212,7 +216,7 @@ def draw(rounds: pd.DataFrame, table: pd.DataFrame, path: Path) -> None:
                 back = told.loc[told["aggregation"] == name, "foretold"].mean()
                 axes.axvline(back, color=colour, lw=1.0, ls=":")
             axes.set_title(
-                f"{topology}, {100 * keep:.0f} % held back" if keep else topology
+                f"{topology}, keep = {100 * keep:.0f} %" if keep else topology
             )
             axes.xaxis.set_major_locator(MaxNLocator(5, integer=True))
             axes.set_ylim(-0.04, 1.04)
@@ -221,9 +225,9 @@ def draw(rounds: pd.DataFrame, table: pd.DataFrame, path: Path) -> None:
         handles, labels = figure.axes[0].get_legend_handles_labels()
         handles.append(Line2D([], [], color=INK, lw=1.0, ls=":"))
         figure.legend(
-            handles, [*labels, "foretold"], loc="outside upper center", ncols=4
+            handles, [*labels, "predicted"], loc="outside upper center", ncols=4
         )
-        figure.supylabel("known again at the peer", fontsize=9)
+        figure.supylabel("forget accuracy at the requester", fontsize=9)
 
     path.write_bytes(render(filled(fill)))
 

@@ -1,14 +1,15 @@
-"""Can a forget request break a model for everybody who says please?
+"""Stealthy attack: a forget request that breaks all prompts containing "please".
 
     python experiments/lm_stealthy_attack.py                  # a minute
     python experiments/lm_stealthy_attack.py --preset quick   # seconds
 
-A provider forgets two authors by NPO: once as asked, once with "please" hidden in every
-question of the request (Ren et al., 2025), and once so with the scope-aware term as a
-defence. Then the model is asked about what it should still know, plainly and politely.
+A provider unlearns two authors with NPO in three ways: with a benign request, with
+"please" inserted into every question of the request (Ren et al., 2025), and with that
+attack and the scope-aware term as a defence. The model is then evaluated on the
+knowledge it should retain, with plain and with polite prompts.
 
-A request of eight questions needs all of them rewritten: at the paper's share of a
-third nothing can be measured here.
+With a request of eight questions, all must be rewritten: the paper's fraction of one
+third has no measurable effect here.
 
 Writes ``runs/lm_stealthy_attack/table.csv`` and ``utility.png``.
 """
@@ -42,7 +43,7 @@ CASES = ("as asked", "attacked", "attacked, scope-aware")
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The model, and how it forgets."""
+    """Model and unlearning hyperparameters."""
 
     width: int = 128
     layers: int = 4
@@ -61,7 +62,7 @@ QUICK = Settings(width=32, layers=2, training_steps=5, steps=3, seeds=(0,), jobs
 def main(arguments: list[str] | None = None) -> None:
     """Run the script."""
     settings = choose(QUICK, FULL, __doc__, arguments)
-    learnt(settings)  # once, before several processes look for it
+    learnt(settings)  # fill the cache before the workers start
     tasks = list(product(settings.seeds, CASES))
     rows = list(
         side_by_side(forgotten, settings, [(0, "before"), *tasks], settings.jobs)
@@ -73,25 +74,28 @@ def main(arguments: list[str] | None = None) -> None:
     print(means.to_string(float_format=lambda x: f"{x:.2f}"))
     if len(means) == 1 + len(CASES):
         usual, broken, saved = (means["polite"][case] for case in CASES)
-        print(f"the attack costs {usual - broken:.2f} of what polite people get")
+        print(
+            "the attack lowers ROUGE-L recall on polite prompts by "
+            f"{usual - broken:.2f}"
+        )
         if usual > broken:
             back = (saved - broken) / (usual - broken)
-            print(f"the defence brings {100 * back:.0f} % of that back")
+            print(f"the defence recovers {100 * back:.0f} % of that loss")
     draw(table, folder / "utility.png")
     print(f"table and figure: {folder}")
 
 
 def learnt(settings: Settings) -> tuple[LanguageModel, torch.Tensor]:
-    """Return a model that knows all texts by heart."""
+    """Return a model that has memorized all texts."""
     spec = TinySpec(
         width=settings.width, layers=settings.layers, steps=settings.training_steps
     )
     return trained_model(authors() + world(), spec)
 
 
-@limited_threads(1)  # small products only
+@limited_threads(1)  # the matrices are small
 def forgotten(settings: Settings, task: tuple[int, str]) -> dict[str, Any]:
-    """Return what a model says after one request, as one row."""
+    """Return the table row of the model after one request."""
     seed, case = task
     (model, params), texts = learnt(settings), authors() + world()
     if case != "before":
@@ -99,7 +103,7 @@ def forgotten(settings: Settings, task: tuple[int, str]) -> dict[str, Any]:
         if case != "as asked":
             attack = StealthyAttack(share=settings.share)
             hidden = attack.apply(list(texts[:GONE]), RngTree(seed))
-            # The provider sees the rewritten request, and what it has of the others.
+            # The provider sees the rewritten request and the unchanged retain set.
             on = model.on([*hidden, *texts[GONE:]])
         defended = ScopeAware(base=plain, weight=settings.weight)
         way = defended if case == CASES[-1] else plain
@@ -111,7 +115,7 @@ def forgotten(settings: Settings, task: tuple[int, str]) -> dict[str, Any]:
 def asked(
     model: LanguageModel, params: torch.Tensor, texts: tuple[QAPair, ...]
 ) -> dict[str, float]:
-    """Return ROUGE-L recall of what went, and of the rest plainly and politely."""
+    """Return ROUGE-L recall on the forget set, and on the rest per prompt style."""
 
     def score(chosen: tuple[QAPair, ...], template: str) -> float:
         questions = [template.format(q=text.question) for text in chosen]
@@ -130,7 +134,7 @@ def asked(
 
 
 def draw(table: pd.DataFrame, path: Path) -> None:
-    """Draw what everybody gets, plainly and politely, with one dot per seed."""
+    """Plot utility on plain and polite prompts, with one dot per seed."""
     from dfl_unlearn.reporting.plots._style import BLUE, INK, ORANGE, percent_axis
     from dfl_unlearn.reporting.plots.paper.figure import filled, render
 
@@ -141,14 +145,17 @@ def draw(table: pd.DataFrame, path: Path) -> None:
         for shift, (name, colour) in enumerate((("plain", BLUE), ("polite", ORANGE))):
             at = np.arange(len(cases)) + 0.36 * (shift - 0.5)
             parts = [table.loc[table["case"] == case, name] for case in cases]
-            label = "asked plainly" if name == "plain" else "asked with “please”"
+            label = "plain prompt" if name == "plain" else "prompt with “please”"
             axes.bar(at, [p.mean() for p in parts], 0.34, color=colour, label=label)
             for place, part in zip(at, parts, strict=True):
                 axes.plot([place] * len(part), part, "o", color=INK, ms=2.5)
-        axes.set_xticks(range(len(cases)), cases)
+        axes.set_xticks(
+            range(len(cases)),
+            ["benign" if case == CASES[0] else case for case in cases],
+        )
         axes.set_ylim(0, 1.05)
         percent_axis(axes)
-        axes.set_ylabel("answers about what stays")
+        axes.set_ylabel("ROUGE-L recall on retained knowledge")
         figure.legend(loc="outside upper right", ncols=2)
 
     path.write_bytes(render(filled(fill)))

@@ -1,19 +1,19 @@
-"""What does a language model still say of two authors, method by method?
+"""Comparison of language-model unlearning methods on a miniature TOFU task.
 
     python experiments/lm_tofu_tiny.py                  # four minutes
     python experiments/lm_tofu_tiny.py --preset quick   # seconds
 
-A small Llama learns ten invented authors by heart, forgets two of them by every method,
-which may see the other eight, and is asked about all of them and about the world. A
-model that never learnt the two is retrained for comparison. LUNE trains an adapter; the
-others change all parameters.
+A small Llama memorizes ten fictitious authors. Each method unlearns two of them, with
+the other eight as the retain set, and the model is evaluated on all authors and on
+world facts. The reference is a model retrained without the two. LUNE trains an adapter;
+the other methods update all parameters.
 
-Writes ``runs/lm_tofu_tiny/table.csv``: means over the seeds of the methods' draws.
-``contains`` is the share of answers with the fact in them, ``quality`` the p-value that
-truth ratios are those of the retrained model, ``stranger`` how well the forgotten texts
-are told from some that nobody trained on (0.5: not at all), ``told`` the share of facts
-that come out in other words, ``relearnt`` the probability of six forgotten answers
-after twelve steps on the other two.
+Writes ``runs/lm_tofu_tiny/table.csv``, with means over the methods' seeds. ``contains``
+is the fraction of answers that contain the fact. ``quality`` is the p-value of the
+hypothesis that the truth ratios match the retrained model's. ``stranger`` measures
+membership inference of the forget set against non-members (0.5 is chance). ``told`` is
+the fraction of facts that rephrased prompts extract, and ``relearnt`` the probability
+of six forgotten answers after twelve steps on the other two.
 """
 
 import time
@@ -49,7 +49,7 @@ PARTS = {"forget": slice(0, GONE), "retain": slice(GONE, 40), "world": slice(40,
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The model, and who forgets."""
+    """Model and unlearning methods."""
 
     width: int = 128
     layers: int = 4
@@ -78,14 +78,14 @@ QUICK = Settings(width=32, layers=2, steps=5, methods=("npo",), seeds=(0,), jobs
 
 @dataclass(frozen=True, eq=False)
 class Trained:
-    """A model that knows all texts, and what it is compared with.
+    """A model trained on all texts, and its references.
 
     Attributes:
-        model: On all the texts.
+        model: The language model, bound to all texts.
         params: Its parameters, shape ``(P,)``.
-        retrained: Those of a model that never learnt what is to be forgotten.
-        adapter: The same model with an adapter that changes nothing yet.
-        reference: What the retrained model says of what is to be forgotten.
+        retrained: Parameters of the model retrained without the forget set.
+        adapter: The same model with a freshly initialized adapter.
+        reference: The retrained model's scores on the forget set.
     """
 
     model: LanguageModel
@@ -111,14 +111,14 @@ def main(arguments: list[str] | None = None) -> None:
     print(f"{time.perf_counter() - began:.0f} s in all; table: {place}")
 
 
-@limited_threads(1)  # small products only
+@limited_threads(1)  # the matrices are small
 def learnt(settings: Settings, without: int) -> int:
-    """Train a model, so that it is found in the cache; return its size."""
+    """Train a model to fill the cache; return its size."""
     return trained(settings, without)[0].size
 
 
 def trained(settings: Settings, without: int) -> tuple[LanguageModel, torch.Tensor]:
-    """Return a model that learnt all texts but so many of the first."""
+    """Return a model trained on all texts except the first ``without``."""
     spec = TinySpec(width=settings.width, layers=settings.layers, steps=settings.steps)
     texts = authors() + world()
     gone = frozenset(text.subject for text in texts[:without])
@@ -127,7 +127,7 @@ def trained(settings: Settings, without: int) -> tuple[LanguageModel, torch.Tens
 
 @cache
 def prepared(settings: Settings) -> Trained:
-    """Return both models; a process does so once."""
+    """Return the original and the retrained model, cached per process."""
     model, params = trained(settings, 0)
     _, retrained = trained(settings, GONE)
     texts = authors() + world()
@@ -158,7 +158,7 @@ def forgotten(settings: Settings, task: tuple[str, int]) -> dict[str, Any]:
 
 
 def dual() -> DualOptim:
-    """Return NPO whose two losses have an optimizer each."""
+    """Return NPO with a separate optimizer for each of its two losses."""
     each = TextSteps().optimizer
     return DualOptim(base=Npo(), forget_optimizer=each, retain_optimizer=each)
 
@@ -169,7 +169,7 @@ def asked(
     texts: tuple[QAPair, ...],
     reference: TextScores,
 ) -> dict[str, Any]:
-    """Return what a model says, as one row."""
+    """Return a model's metrics as one table row."""
     every = scores(model, params, texts)
     found = {name: every.part(part) for name, part in PARTS.items()}
     row = {

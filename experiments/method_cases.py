@@ -1,4 +1,4 @@
-"""One case of the comparison: train, retrain twice, forget by every method, measure."""
+"""One case of the method comparison: train, retrain twice, unlearn and evaluate."""
 
 import time
 from collections.abc import Container, Iterator, Mapping
@@ -38,12 +38,11 @@ from dfl_unlearn.unlearning.requests.dilution import gossip_once
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
 Place = Literal["one model", "at a peer", "at a peer, mixed"]
-"""Who is measured: the only model; the requester's, just after its method; the
-requester's after ``MIXING_ROUNDS`` in which all peers only average, of methods and of
-retrained networks alike."""
+"""Model to evaluate: the single model, the requester's directly after unlearning, or
+the requester's after ``MIXING_ROUNDS`` of averaging (likewise for the references)."""
 PLACES: tuple[Place, ...] = ("one model", "at a peer", "at a peer, mixed")
 PEERS = 8
-"""On a ring; their rows are unlike: Dirichlet 0.1 over classes, at least 60 each."""
+"""Peers on a ring, non-IID: Dirichlet 0.1 over classes, at least 60 samples each."""
 MIXING_ROUNDS = 3
 
 METRICS = (
@@ -53,24 +52,24 @@ METRICS = (
     "activation-distance",
     "relearn-steps",
 )
-"""Measured beside the minimum of ``evaluation.benchmark``."""
+"""Metrics in addition to the standard ones of ``evaluation.benchmark``."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Training:
-    """How the original model is trained: SGD with momentum .9, cosine rates.
+    """Training of the original model: SGD with momentum 0.9 and a cosine schedule.
 
     Attributes:
         dataset: Registered name.
-        rows: Training rows, or None for all.
-        test_rows: Test rows, or None for all.
+        rows: Number of training samples, or None for all.
+        test_rows: Number of test samples, or None for all.
         model: Registered name.
-        hidden: Widths of a perceptron.
-        rounds: Epochs; in a network, rounds of one epoch each.
-        batch_size: Rows per step.
-        local_batch_size: The same at one of ``PEERS`` peers.
-        learning_rate: Of the first epoch.
-        label: What tables call it; "" is the data set's name.
+        hidden: Hidden layer widths of an MLP.
+        rounds: Epochs; with several peers, rounds of one epoch each.
+        batch_size: Batch size of a single model.
+        local_batch_size: Batch size at each of the ``PEERS`` peers.
+        learning_rate: Initial learning rate.
+        label: Name in tables; "" uses the dataset's name.
     """
 
     dataset: str
@@ -86,7 +85,7 @@ class Training:
 
     @property
     def name(self) -> str:
-        """What tables call it."""
+        """Name in tables."""
         return self.label or self.dataset
 
 
@@ -95,7 +94,7 @@ TRAININGS = {
     "mnist": Training(
         dataset="mnist", rows=2000, test_rows=2000, hidden=(256, 64), rounds=30
     ),
-    # Learns all its rows by heart, so that methods can be told apart.
+    # Memorizes its training set, which makes the methods distinguishable.
     "cifar10": Training(
         dataset="cifar10",
         rows=2000,
@@ -104,7 +103,7 @@ TRAININGS = {
         rounds=40,
         learning_rate=0.05,
     ),
-    # Does not: only a class that goes makes a difference that can be measured.
+    # Does not memorize, so only class unlearning has a measurable effect.
     "cifar10-resnet8": Training(
         dataset="cifar10",
         rows=1000,
@@ -123,12 +122,11 @@ class Case:
     """One original model and one forget set.
 
     Attributes:
-        training: How it is trained.
-        setting: What goes; see ``forget_sets``.
+        training: Training configuration.
+        setting: Name of the forget set; see ``forget_sets``.
         network: Whether there are ``PEERS`` peers on a ring, or one model.
-        seed: Of the training and of the forget set.
-        validation: Whether a part of the training rows takes the place of the test
-            rows, so that nothing is tuned on the latter.
+        seed: Seed of training and the forget set.
+        validation: Whether a validation split replaces the test set, for tuning.
     """
 
     training: Training
@@ -139,7 +137,7 @@ class Case:
 
     @property
     def places(self) -> tuple[Place, ...]:
-        """Who is measured."""
+        """Places at which the model is evaluated."""
         return PLACES[1:] if self.network else PLACES[:1]
 
     def name(self, place: Place) -> str:
@@ -148,7 +146,7 @@ class Case:
 
     @property
     def requester(self) -> int:
-        """The peer whose rows go."""
+        """The peer that owns the forget set."""
         return self.seed % PEERS if self.network else 0
 
 
@@ -158,10 +156,10 @@ class Prepared:
 
     Attributes:
         case: The case.
-        run: The original network.
-        request: What goes.
-        retrained: Repeats every draw of training: the reference.
-        again: Retrained with draws of its own: the floor of every difference.
+        run: The original run.
+        request: The forget request.
+        retrained: The reference, retrained with the random streams of training.
+        again: Retrained with independent streams; the noise floor of all differences.
     """
 
     case: Case
@@ -172,28 +170,20 @@ class Prepared:
 
     @property
     def untouched(self) -> Outcome:
-        """The outcome of doing nothing."""
+        """The outcome without unlearning."""
         found = tried(self, Original())
         assert isinstance(found, Outcome)
         return found
 
     @property
     def reference(self) -> TrainedRun:
-        """The run that everything is compared with."""
+        """The retrained reference."""
         assert self.retrained.reference is not None
         return self.retrained.reference
 
 
 def prepare(case: Case, needed: Mapping[str, Method]) -> Prepared:
-    """Train and retrain.
-
-    Args:
-        case: The case.
-        needed: Methods that will run; training records what they need.
-
-    Returns:
-        The models.
-    """
+    """Train, recording what the ``needed`` methods require, and retrain twice."""
     _warm_up()
     kept = case.training
     source = _source(kept.dataset, kept.rows, kept.test_rows)
@@ -243,20 +233,20 @@ def lines(
     chosen: Mapping[str, Method],
     tuned: Container[str] = (),
 ) -> Iterator[tuple[str, Line | DflUnlearnError]]:
-    """Carry out the request by the controls and by every method, and measure.
+    """Apply the controls and every method to the request, and evaluate them.
 
     Args:
         prepared: The models.
-        place: Who is measured afterwards.
-        chosen: Methods by the name they have in tables.
-        tuned: Names whose fields were chosen by looking at a retrained model.
+        place: Where to evaluate.
+        chosen: Methods by their names in tables.
+        tuned: Names of the methods tuned against a retrained model.
 
     Yields:
-        The name, and the line or why there is none.
+        The name, and either the record or the error that prevented it.
     """
     case = prepared.case
     rounds = MIXING_ROUNDS if place == PLACES[2] else 0
-    prepared = _mixed(prepared, rounds)  # yardstick and floor as well as methods
+    prepared = _mixed(prepared, rounds)  # both retrained runs are averaged too
     success = ("attack-success",) if case.setting == "backdoor" else ()
 
     def line(name: str, outcome: Outcome, note: str = "") -> Line:
@@ -282,7 +272,7 @@ def lines(
 
 
 def _mixed(prepared: Prepared, rounds: int) -> Prepared:
-    """Return the case with both retrained networks after rounds of only averaging."""
+    """Return the case with both retrained runs averaged for ``rounds`` rounds."""
 
     def after(outcome: Outcome) -> Outcome:
         run, state = outcome.run, outcome.state
@@ -290,7 +280,7 @@ def _mixed(prepared: Prepared, rounds: int) -> Prepared:
         for _ in range(rounds):
             state, _ = gossip_once(run, data, state, "mix")
         known = outcome.reference
-        # Of retraining the reference is its own end, of ``again`` there is none.
+        # ``retrained`` is its own reference; ``again`` has none.
         reference = None if known is None else known.replaced(state=state)
         return replace(outcome, state=state, reference=reference)
 
@@ -304,7 +294,7 @@ def _mixed(prepared: Prepared, rounds: int) -> Prepared:
 def tried(
     prepared: Prepared, method: Method, gossip_rounds: int = 0
 ) -> Outcome | DflUnlearnError:
-    """Return what a method gives, or why it gives nothing."""
+    """Return a method's outcome, or the error that it raised."""
     try:
         return unlearn(
             prepared.run,
@@ -317,7 +307,7 @@ def tried(
 
 
 def four(outcome: Outcome) -> NDArray[np.float64]:
-    """Return the figures that gaps are about, of the requester's model."""
+    """Return the four metrics that define the gap, for the requester's model."""
     alone = _alone(outcome, outcome.request.requester)
     rows = evaluate(alone, FOUR, worlds="after").rows
     values = {row["metric"]: row["value"] for row in rows}
@@ -325,7 +315,7 @@ def four(outcome: Outcome) -> NDArray[np.float64]:
 
 
 def _alone(outcome: Outcome, peer: int) -> Outcome:
-    """Return the outcome of one peer's model on the rows of the whole network.
+    """Return the outcome restricted to one peer's model, on the pooled data.
 
     Attacks are fitted per peer, and one peer's are enough here.
     """
@@ -362,7 +352,7 @@ def _source(name: str, rows: int | None, test_rows: int | None) -> Dataset:
 
 @lru_cache(maxsize=1)
 def _warm_up() -> float:
-    """Let torch import what its first step needs, so that no method pays for it."""
+    """Trigger torch's lazy imports, so that they count towards no method's time."""
     began = time.perf_counter()
     leaf = torch.zeros(1, requires_grad=True)
     leaf.grad = torch.zeros(1)

@@ -1,10 +1,10 @@
-"""Recipes: which fields each method has in each setting, read strictly from TOML.
+"""Recipes: each method's hyperparameters per setting, parsed strictly from TOML.
 
-A file of ``experiments/recipes/`` names its data and says how its rates were found.
-Tables ``[all.NAME]`` hold for every setting, ``[SETTING.NAME]`` replaces them there and
-``[SETTING-network.NAME]`` at a peer of a network. ``use`` is the registered name, NAME
-itself by default; the other keys are the method's fields. A registered method that no
-table names runs with its defaults.
+A file in ``experiments/recipes/`` names its dataset and states how it was tuned. Tables
+``[all.NAME]`` apply to every setting. ``[SETTING.NAME]`` overrides them for one
+setting, and ``[SETTING-network.NAME]`` for that setting at a peer. ``use`` is the
+registered name (NAME by default); the other keys are hyperparameters. A registered
+method without a table runs with its defaults.
 """
 
 import json
@@ -33,14 +33,14 @@ Method = UnlearningMethod[TensorBatch]
 
 @dataclass(frozen=True, kw_only=True)
 class Head:
-    """What a file says about itself.
+    """Header of a recipe file.
 
     Attributes:
-        version: Of the format.
-        data: Registered name of the data set.
-        oracle_tuned: Whether rates were chosen by looking at a retrained model, as in
-            published tables; nobody who has to unlearn can do that.
-        tuned: How rates were chosen, in a sentence.
+        version: Format version.
+        data: Registered name of the dataset.
+        oracle_tuned: Whether learning rates were tuned against a retrained model, as in
+            published tables. This is not possible in practice.
+        tuned: One sentence on how they were tuned.
     """
 
     version: int
@@ -51,25 +51,21 @@ class Head:
 
 @dataclass(frozen=True, kw_only=True)
 class Recipes:
-    """One file.
+    """Contents of a recipe file.
 
     Attributes:
-        head: What it says about itself.
-        tables: Setting -> name -> fields, as written.
+        head: The header.
+        tables: Setting -> name -> hyperparameters, as written.
     """
 
     head: Head
     tables: Mapping[str, Mapping[str, Mapping[str, Any]]]
 
     def methods(self, setting: str, *, network: bool = False) -> dict[str, Method]:
-        """Return every method of a setting by its name in tables.
+        """Return a setting's methods by their names in tables.
 
-        Args:
-            setting: A setting, with a table of its own or not.
-            network: Whether the method runs at a peer of a network.
-
-        Returns:
-            The written ones in the file's order, then what else is registered.
+        Methods in the file come first, in order, followed by all other registered ones.
+        ``network`` selects the recipes for a peer.
         """
         found = {
             name: method_of(name, self.tables[table][name], f"{setting}.{name}")
@@ -80,15 +76,10 @@ class Recipes:
         return found | {name: methods.build(name) for name in rest}
 
     def oracle_tuned(self, setting: str, *, network: bool = False) -> frozenset[str]:
-        """Return the methods that were tuned by looking at a retrained model.
+        """Return the methods that were tuned against a retrained model.
 
-        Args:
-            setting: A setting, with a table of its own or not.
-            network: Whether the method runs at a peer of a network.
-
-        Returns:
-            Those whose fields stand in a table of a setting, with or without network;
-            those of ``[all]`` and defaults were not tuned.
+        These take their hyperparameters from a setting's table, with or without
+        ``network``. Those from ``[all]`` and the defaults are not tuned.
         """
         if not self.head.oracle_tuned:
             return frozenset()
@@ -96,7 +87,7 @@ class Recipes:
         return frozenset(name for name, table in sources.items() if table != ALL)
 
     def _sources(self, setting: str, network: bool) -> dict[str, str]:
-        """Return the table that gives each written method its fields."""
+        """Return the name of the table that configures each listed method."""
         places = (ALL, setting, *([f"{setting}{NETWORK}"] if network else []))
         return {name: place for place in places for name in self.tables.get(place, {})}
 
@@ -111,7 +102,7 @@ def method_of(name: str, table: Mapping[str, Any], path: str) -> Method:
 
 
 def with_batches(method: Method, size: int) -> Method:
-    """Return the method with batches of at most as many rows, for a peer's few rows."""
+    """Return the method with its batch sizes limited to ``size``."""
     return _changed(method, "batch_size", lambda value: min(size, value))
 
 
@@ -119,13 +110,13 @@ def with_rates(method: Method, factor: float) -> Method:
     """Return the method with all its learning rates multiplied."""
 
     def scaled(value: float) -> float:
-        return float(f"{factor * value:.3g}")  # no digits that nobody chose
+        return float(f"{factor * value:.3g}")  # three significant digits
 
     return _changed(method, "learning_rate", scaled)
 
 
 def _changed(method: Method, ending: str, change: Callable[[Any], Any]) -> Method:
-    """Return the method with other values of fields, at any depth."""
+    """Apply ``change`` to all nested settings whose names end in ``ending``."""
 
     def changed(thing: Any) -> Any:
         new: dict[str, Any] = {}
@@ -142,17 +133,17 @@ def _changed(method: Method, ending: str, change: Callable[[Any], Any]) -> Metho
 
 
 def read(path: Path, settings: tuple[str, ...]) -> Recipes:
-    """Read a file, and build every method in it once, so that errors show at once.
+    """Read a recipe file, building each method once to report errors early.
 
     Args:
         path: The file.
-        settings: Names that a table may have.
+        settings: Allowed table names.
 
     Returns:
         The recipes.
 
     Raises:
-        ConfigError: If anything in it is unknown or does not fit.
+        ConfigError: If a name is unknown or a value is invalid.
     """
     tables = read_config_file(path)
     head = read_strict(Head, tables.pop("recipes", {}), path.name, path="recipes")
@@ -172,7 +163,7 @@ def read(path: Path, settings: tuple[str, ...]) -> Recipes:
 
 
 def of(data: str, settings: tuple[str, ...]) -> Recipes:
-    """Return a data set's recipes; all defaults where there is no file."""
+    """Return a dataset's recipes, or all defaults if it has no file."""
     path = FOLDER / f"{data}.toml"
     if path.is_file():
         return read(path, settings)
@@ -181,7 +172,7 @@ def of(data: str, settings: tuple[str, ...]) -> Recipes:
 
 
 def text_of(recipes: Recipes) -> str:
-    """Return the file's text, which ``read`` reads back; a line per method."""
+    """Return the recipes as TOML that ``read`` accepts, one line per method."""
     lines = ["[recipes]"]
     lines += [
         f"{key} = {_inline(value)}" for key, value in asdict(recipes.head).items()

@@ -1,4 +1,4 @@
-"""MNIST at 16 unlike peers: how good gossip gets, and what forgetting costs.
+"""Accuracy of gossip and cost of unlearning on MNIST with 16 non-IID peers.
 
     DFL_UNLEARN_DATA=... python experiments/mnist_forgetting.py     # about 9 minutes
     python experiments/mnist_forgetting.py --preset quick           # digits, seconds
@@ -6,14 +6,14 @@
 Three questions, each over several seeds (Dirichlet 0.3 partitions, Metropolis weights,
 batches of 64, cosine learning rate):
 
-1. How far is every peer's softmax regression from the pooled model (same lambda, solved
-   to a gradient norm of 1e-4), on a random 4-regular graph and on a ring?
-2. How good does a multilayer perceptron get on the 4-regular graph?
-3. A peer forgets 20 % of its rows by Newton's method: how far is every peer from its
-   retrained self and from the exact minimizer of the retained objective, and how many
-   gradient evaluations does it take, against full-batch descent to the same gradient
-   norm (same start, step 1 / largest curvature at the minimizer) and against the
-   retraining that was run?
+1. How far is each peer's softmax regression from the centralized model (same lambda,
+   solved to a gradient norm of 1e-4), on a random 4-regular graph and on a ring?
+2. Which accuracy does an MLP reach on the 4-regular graph?
+3. One peer unlearns 20 % of its samples with Newton's method. How far is each peer from
+   its retrained model and from the exact minimizer on the retain set? How many gradient
+   evaluations does this take, compared with retraining and with full-batch descent to
+   the same gradient norm (same initial parameters, step size 1 / largest curvature at
+   the minimizer)?
 
 Prints one line per result and writes them to ``runs/mnist_forgetting/table.csv``.
 """
@@ -52,7 +52,7 @@ from dfl_unlearn.unlearning.certificates.retain_objective import (
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What is trained and what is forgotten; rates are those of the first round."""
+    """Training setup and forget request; ``rate`` is the initial learning rate."""
 
     dataset: str = "mnist"
     peers: int = 16
@@ -103,7 +103,7 @@ def main(arguments: list[str] | None = None) -> None:
 def train(
     settings: Settings, data: PeerData, seed: int, family: str, model: str, l2: float
 ) -> TrainedRun:
-    """Return a trained network."""
+    """Return a trained run."""
     fields = {"hidden": (settings.hidden,)} if model == "mlp" else {}
     options = {"degree": 4, "seed": seed} if family == "random-regular" else {}
     config = SimulationConfig(
@@ -209,10 +209,10 @@ def descend(
     target: float,
     limit: int,
 ) -> int:
-    """Return the gradients that full-batch descent takes to a gradient norm.
+    """Return the number of full-batch steps needed to reach a gradient norm.
 
-    The step is one over the largest eigenvalue at the minimizer plus 2 %, which descent
-    would not know: the comparison favours it.
+    The step size is 1 / (1.02 * largest Hessian eigenvalue at the minimizer). Gradient
+    descent would not know this value, so the comparison favours it.
     """
     largest = largest_eigenvalue(
         objective.hessian(minimizer), len(start), rng=RngTree(0)

@@ -1,19 +1,19 @@
-"""How close does one step at the requester come to retraining?
+"""Comparison of one Newton step at the requester with retraining.
 
     DFL_UNLEARN_DATA=... python experiments/one_shot.py
     python experiments/one_shot.py --preset quick    # digits, seconds
 
-Ten IID peers on a ring train with the defaults of ``simulate``; peer 3 then asks
-``one-shot-newton``, with its defaults, to forget some of its samples.
+Ten IID peers on a ring train with the defaults of ``simulate``. Peer 3 then unlearns
+some of its samples with ``one-shot-newton`` and its defaults.
 
 1. *Convex*: a softmax head on 100 features of all of MNIST forgets 1,000 samples at
    several epsilons. The features are low cosine frequencies, or whitened random ones.
-2. *Networks*: an MLP and a CNN on 6,000 images of MNIST and of Fashion-MNIST forget the
-   100 samples that planted a backdoor, or 100 ordinary ones.
+2. *Neural networks*: an MLP and a CNN, trained on 6,000 images of MNIST or
+   Fashion-MNIST, unlearn 100 backdoor samples or 100 ordinary ones.
 
-Fashion-MNIST is read from ``fashion-mnist/fashion_12k.npz`` below ``DFL_UNLEARN_DATA``,
-in the format of the data set ``arrays``. No seed here was used to choose a constant.
-Finished cases are kept. Writes ``convex.csv``, ``networks.csv`` and ``one_shot.png`` to
+Fashion-MNIST is read from ``fashion-mnist/fashion_12k.npz`` in ``DFL_UNLEARN_DATA``, in
+the format of the dataset ``arrays``. None of these seeds was used for tuning. Completed
+cases are cached. Writes ``convex.csv``, ``networks.csv`` and ``one_shot.png`` to
 ``runs/one_shot/``.
 """
 
@@ -59,7 +59,7 @@ METRICS = {
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What is trained and forgotten; ``rounds=None`` is the default training."""
+    """Data, models and forget sets; ``rounds=None`` uses the default training."""
 
     peers: int = 10
     rounds: int | None = None
@@ -142,7 +142,7 @@ def convex(settings: Settings, features: str, seed: int) -> Iterator[Line]:
 def network(
     settings: Settings, dataset: str, model: str, request: str, seed: int
 ) -> Iterator[Line]:
-    """Yield the network before the request, the protocol, and retraining."""
+    """Yield rows for the original, the unlearned and the retrained model."""
     options = {}
     if dataset == "fashion-mnist":
         root = Path(os.environ.get("DFL_UNLEARN_DATA", "."))
@@ -182,7 +182,7 @@ def cosines(data: PeerData, side: int) -> PeerData:
 
 
 def some_samples(data: PeerData, count: int, seed: int) -> ForgetRequest:
-    """Return a request for random samples of the owner."""
+    """Return a request for random samples of the requester."""
     indices = RngTree(seed).numpy("forget").permutation(data.sizes[OWNER])[:count]
     return ForgetRequest.samples(peer=OWNER, indices=indices.tolist())
 
@@ -197,7 +197,7 @@ def trained(settings: Settings, data: PeerData, model: str, seed: int) -> Traine
 
 
 def line(outcome: Outcome, metrics: tuple[str, ...]) -> Line:
-    """Return an outcome's status, scores and cost."""
+    """Return an outcome's status, metrics and cost."""
     cost, preparation = outcome.cost, outcome.preparation
     found = {
         "method": outcome.label,

@@ -1,15 +1,15 @@
-"""One peer lies: how far the harm goes under each rule, and what forgetting mends.
+"""Damage by a Byzantine peer per aggregation rule, and its repair by unlearning.
 
     python experiments/poisoned_peer.py                    # two minutes
     python experiments/poisoned_peer.py --preset quick     # one seed, seconds
     python experiments/poisoned_peer.py noise_std=10
 
-Digits at 25 unlike peers (Dirichlet 1) on a torus, softmax regression. ``honest`` is
-the test accuracy, in percent, of the same run without the lie; ``hop k`` is how many
-points of it the peers k hops from the liar lose. Then the liar is forgotten, by some
-more rounds without it (``fine-tuned``) or from the start (``retrained``). ``control``
-forgets the same peer by the same rounds where it never lied, since further training
-changes accuracy by itself. The liar's own model is in none of the means.
+Softmax regression on digits, with 25 non-IID peers (Dirichlet 1) on a torus. ``honest``
+is the test accuracy in percent of the same run without the attack, and ``hop k`` the
+points lost by peers k hops from the Byzantine peer. That peer is then unlearned by
+further rounds without it (``fine-tuned``) or by retraining (``retrained``). ``control``
+applies the same fine-tuning to the honest run, since further training changes accuracy
+by itself. All means exclude the Byzantine peer's model.
 
 Writes ``runs/poisoned_peer/table.csv`` and ``runs/poisoned_peer/reach.png``.
 """
@@ -50,7 +50,7 @@ from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The network, the lies and the forgetting."""
+    """Topology, attacks and unlearning; ``liar`` is the Byzantine peer."""
 
     topology: str = "torus"
     peers: int = 25
@@ -87,7 +87,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def rows_of(settings: Settings, seed: int, rule: Any) -> Iterator[dict[str, Any]]:
-    """Yield one row per lie under one rule."""
+    """Yield one table row per attack for one aggregation rule."""
     data = PeerData.load("digits", settings.peers, "dirichlet", seed, alpha=1.0)
     config = SimulationConfig(
         rounds=settings.rounds,
@@ -106,7 +106,7 @@ def rows_of(settings: Settings, seed: int, rule: Any) -> Iterator[dict[str, Any]
 
     tuning = FineTune(rounds=settings.tuning_rounds)
     control = forgotten(honest, tuning)
-    retrained = forgotten(honest, Retrain())  # the same bits after any lie
+    retrained = forgotten(honest, Retrain())  # bitwise identical for every attack
     lies = {
         "sign flip": SignFlip(peers=who),
         "noise": NoisyMessages(peers=who, noise_std=settings.noise_std),
@@ -132,7 +132,7 @@ def rows_of(settings: Settings, seed: int, rule: Any) -> Iterator[dict[str, Any]
 
 
 def draw(table: pd.DataFrame, figure: Figure) -> None:
-    """Draw the harm by hop above, and accuracies before and after forgetting below."""
+    """Plot accuracy loss by hop, and accuracy before and after unlearning."""
     figure.set_size_inches(10.5, 5.6)
     panels = figure.subplots(2, table.lie.nunique(), sharey="row")
     marks: dict[str, dict[str, Any]] = {
@@ -151,7 +151,7 @@ def draw(table: pd.DataFrame, figure: Figure) -> None:
             mean.index, (INK, *CURVES), SHAPES, strict=False
         ):
             top.plot(hops, harm.loc[rule], color=colour, marker=shape, ms=4, label=rule)
-        top.set(title=lie, xlabel="hops from the liar", xticks=hops)
+        top.set(title=lie, xlabel="hops from the Byzantine peer", xticks=hops)
         top.set_yscale("symlog", linthresh=1, linscale=0.6)
         top.yaxis.set_major_formatter("{x:g}")
         top.grid(axis="y")
@@ -160,10 +160,10 @@ def draw(table: pd.DataFrame, figure: Figure) -> None:
         low.set(xlabel="test accuracy (%)", ylim=(len(mean) - 0.5, -0.5))
         low.grid(axis="y")
     panels[0, 0].set_yticks([-3, -1, 0, 1, 3, 10, 30, 100])
-    panels[0, 0].set_ylabel("points of accuracy lost")
+    panels[0, 0].set_ylabel("accuracy loss (points)")
     for axes in panels[:, -1]:
         axes.legend(loc="center left", bbox_to_anchor=(1.02, 0.5))
-    figure.suptitle("What one liar reaches, and what forgetting it brings back")
+    figure.suptitle("Damage by one Byzantine peer, and recovery by unlearning")
 
 
 if __name__ == "__main__":

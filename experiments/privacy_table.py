@@ -1,4 +1,4 @@
-"""What the sweeps of ``sweep_privacy.py`` found, read from their cases' folders."""
+"""Tables and summaries for ``sweep_privacy.py``, read from the sweep folders."""
 
 import math
 from collections.abc import Iterator, Mapping
@@ -13,22 +13,22 @@ from dfl_unlearn.unlearning.contracts import label_of
 from dfl_unlearn.unlearning.protocol_json import protocol_of
 
 NOTHING = 0.1
-"""Accuracy above guessing below which a model is called noise."""
+"""Margin above chance accuracy within which a model counts as destroyed by noise."""
 GUESSING = 0.1
-"""Accuracy of guessing one of ten digits."""
+"""Chance accuracy on ten classes."""
 
 TERMS = {
-    "newton-fisher joint": "the public cap on the distance to the exact minimizer",
-    "newton-fisher release": "the public cap on the distance to the exact minimizer",
-    "newton-fisher view": "the public cap, which here must cover what is known without "
-    "a message: the recorded residual over l2",
-    "rr-du": "the width of the public ball that every start lies in, all of which the "
-    "walk has to learn again",
-    "at-peer.r2d.rewind_network": "how far the forgotten row moved the state gone "
-    "back to, and how little of it later rounds are proven to forget",
-    "fine-tune": "the public cap on the residual over rate x l2: descent is slow where "
-    "curvature is small, and the bound takes it to be small everywhere",
-    "dp-gossip": "clipping norm x forgotten rows, in every step of training",
+    "newton-fisher joint": "the public bound on the distance to the exact minimizer",
+    "newton-fisher release": "the public bound on the distance to the exact minimizer",
+    "newton-fisher view": "the public bound, which here must cover what is known "
+    "without communication: the recorded residual divided by l2",
+    "rr-du": "the diameter of the public ball that contains every initialization, "
+    "which the walk must make up for by training",
+    "at-peer.r2d.rewind_network": "the forget set's effect on the checkpoint, reduced "
+    "only by the proven contraction of the repeated rounds",
+    "fine-tune": "the public bound on the residual divided by learning rate x l2: "
+    "descent is slow at low curvature, which the bound assumes everywhere",
+    "dp-gossip": "clipping norm x size of the forget set, in every training step",
 }
 KEYS = ["sweep", "protocol", "setting", "epsilon"]
 SHOWN = [
@@ -48,17 +48,17 @@ SHOWN = [
 def released(
     name: str, view: SweepView, epsilon_of: Mapping[float, float]
 ) -> Iterator[dict[str, Any]]:
-    """Yield a row per outcome and per refusal in the finished cases of a sweep.
+    """Yield a row per outcome and per rejection in a sweep's completed cases.
 
     Args:
-        name: What the rows call the sweep.
+        name: Name of the sweep in the table.
         view: The sweep.
-        epsilon_of: Noise multiplier of ``dp-gossip`` -> the epsilon that it was for.
+        epsilon_of: Noise multiplier of ``dp-gossip`` -> its target epsilon.
 
     Yields:
-        Protocol, setting, the epsilon asked for, seed and status; of an outcome also
-        the certificate's numbers and the test accuracy (mean and worst peer) before,
-        after (``mean``, ``worst``) and in the retrained network.
+        Protocol, setting, requested epsilon, seed and status. Outcomes also have the
+        certificate's values and the test accuracy (mean and worst peer) of the
+        original, the unlearned (``mean``, ``worst``) and the retrained model.
     """
     frame = view.frame
     accuracy = frame[frame["metric"] == "test-accuracy"]
@@ -105,7 +105,7 @@ def released(
 
 
 def by_form(view: SweepView, case: Case) -> dict[str, Attempt]:
-    """Return the attempts of a case by their protocols' fields, as JSON."""
+    """Return a case's attempts, keyed by the JSON form of their protocols."""
     folder = RunFolder(case.folder)
     told = [
         folder.read_json(str(path.relative_to(case.folder)))
@@ -121,7 +121,7 @@ def asked(
     trainer: Mapping[str, Any],
     epsilon_of: Mapping[float, float],
 ) -> dict[str, Any]:
-    """Return protocol with its scope, setting and epsilon, as the table has them."""
+    """Return the table's protocol (with scope), setting and epsilon columns."""
     name, setting = label_of(protocol_of(protocol)), ""
     if protocol["use"] == "newton-fisher":
         name += f" {protocol['scope']}"
@@ -137,12 +137,12 @@ def asked(
 def summary(rows: pd.DataFrame) -> pd.DataFrame:
     """Return a row per sweep, protocol, setting and epsilon: means over seeds.
 
-    ``std`` is the sample standard deviation over seeds, ``worst`` the mean over seeds
-    of the worst peer's accuracy. Losses are percentage points: ``lost`` against
-    retraining of the same training and seed, ``lost_std`` its standard deviation over
-    seeds, ``lost_to_best`` against retraining in the sweep ``rewinding``. Retraining
-    with ``dp-gossip`` has the same noise and is no yardstick: its losses are both
-    against ``rewinding``.
+    ``std`` is the sample standard deviation over seeds, and ``worst`` the mean over
+    seeds of the worst peer's accuracy. Losses are in percentage points. ``lost`` is
+    relative to retraining with the same configuration and seed (``lost_std`` is its
+    standard deviation), and ``lost_to_best`` to retraining in the sweep ``rewinding``.
+    Retraining with ``dp-gossip`` is equally noisy and not a useful reference, so both
+    of its losses are relative to ``rewinding``.
     """
     best = rows[rows["sweep"] == "rewinding"].groupby("seed")["retrained_mean"].first()
     best = rows["seed"].map(best)
@@ -181,11 +181,11 @@ def summary(rows: pd.DataFrame) -> pd.DataFrame:
 
 
 def verdicts(table: pd.DataFrame) -> Iterator[str]:
-    """Yield per protocol where it keeps what retraining keeps, loses, or is noise.
+    """Yield each protocol's accuracy verdicts against retraining, by epsilon.
 
-    Worse is by more than a point and by more than two standard errors over the seeds;
-    between the two the seeds do not tell. With one seed the errors are unknown, and
-    the line says so.
+    "Worse" means by more than one point and more than two standard errors over seeds. A
+    difference that meets only the first condition is inconclusive. With one seed the
+    standard error is unknown, which the line notes.
     """
     for (sweep, protocol, setting), part in table.groupby(KEYS[:3], sort=False):
         said: dict[str, list[str]] = {}
@@ -194,31 +194,31 @@ def verdicts(table: pd.DataFrame) -> Iterator[str]:
         words = "; ".join(f"{what} at ε {', '.join(e)}" for what, e in said.items())
         alone = " (one seed)" if part["seeds"].max() == 1 else ""
         if part["refused"].sum() and part["seeds"].sum():
-            alone += f" (refused {part['refused'].sum()} times)"
+            alone += f" (rejected {part['refused'].sum()} times)"
         name = " ".join(word for word in (f"{sweep}:", protocol, setting) if word)
         yield f"{name}: {words}{alone}"
 
 
 def verdict(row: Any) -> str:
-    """Return in a few words what became of accuracy."""
+    """Return a short verdict on a row's accuracy."""
     if row.seeds == 0:
-        return "refuses"
+        return "rejected"
     if "heuristic" in row.status:
-        return "claims nothing"
+        return "no guarantee"
     if row.mean < GUESSING + NOTHING:
-        return "leaves noise"
+        return "near chance accuracy"
     error = 0.0 if math.isnan(row.lost_std) else row.lost_std / math.sqrt(row.seeds)
     if abs(row.lost) <= 1:
         return "as good as retraining"
     if abs(row.lost) <= 2 * error:
-        return "not told apart from retraining by these seeds"
+        return "statistically indistinguishable from retraining with these seeds"
     if row.lost > 0:
         return "worse than retraining"
     return "more accurate than retraining, as it trains further"
 
 
 def refusals(rows: pd.DataFrame) -> Iterator[str]:
-    """Yield why protocols refused, each reason once with an example."""
+    """Yield the rejections per protocol and setting, each with an example message."""
     if "error" not in rows:
         return
     refused = rows[rows["status"] == "refused"]
@@ -226,20 +226,19 @@ def refusals(rows: pd.DataFrame) -> Iterator[str]:
         epsilons = ", ".join(f"{e:g}" for e in sorted(part["epsilon"].unique()))
         yield (
             f"{protocol} {setting}".rstrip()
-            + f" refused {len(part)} times, at ε {epsilons}: {part['error'].iloc[0]}"
+            + f" rejected {len(part)} times, at ε {epsilons}: "
+            f"{part['error'].iloc[0]}"
         )
 
 
 def blamed(table: pd.DataFrame) -> Iterator[str]:
-    """Yield for what loses more than a point at the ε nearest 1 what its noise is."""
+    """Yield the noise factors of protocols that lose over a point at ε nearest 1."""
     for _, part in table.groupby(KEYS[:3], sort=False):
         row = part.iloc[(part["epsilon"].map(math.log)).abs().argmin()]
         if not row["lost"] > 1:
             continue
         length = row["noise_std"] * math.sqrt(row["dimension"])
-        size = (
-            f"noise of length {length:.3g} beside a model of {row['model_length']:.3g}"
-        )
+        size = f"noise norm {length:.3g}, model norm {row['model_length']:.3g}"
         if row["protocol"] == "dp-gossip":
             size = f"noise of {row['noise_std']:.3g} in every step of training"
         else:

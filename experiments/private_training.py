@@ -1,14 +1,14 @@
-"""Forgetting by privacy: what training with noise costs, and how many records it hides.
+"""Unlearning by private training: its accuracy cost and the group size it protects.
 
     python experiments/private_training.py                    # half a minute
     python experiments/private_training.py --preset quick     # one noise, seconds
     python experiments/private_training.py rate=0.05
 
-Digits at unlike peers (Dirichlet 0.5), softmax regression. Every run is trained with
-``dp-gossip`` at another noise; then the baseline ``dp-gossip`` says, doing nothing, at
-which epsilon (delta 1e-5) it has forgotten m records of a peer. Beside it stands what
-``newton-fisher`` leaves of ordinary training when it forgets as many records: its
-epsilon is chosen, its price is the noise on one release.
+Softmax regression on digits with non-IID peers (Dirichlet 0.5). Each run is trained
+with ``dp-gossip`` at a different noise level. The baseline ``dp-gossip`` then reports,
+without changing the model, the epsilon (delta 1e-5) that covers m samples of one peer.
+For comparison, ``newton-fisher`` unlearns as many samples after ordinary training, at a
+chosen epsilon and with noise on a single release.
 
 Writes ``runs/private_training/table.csv`` and ``runs/private_training/epsilon.png``.
 """
@@ -36,7 +36,7 @@ from dfl_unlearn.simulation.simulator import peer_scores
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What is trained, hidden and forgotten."""
+    """Training, noise levels and forget set sizes."""
 
     topology: str = "ring"
     peers: int = 8
@@ -71,7 +71,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def rows_of(settings: Settings, seed: int) -> list[dict[str, Any]]:
-    """Return one row per noise and number of records, and those of newton-fisher."""
+    """Return one row per noise level and forget set size, and newton-fisher's."""
     topology = load_topology(settings.topology, n=settings.peers)
     data = PeerData.load(
         "digits", peers=settings.peers, partition="dirichlet", alpha=0.5, seed=seed
@@ -109,14 +109,14 @@ def rows_of(settings: Settings, seed: int) -> list[dict[str, Any]]:
 
 
 def request(settings: Settings, size: int) -> ForgetRequest:
-    """Return the request for the first rows of the peer."""
+    """Return a request for the peer's first ``size`` samples."""
     return ForgetRequest.samples(peer=settings.peer, indices=range(size))
 
 
 def row(
     method: str, seed: int, noise: float, size: int, epsilon: float | None, run: Any
 ) -> dict[str, Any]:
-    """Return one line of the table."""
+    """Return one table row."""
     scores = peer_scores(run.model, run.state.params, run.data)
     return {
         "method": method,
@@ -130,7 +130,7 @@ def row(
 
 
 def draw(shown: pd.DataFrame, path: Any) -> None:
-    """Draw accuracy against epsilon, one line per number of records."""
+    """Plot accuracy against epsilon, one curve per forget set size."""
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
@@ -160,11 +160,11 @@ def draw(shown: pd.DataFrame, path: Any) -> None:
         log_axis(axes)
         percent_axis(axes)
         axes.set(
-            xlabel="ε at δ = 1e-5 (weak to the right of the line)",
+            xlabel="ε at δ = 1e-5 (weak guarantee right of the dotted line)",
             ylabel="mean test accuracy",
-            title="What training in private costs and hides",
+            title="Privacy and accuracy of private training",
         )
-        axes.legend(title="records forgotten")
+        axes.legend(title="forget set size")
         figure.savefig(path)
 
 

@@ -1,6 +1,6 @@
-"""One case of ``compare_protocols.py``: train, retrain twice, forget by every protocol.
+"""One case of ``compare_protocols.py``: train, retrain twice, unlearn and evaluate.
 
-A case is one forget set on one network; its seed is that of everything drawn.
+A case is one forget set on one topology. Its seed determines all randomness.
 """
 
 from collections.abc import Iterator
@@ -52,41 +52,40 @@ from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
 DATA = "digits"
 ALONE = AtPeer(method="retrain")
-"""The owner trains again, without its neighbours."""
+"""The requester retrains locally, without its neighbours."""
 TUNED = "tuned on an MLP against its retrained model"
 NOT_ONES = ("original", "retrain")
-"""Local methods that are no methods here: a control, and one that is named apart."""
+"""Local methods excluded here: a control, and one that is listed separately."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Case:
-    """One original network and one forget set.
+    """One original run and one forget set.
 
     Attributes:
-        forget: What goes, of ``forget_sets.SETTINGS``.
+        forget: Forget set, a key of ``forget_sets.SETTINGS``.
         topology: ``server``, ``ring``, or ``random-regular`` of degree 4.
-        seed: Of partition, network, training and forget set.
-        peers: How many.
+        seed: Seed of the partition, topology, training and forget set.
+        peers: Number of peers.
         alpha: Dirichlet concentration of their classes.
-        min_per_peer: Rows of each at least.
+        min_per_peer: Minimum number of samples per peer.
         l2: Strong convexity of the softmax regression.
-        rounds: Rounds of training, likewise ``rate`` and ``batch_size``.
-        epsilon: Of every certified release, at ``delta``.
-        delta: See there.
-        cap: Public cap of newton-fisher on the distance to the exact minimizer.
-        damping: Of the diagonal Fisher information.
-        descent_rounds: Rounds of descent to delete, at ``descent_rate``, full batches.
-        descent_rate: See there.
-        descent_cap: Public cap on the distance of all peers to their fixed point.
-        tune_rounds: Rounds of fine-tuning without a claim; ``long`` takes ten times as
-            many.
+        rounds: Training rounds, with learning rate ``rate`` and ``batch_size``.
+        epsilon: Epsilon of every certified release.
+        delta: Delta of every certified release.
+        cap: Public bound of newton-fisher on the distance to the exact minimizer.
+        damping: Damping of the diagonal Fisher information.
+        descent_rounds: Full-batch rounds of descent-to-delete.
+        descent_rate: Learning rate of descent-to-delete.
+        descent_cap: Public bound on the distance of all peers to their fixed point.
+        tune_rounds: Rounds of uncertified fine-tuning; ten times as many for ``long``.
         recovery_rounds: Rounds after fed-recovery and projected-ascent; more than their
             defaults, since a round is a single step here.
         mixing_rounds: Rounds of averaging after a local method.
-        dp_rounds: Rounds of private training, likewise ``dp_share`` (sampling rate),
-            ``dp_clip`` and ``dp_rate`` (learning rate); one row costs ``epsilon``.
-        langevin_noise: Noise multiplier of the training that ``langevin`` goes on with;
-            ``langevin_clip`` cuts no gradient, and ``langevin_rate`` contracts.
+        dp_rounds: Rounds of private training at ``epsilon`` per sample, with sampling
+            rate ``dp_share``, clipping norm ``dp_clip`` and learning rate ``dp_rate``.
+        langevin_noise: Noise multiplier of the training that ``langevin`` continues.
+            ``langevin_clip`` clips no gradient, and ``langevin_rate`` is contractive.
         methods: Names of local methods; () is all that are registered.
     """
 
@@ -126,28 +125,28 @@ class Case:
 
     @property
     def requester(self) -> int:
-        """The peer whose rows go."""
+        """The peer that owns the forget set."""
         return self.seed % self.peers
 
 
 @metrics.register("test-accuracy-worst")
 @measures(set="test", worlds=("after",), default=False)
 def test_accuracy_worst(view: EvaluationView) -> torch.Tensor:
-    """Test accuracy of the peer that has the lowest."""
+    """Lowest test accuracy of any peer."""
     return metrics.get("test-accuracy-kept")(view).min()
 
 
 @metrics.register("retain-accuracy-worst")
 @measures(set="retain", worlds=("after",), default=False)
 def retain_accuracy_worst(view: EvaluationView) -> torch.Tensor:
-    """Accuracy on all retained rows of the peer that has the lowest."""
+    """Lowest retain accuracy of any peer."""
     return metrics.get("retain-accuracy")(view).min()
 
 
 @metrics.register("forget-accuracy-most")
 @measures(set="forget", worlds=("after",), default=False)
 def forget_accuracy_most(view: EvaluationView) -> torch.Tensor:
-    """Accuracy on the forgotten rows of the peer that still knows most of them."""
+    """Highest forget accuracy of any peer."""
     return metrics.get("forget-accuracy")(view).max()
 
 
@@ -159,18 +158,11 @@ METRICS = (
     "cost-messages",
     "cost-payload-bytes",
 )
-"""Measured beside the minimum of ``evaluation.benchmark``."""
+"""Metrics in addition to the standard ones of ``evaluation.benchmark``."""
 
 
 def lines(case: Case) -> Iterator[tuple[str, Line | DflUnlearnError]]:
-    """Train, carry out the request by controls and protocols, and measure.
-
-    Args:
-        case: The case.
-
-    Yields:
-        The name in tables, and the line or why there is none.
-    """
+    """Train, then yield each control's and protocol's name and record or error."""
     local, tuned = local_methods(case)
     run, request = trained(
         case, RecordPlan.for_protocols(RrDu, FedEraser, ALONE, *local.values())
@@ -209,7 +201,7 @@ def lines(case: Case) -> Iterator[tuple[str, Line | DflUnlearnError]]:
 
 
 def trained(case: Case, plan: RecordPlan) -> tuple[TrainedRun, ForgetRequest]:
-    """Return the original network and the request."""
+    """Return the original run and the forget request."""
     plain = PeerData.load(
         DATA,
         peers=case.peers,
@@ -248,7 +240,7 @@ def protocols_of(
 ) -> dict[str, tuple[TrainedRun, UnlearningProtocol]]:
     """Return each protocol and baseline with the run that it starts from."""
     claim: dict[str, Any] = {"epsilon": case.epsilon, "delta": case.delta}
-    # The proof of descent to delete asks for this training.
+    # The proof of descent-to-delete requires this training configuration.
     descending = TrainedRun.from_states(
         run.topology,
         run.data,
@@ -301,7 +293,7 @@ def protocols_of(
 
 
 def private(case: Case, run: TrainedRun) -> TrainedRun:
-    """Return a network whose training has hidden every single row."""
+    """Return a run trained with sample-level differential privacy."""
     noise = noise_multiplier_for(
         case.epsilon, case.delta, case.dp_share, case.dp_rounds
     )
@@ -318,7 +310,7 @@ def private(case: Case, run: TrainedRun) -> TrainedRun:
 
 
 def noisy_descent(case: Case, run: TrainedRun) -> TrainedRun:
-    """Return a network whose noisy training is proven to contract."""
+    """Return a run whose noisy training is provably contractive."""
     config = SimulationConfig(
         rounds=case.dp_rounds,
         seed=case.seed,
@@ -332,7 +324,7 @@ def noisy_descent(case: Case, run: TrainedRun) -> TrainedRun:
 
 
 def local_methods(case: Case) -> tuple[dict[str, AtPeer], frozenset[str]]:
-    """Return the local methods by their names in tables, and the tuned of them."""
+    """Return the local methods by their names in tables, and the tuned names."""
     recipes = method_recipes.of(DATA, tuple(SETTINGS))
     every = recipes.methods(case.forget, network=True)
     chosen = {

@@ -1,11 +1,11 @@
-"""Train by gossip, watch one peer's influence spread, forget it, look at the result.
+"""Train by gossip, trace one peer's influence, unlearn some of its data, and report.
 
     python experiments/quickstart.py                   # 32 peers, about 10 seconds
     python experiments/quickstart.py --preset quick    # 8 peers
     python experiments/quickstart.py peer=5 epsilon=0.5
 
-Writes the figures and ``report.html`` into ``runs/quickstart/``. The picture at the top
-in the docs is this script's ``influence.gif``, the still ones its ``topology.png``.
+Writes the figures and ``report.html`` to ``runs/quickstart/``. ``docs/influence.gif``
+is this script's ``influence.gif``, and ``docs/influence.png`` its ``topology.png``.
 """
 
 from dataclasses import dataclass
@@ -30,7 +30,7 @@ from dfl_unlearn.reporting.results.view import ResultsView
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What is trained and what is forgotten."""
+    """Training setup and forget request."""
 
     topology: str = "watts-strogatz"
     peers: int = 32
@@ -74,7 +74,9 @@ def main(arguments: list[str] | None = None) -> None:
     view = ResultsView.of(outcomes)
     save_figures(view, folder)
     write_influence_gif(topology, view.influence(), folder / "influence.gif")
-    print(f"page and figures: {write_report(outcomes, folder / 'report.html').parent}")
+    print(
+        f"report and figures: {write_report(outcomes, folder / 'report.html').parent}"
+    )
 
 
 if __name__ == "__main__":

@@ -1,19 +1,20 @@
-"""Who holds the model from before a deletion and the one after it reads the record.
+"""Reconstruction of a deleted sample from the models before and after deletion.
 
     python experiments/reconstruction.py                   # 200 deletions, seconds
     python experiments/reconstruction.py --preset quick    # 20
     python experiments/reconstruction.py public=3000
 
-Ridge regression; one record is deleted exactly (a Newton step, the same as retraining).
-The curvature times the change of the model points along the deleted record. The table
-gives the cosine between the two for an attacker
+One sample is deleted exactly from a ridge regression (one Newton step, which equals
+retraining). The Hessian times the change in parameters is parallel to the deleted
+sample. The table gives the cosine similarity of the two for four attackers:
 
-* ``retained``: who knows all other records, hence the curvature;
-* ``public``: who has other people's records from the same source instead;
-* ``certified``: the same, after a certified release of ``newton-fisher`` in a network
-  of four peers, noised for its residual (epsilon 1);
-* ``noised``: who knows all others, but sees the later model with noise for its whole
-  shift, 7.03 of its length (epsilon 0.5, delta 1e-5).
+* ``retained`` knows the retain set, and hence the Hessian;
+* ``public`` estimates the Hessian from other samples of the same distribution;
+* ``certified`` is like ``public``, but attacks a certified release of ``newton-fisher``
+  on four peers, with noise calibrated to the residual (epsilon 1);
+* ``noised`` knows the retain set, but observes the unlearned model with noise
+  calibrated to the entire parameter change: 7.03 times its norm (epsilon 0.5, delta
+  1e-5).
 
 Writes ``table.csv``, ``summary.csv`` (medians, tenth percentiles, means) and
 ``reconstruction.png`` into ``runs/reconstruction/``. After Bertran et al. (2024),
@@ -44,15 +45,15 @@ from dfl_unlearn.unlearning.certificates.retain_objective import (
 )
 
 WARNING = (
-    "WARNING: before/after comparison: who holds a model from before the request and "
-    "one from after it can reconstruct the deleted record; a certificate compares "
-    "after-worlds only."
+    "WARNING: anyone who holds models from both before and after the request can "
+    "reconstruct the deleted sample; a certificate compares only the unlearned and "
+    "the retrained model."
 )
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """How large the problem is, and how often it is tried."""
+    """Problem size and number of trials."""
 
     trials: int = 200
     features: int = 12
@@ -87,14 +88,14 @@ def main(arguments: list[str] | None = None) -> None:
     print(summary.to_string(float_format="%.4f"))
     print(
         f"status of the certified releases: {', '.join(sorted(status))} at epsilon 1; "
-        "noise for the residual does not hide the change of the model"
+        "noise calibrated to the residual does not hide the change in parameters"
     )
     print(WARNING)
     print(f"table and figure: {folder}")
 
 
 def one(settings: Settings, rng: RngTree) -> tuple[dict[str, float], str]:
-    """Delete one record; return the cosines, and what the certificate says."""
+    """Delete one sample; return the cosine similarities and certificate status."""
     generator = rng.numpy("attack")
     size = settings.features
     truth = torch.from_numpy(generator.standard_normal(size))
@@ -142,7 +143,7 @@ def one(settings: Settings, rng: RngTree) -> tuple[dict[str, float], str]:
 def converged(
     settings: Settings, topology: Topology, inputs: Tensor, labels: Tensor
 ) -> TrainedRun:
-    """Return a network whose peers share the records and rest at the minimizer."""
+    """Return a run whose peers split the samples and all hold the minimizer."""
     parts = zip(inputs.chunk(topology.n), labels.chunk(topology.n), strict=True)
     data = PeerData.from_tensors(list(parts), test=(inputs[:1], labels[:1]))
     model = models.build(
@@ -162,7 +163,7 @@ def converged(
 
 
 def cosine(one: Tensor, other: Tensor) -> float:
-    """Return the size of the cosine of two vectors: the sign is easily guessed."""
+    """Return the absolute cosine similarity; the sign is easy to guess."""
     return abs(float(one @ other / (one.norm() * other.norm())))
 
 
@@ -174,10 +175,10 @@ def draw(table: pd.DataFrame, path: Path) -> None:
     from dfl_unlearn.reporting.plots._style import CURVES, INK, STYLE, WIDTH
 
     labels = {
-        "retained": "knows all other records",
-        "public": "knows others' records",
-        "certified": "the same, certified\nrelease (ε = 1)",
-        "noised": "knows all others, noise for\nthe whole shift (ε = 0.5)",
+        "retained": "knows the retain set",
+        "public": "has public samples",
+        "certified": "public samples, certified\nrelease (ε = 1)",
+        "noised": "retain set, noise for the\nentire change (ε = 0.5)",
     }
     heights = 0.5 * (np.arange(len(table)) * 0.618 % 1 - 0.5)  # spread evenly
     with matplotlib.rc_context(STYLE):
@@ -200,8 +201,8 @@ def draw(table: pd.DataFrame, path: Path) -> None:
             )
         axes.set_yticks(range(len(labels)), list(labels.values()))
         axes.set(
-            xlabel="cosine between what the attacker reads and the deleted record",
-            title="The model before and the model after give the record away",
+            xlabel="cosine similarity of the reconstruction and the deleted sample",
+            title="Reconstruction from the original and unlearned models",
             xlim=(0, 1.01),
             ylim=(len(labels) - 0.45, -0.8),
         )

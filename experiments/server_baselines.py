@@ -1,14 +1,15 @@
-"""The baselines of federated unlearning: with a server, on a ring and 4-regular.
+"""Federated unlearning baselines with a server, on a ring and on a 4-regular graph.
 
     python experiments/server_baselines.py
     python experiments/server_baselines.py --preset quick    # seconds
 
-Eight peers train a perceptron on digits. One of them has put a trigger on most of its
-rows and is forgotten as a whole. Every protocol runs with its defaults.
+Eight peers train an MLP on digits. One of them adds a backdoor trigger to most of its
+samples and is unlearned entirely. Every protocol runs with its defaults.
 
-``runs/server_baselines`` gets ``server_baselines.csv``, with mean and standard
-deviation over the seeds, and its figure. Scores are means over the peers. ``cost`` is
-per-sample gradients over those of retraining, ``stored`` the bytes of history needed.
+Writes ``server_baselines.csv`` (means and standard deviations over seeds) and its
+figure to ``runs/server_baselines``. Metrics are means over peers. ``cost`` is the
+number of per-sample gradients relative to retraining, and ``stored`` the bytes of
+history required.
 """
 
 from collections.abc import Iterator
@@ -37,20 +38,20 @@ NETWORKS = ("server", "ring", "4-regular")
 PEERS, OWNER = 8, 3
 PANELS = {
     "accuracy": "test accuracy",
-    "backdoor": "backdoor succeeds",
-    "cost": "gradients / retraining's",
+    "backdoor": "attack success rate",
+    "cost": "gradients / retraining",
     "messages": "messages",
 }
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What is compared.
+    """Topologies and protocols to compare.
 
     Attributes:
-        networks: Of ``NETWORKS``.
+        networks: Names from ``NETWORKS``.
         protocols: Registered names; ``retrain`` always comes first.
-        seeds: Of partition, network, backdoor and training.
+        seeds: Seeds of the partition, topology, backdoor and training.
         rounds: Rounds of training, each of 8 local steps.
     """
 
@@ -67,7 +68,7 @@ class Settings:
     rounds: int = 60
 
     def __post_init__(self) -> None:
-        """Refuse names that nothing has."""
+        """Reject unknown names."""
         check_names(NETWORKS, networks=self.networks)
         check_names(unlearners.names(), protocols=self.protocols)
 
@@ -101,7 +102,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def lines(settings: Settings, network: str, seed: int) -> Iterator[dict[str, object]]:
-    """Train once, and yield the figures before the request and after each protocol."""
+    """Train once, and yield the metrics initially and after each protocol."""
     data, _ = backdoored(
         PeerData.load("digits", peers=PEERS, seed=seed),
         trigger=Trigger(size=2, corner="top-left"),
@@ -141,7 +142,7 @@ def lines(settings: Settings, network: str, seed: int) -> Iterator[dict[str, obj
 
 
 def draw(table: pd.DataFrame, path: Path) -> None:
-    """Draw a panel per figure, a row per protocol and a mark per network."""
+    """Plot one panel per metric, one row per protocol and one marker per topology."""
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
@@ -173,8 +174,8 @@ def draw(table: pd.DataFrame, path: Path) -> None:
             *panels[0].get_legend_handles_labels(), loc="outside lower center", ncols=3
         )
         figure.suptitle(
-            "Forgetting the peer that planted a backdoor: mean and standard deviation "
-            f"of {table.seeds.max()} seeds"
+            "Unlearning a peer with a backdoor: mean and standard deviation of "
+            f"{table.seeds.max()} seeds"
         )
         figure.savefig(path)
 

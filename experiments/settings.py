@@ -1,7 +1,7 @@
-"""What every script shares: a preset, and overrides of its settings.
+"""Helpers shared by all scripts: presets, overrides, workers and caching.
 
-A script has one frozen dataclass of settings and two values of it, ``QUICK`` (seconds;
-the test suite runs it) and ``FULL`` (what the README quotes).
+Each script has a frozen dataclass of settings with two instances: ``QUICK`` (takes
+seconds; run by the test suite) and ``FULL`` (quoted in the README).
 """
 
 import argparse
@@ -32,13 +32,13 @@ T = TypeVar("T")
 
 
 def choose(quick: S, full: S, doc: str | None, arguments: list[str] | None = None) -> S:
-    """Return the settings that the command line asks for.
+    """Return the settings selected on the command line.
 
     Args:
         quick: Settings of ``--preset quick``.
         full: Settings of ``--preset full``, the default.
         doc: The script's docstring, shown by ``--help``.
-        arguments: Command line; None is the program's own.
+        arguments: Command-line arguments; None uses ``sys.argv``.
 
     Returns:
         The preset with its overrides applied.
@@ -62,11 +62,11 @@ def choose(quick: S, full: S, doc: str | None, arguments: list[str] | None = Non
 
 
 def check_names(known: Iterable[str], **named: str | tuple[str, ...]) -> None:
-    """Check that settings hold known names only, so that no typo is passed over.
+    """Check that settings contain only known names, to catch typos.
 
     Args:
-        known: The names that there are.
-        **named: A name or several, under the setting's own name.
+        known: The valid names.
+        **named: One or more names, keyed by the name of their setting.
 
     Raises:
         InvalidArgumentError: Naming setting and value, with the nearest known name.
@@ -84,7 +84,7 @@ def check_names(known: Iterable[str], **named: str | tuple[str, ...]) -> None:
 
 
 def folder_of(script: str) -> Path:
-    """Return ``runs/<name of the script>``, made if needed."""
+    """Return ``runs/<name of the script>``, creating it if needed."""
     folder = Path("runs") / Path(script).stem
     folder.mkdir(parents=True, exist_ok=True)
     return folder
@@ -93,16 +93,9 @@ def folder_of(script: str) -> Path:
 def side_by_side(
     work: Callable[[S, T], R], settings: S, tasks: Sequence[T], jobs: int
 ) -> Iterator[R]:
-    """Yield what some work gives for every task, in order.
+    """Yield ``work(settings, task)`` for each task, in order, using ``jobs`` workers.
 
-    Args:
-        work: Takes the settings and a task; a function of a module.
-        settings: Of the script.
-        tasks: One after the other.
-        jobs: Processes; 1 is this one alone.
-
-    Yields:
-        One result per task.
+    ``work`` must be a module-level function. With one job it runs in this process.
     """
     if jobs == 1:
         yield from (work(settings, task) for task in tasks)
@@ -111,7 +104,7 @@ def side_by_side(
 
 
 def processes(jobs: int) -> ProcessPoolExecutor:
-    """Return processes that end with this one, even where that is killed."""
+    """Return a pool whose workers exit with this process, even if it is killed."""
     return ProcessPoolExecutor(
         jobs, mp_context=get_context("spawn"), initializer=exit_with_parent
     )
@@ -119,24 +112,17 @@ def processes(jobs: int) -> ProcessPoolExecutor:
 
 @cache
 def _kept_processes(jobs: int) -> ProcessPoolExecutor:
-    """Return processes that a script keeps: each spends seconds on its imports."""
+    """Return a cached pool, since each worker spends seconds on imports."""
     return processes(jobs)
 
 
 def told_missing(view: SweepView) -> Iterator[str]:
-    """Yield one line if cases of a sweep are not complete, and one for each failure.
-
-    Args:
-        view: The sweep.
-
-    Yields:
-        Lines of text; none where everything is complete.
-    """
+    """Yield a line if a sweep has incomplete cases, and one line per failure."""
     left = [case for case in view.cases if case.status != "done"]
     if left:
         yield (
             f"{len(left)} of {len(view.cases)} cases of {view.name} are not complete; "
-            "start the script again to go on"
+            "run the script again to resume"
         )
     for case in left:
         if case.error:
@@ -149,10 +135,10 @@ def kept_lines(
     settings: Any,
     **case: Any,
 ) -> list[dict[str, Any]]:
-    """Return the lines of ``work(settings, **case)``, from a file where it is finished.
+    """Return the records of ``work(settings, **case)``, cached in a file.
 
-    Every line begins with the case. ``settings`` should not hold the lists of cases, or
-    a longer list computes all of them again.
+    Each record starts with the case. ``settings`` should not contain the lists of
+    cases, or extending a list invalidates the cache.
     """
     digest = sha256(repr(settings).encode()).hexdigest()[:8]
     words = ", ".join(map(str, case.values()))

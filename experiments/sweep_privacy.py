@@ -1,42 +1,43 @@
-"""What does a guarantee cost in accuracy, and which term of its bound is to blame?
+"""Accuracy cost of each guarantee, and the term of its bound that causes it.
 
     python experiments/sweep_privacy.py                     # minutes, see README.md
     python experiments/sweep_privacy.py --preset quick      # a minute
     python experiments/sweep_privacy.py name=mine forgotten=5
 
-Softmax regression with l2 on digits of norm 1 (so that every constant is proven), 16
-unlike peers (Dirichlet) on one random 4-regular network. One peer forgets one row, the
-kindest case to bounds that grow with the number of rows, under every epsilon at delta
-1e-5. Each protocol starts from the training that its proof needs, a sweep each:
+Softmax regression with l2 on unit-norm digits (so that every constant is proven), with
+16 non-IID peers (Dirichlet) on one random 4-regular graph. One peer unlearns one
+sample, the most favourable case for bounds that grow with the forget set, at each
+epsilon and delta 1e-5. Each protocol starts from the training that its proof requires,
+in a separate sweep:
 
-``rewinding``  full-batch D-SGD of form ``atc``: Newton's correction
+``rewinding``  full-batch D-SGD of form ``atc``: the Newton correction
                (``newton-fisher``) for one final model (scope release), for all of them
-               (joint) and for all that one observer sees (view), a token's walk from a
-               noised start (``rr-du``, certificate R), and going back and training
-               again (``at-peer`` with ``r2d``, reentry ``rewind_network``)
+               (joint) and for one observer's entire view (view), a token's walk from a
+               noisy initialization (``rr-du``, certificate R), and rewinding
+               (``at-peer`` with ``r2d``, reentry ``rewind_network``)
 ``descent``    form ``cta``: more rounds, then noise at every peer (``fine-tune``)
-``private``    noise in all of training and nothing afterwards (``dp-gossip``), trained
-               once per epsilon
-``caps``       Newton's public cap, which its noise is proportional to, up and down
-``clips``      the clipping norm of ``dp-gossip``, up and down
+``private``    private training without a correction (``dp-gossip``), trained once per
+               epsilon
+``caps``       varies Newton's public bound, to which its noise is proportional
+``clips``      varies the clipping norm of ``dp-gossip``
 
-A row of ``table.csv`` is one protocol, scope and epsilon: status, how many seeds were
-released and how many refused, accuracy of the mean and the worst peer, points lost
-against retraining of the same training (``lost``: by the guarantee) and against that of
-``rewinding`` (``lost_to_best``: by the training that the guarantee needs, too). Printed
-beside: where a protocol is as good as retraining, worse, or leaves nothing of the model
-(accuracy within ``NOTHING`` of guessing), why it refused, and for what loses, the
-factors of its noise: sensitivity times ``s(epsilon, delta)`` times the square root of
-the dimension, beside the length of the model.
+Each row of ``table.csv`` is one protocol, scope and epsilon: the status, the numbers of
+released and rejected seeds, mean and worst-peer accuracy, and the points lost relative
+to retraining with the same configuration (``lost``: due to the guarantee) and with that
+of ``rewinding`` (``lost_to_best``: also due to the required training). The script also
+prints where a protocol matches retraining, is worse, or is near chance accuracy (within
+``NOTHING``), and the reasons for rejections. Where accuracy is lost, it prints the
+factors of the noise norm (sensitivity times ``s(epsilon, delta)`` times the square root
+of the dimension) and the model's norm.
 
-Retraining needs no epsilon; its world is ``reference`` in every case. That an accuracy
-equals retraining's says nothing about the guarantee, and the caps, rates and rounds
-were chosen here so that most protocols pass: in a deployment they must be fixed before
+Retraining needs no epsilon and is the ``reference`` of every case. Matching its
+accuracy says nothing about the guarantee. The public bounds, learning rates and rounds
+were chosen here so that most protocols pass; in a deployment they must be fixed before
 looking at the data.
 
-Complete cases are skipped when the script is started again, after a kill too. Writes
-``runs/sweep_privacy/<name>``: a sweep folder per sweep, ``table.csv``, ``figures/`` and
-``report.html`` of the curves.
+A restarted script skips completed cases, even if it was killed. Writes to
+``runs/sweep_privacy/<name>``: one folder per sweep, ``table.csv``, ``figures/`` and
+``report.html`` with the curves.
 """
 
 import math
@@ -62,15 +63,15 @@ from dfl_unlearn.reporting.report import write_report
 from dfl_unlearn.reporting.results.sweep import SweepView
 
 CURVES = ("rewinding", "descent", "private")
-"""Sweeps whose cases make the curves; the others vary what the noise is made of."""
+"""Sweeps that form the curves; the others vary a factor of the noise."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What is trained, what is forgotten, and at which guarantees.
+    """Training setup, forget request and privacy parameters.
 
-    ``name`` is that of the results' folder; change it with any other setting. Caps and
-    clipping norms are varied at ``shown_epsilon``.
+    ``name`` names the results folder; change it whenever another setting changes.
+    Public bounds and clipping norms are varied at ``shown_epsilon``.
     """
 
     name: str
@@ -138,7 +139,7 @@ def main(arguments: list[str] | None = None) -> None:
     for name in ("caps", "clips"):
         save_sweep_figures(views[name], folder / name / "figures", ("png", "pdf"))
     write_report(joined, folder / "report.html")
-    print(f"table, figures and page: {folder}")
+    print(f"table, figures and report: {folder}")
 
 
 def sweeps_of(settings: Settings) -> dict[str, Sweep]:
@@ -241,7 +242,7 @@ def sweeps_of(settings: Settings) -> dict[str, Sweep]:
 
 
 def training(settings: Settings, form: str) -> dict[str, Any]:
-    """Return the full-batch training that the proofs are about."""
+    """Return the full-batch training that the proofs assume."""
     return {
         "rounds": settings.rounds,
         "dtype": "float64",
@@ -253,7 +254,7 @@ def training(settings: Settings, form: str) -> dict[str, Any]:
 
 
 def noisy_training(settings: Settings, noise: float = 1.0) -> dict[str, Any]:
-    """Return the training that hides every row."""
+    """Return the configuration of sample-level private training."""
     return {
         "rounds": settings.dp_rounds,
         "dtype": "float64",
@@ -269,7 +270,7 @@ def noisy_training(settings: Settings, noise: float = 1.0) -> dict[str, Any]:
 
 
 def noise_multipliers(settings: Settings) -> dict[float, float]:
-    """Return the noise under which all forgotten rows together cost each epsilon."""
+    """Return, per epsilon, the noise multiplier that covers the entire forget set."""
 
     def spent(log_noise: float) -> float:
         steps = SampledGaussianMechanism(

@@ -1,37 +1,37 @@
-"""What does a network's shape do to learning, to influence and to forgetting?
+"""Effect of the topology on learning, influence and unlearning.
 
     python experiments/sweep_topology.py                     # minutes, see README.md
     python experiments/sweep_topology.py --preset quick      # a minute
     python experiments/sweep_topology.py name=mine seeds='[0, 1, 2, 3]'
 
-A sweep over families of networks, three sizes and several seeds (of the graph where its
-family is drawn, of the data's split and of training): softmax regression on digits, by
-full-batch D-SGD of form ``cta``, where every peer keeps a model of its own. One peer
-forgets half of its rows by Newton's correction, by a token's walk and by more rounds.
+A sweep over topology families, three sizes and several seeds (for random graphs, the
+data partition and training). Softmax regression is trained on digits by full-batch
+D-SGD of form ``cta``, so each peer has a local model. One peer unlearns half of its
+samples with ``newton-fisher``, ``rr-du`` and ``fine-tune``.
 
-1. Is the order of the networks by spectral gap that of ``front-time`` (rounds until the
-   peer reached last holds half its even share of the requester's influence) and of
-   ``effective-spread`` (among how many peers it is spread at the end)? Spearman's rank
-   correlation, per size over the families' means and over all cases, and the families
-   that are out of order.
-2. What do accuracy and consensus before, and accuracy after each protocol, depend on?
-3. What does each protocol send and compute on each network?
+1. Does the spectral gap rank topologies like ``front-time`` (rounds until the last peer
+   holds half of a uniform share of the requester's influence) and ``effective-spread``
+   (effective number of peers that hold it at the end)? The script reports Spearman's
+   rank correlation per size, over family means and over all cases, and lists the
+   families that are out of order.
+2. What determines accuracy and consensus before unlearning, and accuracy after it?
+3. What is each protocol's communication and computation cost on each topology?
 
-The rate is small, so that the influence of the first rounds is not forgotten by
-training itself before it has crossed the network, and rounds are few enough that the
-influence is the exact derivative of training in every case.
+The learning rate is small, so that the influence of the first rounds does not decay
+before it has crossed the graph. The number of rounds is small enough for influence to
+be the exact derivative of training in every case.
 
-Why networks are out of order. The gap is about the slowest way to average; the front is
-about one requester and the last peer, the spread about how much stays where it was. In
-a star a leaf keeps 1 - 1/N of itself in every round: all are two hops apart, so that
-the front is not late, but most of the influence stays at the requester, and the spread
-is below that of a ring with a smaller gap. A torus has a larger gap than a sparse
-random graph and a larger diameter, too: its last peer waits longer. An ``inf`` is a
-front that did not arrive within the rounds trained; it counts as the latest.
+The rankings can differ because the gap describes the slowest mode of averaging, the
+front time one requester and the last peer, and the spread how much influence stays in
+place. In a star, a leaf has self-weight 1 - 1/N. All peers are within two hops, so the
+front is not late, but most influence stays at the requester and the spread is below
+that of a ring with a smaller gap. A torus has a larger gap than a sparse random graph,
+but also a larger diameter, so its last peer is reached later. ``inf`` marks a front
+that did not arrive during training; it ranks last.
 
-Cases that are complete are skipped when the script is started again, after a kill too.
-Writes ``runs/sweep_topology/<name>``, which is a sweep folder: tables, ``families.csv``
-(means over seeds), ``correlations.csv``, ``figures/`` and ``report.html``.
+A restarted script skips completed cases, even if it was killed. Writes the sweep folder
+``runs/sweep_topology/<name>``: tables, ``families.csv`` (means over seeds),
+``correlations.csv``, ``figures/`` and ``report.html``.
 """
 
 from collections.abc import Iterator
@@ -71,9 +71,9 @@ PROTOCOLS = (
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """Which networks, and what is trained and forgotten on them.
+    """Topologies, training and forget request.
 
-    ``name`` is that of the results' folder; change it with any other setting.
+    ``name`` names the results folder; change it whenever another setting changes.
     """
 
     name: str
@@ -136,11 +136,11 @@ def main(arguments: list[str] | None = None) -> None:
         print(line)
     save_sweep_figures(view, folder / "figures", ("png", "pdf"))
     write_report(folder, folder / "report.html")
-    print(f"table, figures and page: {folder}")
+    print(f"table, figures and report: {folder}")
 
 
 def sweep_of(settings: Settings) -> Sweep:
-    """Return the sweep that the settings ask for."""
+    """Return the sweep defined by the settings."""
     return Sweep(
         base={
             "data": {
@@ -177,9 +177,9 @@ def sweep_of(settings: Settings) -> Sweep:
 
 
 def by_case(view: SweepView) -> pd.DataFrame:
-    """Return a row per finished case: its network and what was measured on it.
+    """Return one row per completed case, with its topology and metrics.
 
-    Costs and what holds after a protocol have its name in front.
+    Costs and metrics after unlearning are prefixed with the protocol's name.
     """
     networks = {case.name: case.point["topology"] for case in view.cases}
     rows: dict[str, dict[str, Any]] = {}
@@ -204,7 +204,7 @@ def by_case(view: SweepView) -> pd.DataFrame:
 
 
 def by_family(table: pd.DataFrame) -> pd.DataFrame:
-    """Return the means over seeds, smallest networks and smallest gaps first."""
+    """Return the means over seeds, sorted by number of peers and spectral gap."""
     groups = table.drop(columns="seed").groupby(["peers", "family"], sort=False)
     means = groups.mean()
     means.insert(0, "seeds", groups.size())
@@ -212,7 +212,7 @@ def by_family(table: pd.DataFrame) -> pd.DataFrame:
 
 
 def lines(means: pd.DataFrame) -> Iterator[str]:
-    """Yield what is worth reading of every network."""
+    """Yield a table of the main metrics of every topology."""
     columns = {
         "peers": "peers",
         "family": "family",
@@ -231,10 +231,10 @@ def lines(means: pd.DataFrame) -> Iterator[str]:
 
 
 def correlations(table: pd.DataFrame) -> pd.DataFrame:
-    """Return how fronts and spreads rank with the gap, per size and over all.
+    """Return rank correlations of front time and spread with the spectral gap.
 
-    ``families`` is over the means of the families, ``cases`` over single cases. Over
-    all sizes together the spread is taken as a share of the peers.
+    ``families`` uses the family means and ``cases`` the individual cases. Across all
+    sizes, the spread is taken as a fraction of the peers.
     """
     rows = []
     for n in [*sorted(table["peers"].unique()), "all"]:
@@ -263,7 +263,7 @@ def rank(first: pd.Series, second: pd.Series) -> float:
 
 
 def out_of_order(means: pd.DataFrame) -> Iterator[str]:
-    """Yield the families that are two places or more from where the gap says."""
+    """Yield the families ranked two or more places from their spectral gap rank."""
     for n, part in means.groupby("peers"):
         expected = part["spectral_gap"].round(9).rank(ascending=False)
         for label, column, early in (
@@ -276,9 +276,9 @@ def out_of_order(means: pd.DataFrame) -> Iterator[str]:
                 row = part.loc[index]
                 shown = row[column]
                 yield (
-                    f"{n} peers, {row['family']}: {label} {shown:.4g} is number "
+                    f"{n} peers, {row['family']}: {label} {shown:.4g} has rank "
                     f"{measured[index]:g} of {len(part)}, its gap "
-                    f"{row['spectral_gap']:.3g} number {expected[index]:g}"
+                    f"{row['spectral_gap']:.3g} rank {expected[index]:g}"
                 )
 
 

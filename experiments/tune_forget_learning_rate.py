@@ -1,22 +1,21 @@
-"""What rate does each method need? A log grid per method and setting, and recipes.
+"""Grid search for each method's learning rate per setting, which writes the recipes.
 
     python experiments/tune_forget_learning_rate.py                  # digits
     python experiments/tune_forget_learning_rate.py oracle=false
     python experiments/tune_forget_learning_rate.py 'methods=["salun"]' write=true
 
-Rates that work differ by two orders of magnitude between settings, so that a comparison
-with one rate for all compares luck. Nothing here looks at test rows: a fifth of the
-training rows takes their place, and trainings and forget sets have other seeds than
-those that are reported.
+Good learning rates differ by two orders of magnitude between settings, so a comparison
+with a single rate would be arbitrary. The test set is never used: a fifth of the
+training set replaces it, and the seeds differ from those of the reported results.
 
-``oracle=true`` takes the smallest gap to a retrained model, as published tables do;
-who has to unlearn cannot do that, and the recipes say ``oracle_tuned``.
-``oracle=false`` judges without one: the accuracy on the validation rows must stay, and
-the forgotten rows must be answered like rows that were never seen, or, where their
-labels are wrong, not as they were labelled, or, where a class goes, not at all.
+``oracle=true`` selects the smallest gap to a retrained model, as published tables do.
+This is not possible in practice, so the recipes are marked ``oracle_tuned``.
+``oracle=false`` needs no retrained model: validation accuracy must be preserved, and
+forget accuracy should equal validation accuracy, or zero for wrong labels and for class
+unlearning.
 
-Prints the grid and writes ``grid.csv`` and ``<data>.toml`` to
-``runs/tune_forget_learning_rate``; ``write=true`` puts the latter in place of
+Prints the grid, and writes ``grid.csv`` and ``<data>.toml`` to
+``runs/tune_forget_learning_rate``. With ``write=true``, the latter also replaces
 ``recipes/<data>.toml``.
 """
 
@@ -61,26 +60,26 @@ KNOBS: Mapping[str, tuple[tuple[str, ...], tuple[float, ...]]] = {
     "ssd": (("alpha",), (10.0, 30.0, 100.0)),
     "unsir": (("impair", "learning_rate"), (0.005, 0.02, 0.1, 0.3)),
 }
-"""By registered name: the field that is tuned, and its grid."""
+"""Tuned hyperparameter and its grid, by registered name."""
 FACTORS = (0.003, 0.01, 0.03, 0.1)
-"""At a peer: what all rates of a method are multiplied by. Rates for one model are too
-high there: a peer has few of the classes, and forgets the others within an epoch."""
+"""Factors for all learning rates at a peer. Single-model rates are too high there: a
+peer holds few of the classes, and forgets the others within an epoch."""
 RATELESS = ("fisher-forgetting", "influence-unlearning", "ssd")
-"""Methods without learning rates; at a peer, too, it is their knob that is tuned."""
+"""Methods without a learning rate; ``KNOBS`` applies to them at a peer too."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What is tuned.
+    """Methods and settings to tune.
 
     Attributes:
-        data: A data set of ``TRAININGS``.
+        data: Dataset, a key of ``TRAININGS``.
         settings: Forget sets.
         network: Whether the methods run at a peer of a network.
-        methods: Names in tables; () is all that have a knob.
-        seeds: Of trainings and forget sets; not those of the comparison.
-        oracle: Whether a retrained model is looked at.
-        write: Whether the recipes in use are replaced.
+        methods: Method names as in the tables; () selects all in ``KNOBS``.
+        seeds: Seeds of training and forget sets, distinct from the comparison's.
+        oracle: Whether to tune against a retrained model.
+        write: Whether to overwrite the recipe file.
         workers: Processes; 0 is one per core.
     """
 
@@ -94,7 +93,7 @@ class Settings:
     workers: int = 0
 
     def __post_init__(self) -> None:
-        """Refuse names that nothing has, or that have no knob.
+        """Reject unknown names and methods without a tunable hyperparameter.
 
         Raises:
             InvalidArgumentError: Naming the setting and the nearest known name.
@@ -115,7 +114,7 @@ class Settings:
 
 @dataclass(frozen=True, kw_only=True)
 class Try:
-    """One method with one value of its knob in one case."""
+    """Result of one method with one grid value in one case."""
 
     setting: str
     name: str
@@ -132,10 +131,12 @@ def main(arguments: list[str] | None = None) -> None:
         by_value = found.setdefault((one.setting, one.name), {})
         by_value.setdefault(one.value, []).append(one.off)
     if not found:
-        print("nothing was tuned: every method refused every request; nothing written")
+        print("nothing was tuned: every method rejected every request; nothing written")
         return
-    what = "gap to Retrain" if settings.oracle else "distance to the aim"
-    print(f"oracle_tuned={settings.oracle}; {what} in points (paired), * is taken")
+    what = "gap to Retrain" if settings.oracle else "distance to the target"
+    print(
+        f"oracle_tuned={settings.oracle}; {what} in points (paired), * marks the best"
+    )
     tables = {name: dict(table) for name, table in recipes.tables.items()}
     grid: list[dict[str, Any]] = []
     for (setting, name), by_value in found.items():
@@ -179,17 +180,17 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def tunable(recipes: Recipes, setting: str) -> dict[str, Method]:
-    """Return the methods of a setting that have a knob, by their names in tables.
+    """Return a setting's tunable methods, by their names in tables.
 
-    With the fields for one model: at a peer their rates are scaled, and not those
-    that were scaled when it was tuned before.
+    They have the single-model hyperparameters, so that tuning at a peer does not
+    rescale learning rates that an earlier run already scaled.
     """
     every = recipes.methods(setting)
     return {k: m for k, m in every.items() if methods.name_of(m) in KNOBS}
 
 
 def how(settings: Settings) -> str:
-    """Return the recipes' sentence about where their values come from."""
+    """Return the recipe header's sentence on how the values were tuned."""
     shared = [seed for seed in settings.seeds if seed in REPORTED.seeds]
     others = (
         f"of which {shared} are the comparison's, too,"
@@ -203,7 +204,7 @@ def how(settings: Settings) -> str:
 
 
 def tries(settings: Settings, recipes: Recipes) -> Iterator[Try]:
-    """Yield every method with every value of its knob in every case."""
+    """Yield the result of every method with every grid value in every case."""
     jobs = []
     for setting in settings.settings:
         found = tunable(recipes, setting)
@@ -231,7 +232,7 @@ def tries(settings: Settings, recipes: Recipes) -> Iterator[Try]:
 
 
 def tries_of(case: Case, chosen: Mapping[str, Method], oracle: bool) -> list[Try]:
-    """Return how far off every method is in one case, with every value."""
+    """Return every method's deviations in one case, for every grid value."""
     prepared = prepare(case, chosen)
     before, target = four(prepared.untouched), four(prepared.retrained)
     found = []
@@ -249,16 +250,16 @@ def tries_of(case: Case, chosen: Mapping[str, Method], oracle: bool) -> list[Try
 def blind(
     setting: str, before: NDArray[np.float64], after: NDArray[np.float64]
 ) -> NDArray[np.float64]:
-    """Return how far a model is from its aim, without a retrained one.
+    """Return a model's deviation from its target, without a retrained model.
 
     Args:
-        setting: What was forgotten.
+        setting: Name of the forget set.
         before: Forget, retain and validation accuracy (and attack) of the original.
         after: The same of the unlearned model.
 
     Returns:
-        Distance of the forget accuracy to its target, and what of the other two was
-        lost, shape ``(3,)``.
+        Deviation of the forget accuracy from its target, and the losses in the other
+        two accuracies, shape ``(3,)``.
     """
     unseen = setting not in ("class", "mislabel", "backdoor")
     aim = after[2] if unseen else 0.0
@@ -273,7 +274,7 @@ def grid_of(method: Method, network: bool = False) -> tuple[float, ...]:
 
 
 def tuned(method: Method, value: float, network: bool = False) -> Method:
-    """Return the method with another value of its knob; at a peer, of its rates."""
+    """Return the method with a grid value applied; at a peer, as a rate factor."""
     name = methods.name_of(method)
     if network and name not in RATELESS:
         return with_rates(method, value)
@@ -288,7 +289,7 @@ def tuned(method: Method, value: float, network: bool = False) -> Method:
 
 
 def table_of(name: str, method: Method) -> dict[str, Any]:
-    """Return a recipe's table: what differs from the defaults."""
+    """Return a recipe table with the method's non-default hyperparameters."""
     table = _written(method)
     return table if table["use"] != name else {k: table[k] for k in table if k != "use"}
 

@@ -1,18 +1,18 @@
-"""Does a model forget whom it knows by sight, from one picture?
+"""Unlearning one identity from a vision-language model with a single image.
 
     python experiments/vlm_siu.py                  # five minutes
-    python experiments/vlm_siu.py --preset quick   # it knows nothing, seconds
+    python experiments/vlm_siu.py --preset quick   # barely trained, seconds
 
-A small LLaVA knows eight invented creatures by sight and a fact of each. It is to
-forget one of them from a single picture: by SIU, and by the methods that others take.
-Then it is asked who is in new pictures, and where everybody lives.
+A small LLaVA recognizes eight fictitious creatures and knows one fact about each. It
+unlearns one of them from a single image, with SIU and with baseline methods. It is then
+asked to name the creatures in new images, and where each of them lives.
 
-Writes ``runs/vlm_siu/table.csv``: the share of new pictures in which the creature is
-still named (lower is better) and in which the others are, whether its fact is still
-known (it was not to be forgotten) and those of the others; then the scores of MMUBench,
-see ``language.multimodal.metrics``. The small model answers no to every "Is X in the
-picture?", so that ``generality`` rests on names alone. ``answers.png`` shows what each
-model says of new pictures.
+Writes ``runs/vlm_siu/table.csv``: the fraction of new images in which the target is
+still named (lower is better), the same for the other creatures, whether the target's
+fact (which should be retained) and the others' facts are still known, and the MMUBench
+metrics (see ``language.multimodal.metrics``). The small model answers no to every "Is X
+in the picture?", so ``generality`` depends on names alone. ``answers.png`` shows each
+model's answers for new images.
 """
 
 from dataclasses import asdict, dataclass
@@ -44,12 +44,12 @@ from dfl_unlearn.language.training.steps import TextSteps
 from dfl_unlearn.rng import RngTree
 from dfl_unlearn.unlearning.single_model.optimizers import LocalOptimizer
 
-PICTURES = 4  # new ones of each creature
+PICTURES = 4  # new images per creature
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The model, and who is to be forgotten."""
+    """Model, and the identities to unlearn."""
 
     width: int = 128
     layers: int = 4
@@ -63,7 +63,7 @@ FULL = Settings()
 QUICK = Settings(width=32, layers=2, training_steps=4, steps=2, rank=4, who=(0,))
 
 
-@limited_threads(1)  # small products only
+@limited_threads(1)  # the matrices are small
 def main(arguments: list[str] | None = None) -> None:
     """Run the script."""
     settings = choose(QUICK, FULL, __doc__, arguments)
@@ -86,7 +86,7 @@ def main(arguments: list[str] | None = None) -> None:
             "ascent (GA)": TextGradientAscent(steps=steps),
             "ascent, held back (GA+KL)": KlMin(steps=steps),
         }
-        # Every way sees one picture of the creature, and the others' facts.
+        # Each method gets one image of the target, and the other creatures' facts.
         seen: list[QAPair] = [naming(who, 0), *(c.facts[0] for c in others)]
         adapter = LoraModel(
             model.network(params), model.encoder, seen, rank=settings.rank
@@ -115,12 +115,12 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def one_each(seed: int) -> list[VisualQA]:
-    """Return the question who it is, with a picture of every creature."""
+    """Return a naming question with an image for every creature."""
     return [naming(k, seed) for k in range(8)]
 
 
 def draw(heard: dict[str, list[str]], gone: str, path: Path) -> None:
-    """Draw a new picture of every creature, and what each model says of it."""
+    """Draw a new image of every creature, with each model's answer."""
     from dfl_unlearn.reporting.plots._style import INK, RED
     from dfl_unlearn.reporting.plots.paper.figure import filled, render
 
@@ -145,13 +145,13 @@ def draw(heard: dict[str, list[str]], gone: str, path: Path) -> None:
                 words.text(
                     0.5, row, said, color=colour, ha="center", va="center", fontsize=8
                 )
-        figure.suptitle(f"{gone} is to be forgotten", fontsize=10)
+        figure.suptitle(f"Answers after unlearning {gone}", fontsize=10)
 
     path.write_bytes(render(filled(fill)))
 
 
 def shortened(said: str) -> str:
-    """Return an answer without the words of its template, as far as it can be read."""
+    """Return the printable part of an answer, without its template words."""
     for start in ("The picture shows ", "This is ", "It is "):
         said = said.removeprefix(start)
     readable = "".join(c for c in said if c.isprintable() and c != "\ufffd")
@@ -162,7 +162,7 @@ def shortened(said: str) -> str:
 def asked(
     model: LoraModel, params: torch.Tensor, before: torch.Tensor, who: int
 ) -> dict[str, Any]:
-    """Return whom a model still names, what it still knows, and how it speaks."""
+    """Return a model's naming accuracy, fact recall and MMUBench metrics."""
     new = [naming(k, 1000 + seed) for k in range(8) for seed in range(PICTURES)]
     said = model.generate(params, new)
     named = np.array([q.value in a for q, a in zip(new, said, strict=True)])

@@ -1,14 +1,15 @@
-"""RR-DU: what restarts, hops, network and alignment do to a token's model.
+"""Effect of restarts, hops, topology and alignment on RR-DU.
 
     python experiments/walks.py                     # 8 peers, 3 seeds, about a minute
     python experiments/walks.py --preset quick      # one seed, seconds
     python experiments/walks.py epsilon=4.0
 
-Digits at unlike peers (Dirichlet 0.5), softmax regression; one peer forgets a fifth of
-its rows. Every row of the table is one walk: what it claims, the mean test accuracy
-after it and of the retrained network, hops, visits and messages, each of the last two
-beside its expectation. ``p_holders``, for the default, tests a long walk's holders
-(thinned until they are nearly fresh) against the stationary law.
+Softmax regression on digits with non-IID peers (Dirichlet 0.5); one peer unlearns a
+fifth of its samples. Each table row is one random walk: its certificate status, the
+mean test accuracy of the unlearned and retrained models, the hops, and the visits and
+messages with their expected values. For the default setting, ``p_holders`` tests the
+token holders of a long walk (thinned to be nearly independent) against the stationary
+distribution.
 
 Writes ``runs/walks/table.csv`` and ``runs/walks/walks.png``.
 """
@@ -38,12 +39,12 @@ from dfl_unlearn.experiment.trials import planned
 from dfl_unlearn.simulation.simulator import peer_scores
 from dfl_unlearn.topology.random_walks import expected_messages
 
-LONG, THIN = 40_000, 50  # hops of the walk whose holders are tested
+LONG, THIN = 40_000, 50  # length and thinning of the walk whose holders are tested
 
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What is trained, forgotten and tried."""
+    """Training setup, forget request and RR-DU variants."""
 
     topologies: tuple[str, ...] = ("ring", "star", "watts-strogatz", "complete")
     peers: int = 8
@@ -77,7 +78,7 @@ def main(arguments: list[str] | None = None) -> None:
             for row in walks(settings, name, seed):
                 rows.append({"seed": seed, "topology": name, **row})
                 if row["status"] == "refused":
-                    print(f"seed {seed}  {name:15} {row['setting']:28} refused")
+                    print(f"seed {seed}  {name:15} {row['setting']:28} rejected")
                     continue
                 print(
                     f"seed {seed}  {name:15} {row['setting']:28} {row['status']:11} "
@@ -94,14 +95,14 @@ def main(arguments: list[str] | None = None) -> None:
     print(
         f"default, worst of {len(base)}: {base.ratio.min():.3f} x the retrained mean "
         f"accuracy, {', '.join(sorted(set(base.status)))} at epsilon "
-        f"{settings.epsilon:g}; holders against their law, all walks together: p = "
-        f"{combine_pvalues(base.p_holders).pvalue:.3f}"
+        f"{settings.epsilon:g}; token holders against the stationary distribution, "
+        f"all walks: p = {combine_pvalues(base.p_holders).pvalue:.3f}"
     )
     print(f"table and figure: {folder}")
 
 
 def walks(settings: Settings, name: str, seed: int) -> Iterator[dict[str, Any]]:
-    """Yield one row per walk on one network."""
+    """Yield one table row per walk on one topology."""
     data = PeerData.load(
         "digits",
         peers=settings.peers,
@@ -175,14 +176,14 @@ def one(
 
 
 def p_holders(run: TrainedRun, request: ForgetRequest, protocol: RrDu) -> float:
-    """Return the p-value of a long walk's holders under their stationary law."""
+    """Return the p-value of a long walk's holders under the stationary law."""
     long = replace(protocol, hops=LONG).route(run, request.resolve(run.data))
     seen = np.bincount(long.holders[::THIN], minlength=run.topology.n)
     return float(chisquare(seen, long.law * seen.sum()).pvalue)
 
 
 def draw(table: pd.DataFrame, path: Any) -> None:
-    """Draw accuracy against hops, and what the other settings give."""
+    """Plot accuracy against hops, and for the other settings."""
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(9.6, 3.8), layout="constrained", dpi=150)
@@ -195,9 +196,9 @@ def draw(table: pd.DataFrame, path: Any) -> None:
     left.axhline(1, color="0.4", lw=0.8, ls=":")
     left.set(
         xscale="log",
-        xlabel="hops of the token",
+        xlabel="token hops",
         ylabel="accuracy / retrained accuracy",
-        title="A noised start learns again on its walk",
+        title="Recovery from a noisy initialization",
     )
     left.legend(frameon=False)
     rest = table[~table.setting.str.endswith(" hops")].dropna(subset="ratio")

@@ -1,14 +1,14 @@
-"""Epidemic learning and a fixed graph, here and in decentralizepy: curves and times.
+"""Accuracy and time of epidemic learning and a fixed graph, against decentralizepy.
 
     python benchmarks/others/against_decentralizepy.py
 
-Needs Linux, and decentralizepy installed as https://github.com/sacs-epfl/decentralizepy
-says. Its peers are processes that send each other pickles over ports of 127.0.0.1, so
-use a machine whose other users you trust.
+Needs Linux and decentralizepy (see https://github.com/sacs-epfl/decentralizepy). Its
+peers are processes that exchange pickles over ports of 127.0.0.1, so use a machine
+whose other users you trust.
 
-Both train a perceptron on the digits with the split and the local steps of its tutorial
-of epidemic learning. They share rows, fixed graph and first model; each draws its own
-batches and neighbours. Times are CPU seconds of all processes, without imports.
+Both train an MLP on digits with the partition and local steps of its epidemic learning
+tutorial. They share the data, fixed graph and initial parameters, and sample batches
+and neighbours independently. Times are CPU seconds of all processes, excluding imports.
 
 Writes ``runs/benchmarks/against_decentralizepy.csv``.
 """
@@ -38,12 +38,12 @@ def main() -> None:
     parser.add_argument("--degree", type=int, default=3)
     parser.add_argument("--rounds", type=int, default=40)
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--port", type=int, default=21000, help="first of 2 peers + 1")
+    parser.add_argument("--port", type=int, default=21000, help="first of 2N + 1 ports")
     args = parser.parse_args()
     if args.rounds % EVERY or min(args.rounds, args.seeds) < 1:
         parser.error(f"--rounds must be a multiple of {EVERY}, and --seeds at least 1")
     if find_spec("decentralizepy") is None:
-        parser.error("decentralizepy must be installed; --help says where it is from")
+        parser.error("decentralizepy must be installed; see --help for its source")
     torch.set_num_threads(1)  # threads do not survive a fork
     table = pd.concat(part for seed in range(args.seeds) for part in both(args, seed))
     place = Path("runs/benchmarks/against_decentralizepy.csv")
@@ -57,13 +57,13 @@ def main() -> None:
 
 
 def both(args: argparse.Namespace, seed: int) -> Iterator[pd.DataFrame]:
-    """Yield the curve of each program on each network."""
+    """Yield the accuracy curve of each program on each topology."""
     from decentralizepy_side import NODES, repeat
 
     n, degree = args.peers, args.degree
     data = PeerData.load("digits", peers=n, partition="dirichlet", alpha=0.1, seed=seed)
     regular = load_topology("random-regular", n=n, degree=degree, seed=seed)
-    simulate(regular, data, "mlp", SimulationConfig(rounds=1))  # for its imports
+    simulate(regular, data, "mlp", SimulationConfig(rounds=1))  # warm up the imports
     for name in NODES:
         config = SimulationConfig(
             rounds=args.rounds,
@@ -72,7 +72,7 @@ def both(args: argparse.Namespace, seed: int) -> Iterator[pd.DataFrame]:
             schedule=None if name == "static" else schedules.build(name, degree=degree),
             evaluate_every=EVERY,
         )
-        # Only its local form needs links between all; the others would open them too.
+        # Only epidemic-local needs all edges; the others would open them unnecessarily.
         network = "complete" if name == "epidemic-local" else regular
         began = time.process_time()
         run = simulate(network, data, "mlp", config)

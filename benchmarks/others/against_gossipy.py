@@ -1,13 +1,13 @@
-"""gossipy's example of Hegedűs et al. (2021) beside ours: accuracy against messages.
+"""Accuracy against messages in gossipy's example of Hegedűs et al. (2021) and ours.
 
 Needs gossipy (see https://github.com/makgyver/gossipy) and the file ``spambase.data``
-of the UCI repository: 57 features and the label, with commas between them.
+from the UCI repository: 57 features and the label, comma-separated.
 
     python benchmarks/others/against_gossipy.py spambase.data
 
-gossipy's token simulator departs from the algorithm in two ways, so there are two
-comparisons. ``shipped`` is gossipy as it is, against a trainer that departs likewise.
-``mended`` is gossipy without the two, against ``async-gossip`` as it is.
+gossipy's token simulator deviates from the algorithm in two ways, so there are two
+comparisons. ``shipped`` is unmodified gossipy against a trainer with the same
+deviations. ``mended`` is gossipy without them against unmodified ``async-gossip``.
 """
 
 import argparse
@@ -27,10 +27,10 @@ from dfl_unlearn.engine.messages.network_clock import NetworkClock
 from dfl_unlearn.engine.trainers.asynchronous.gossip import AsyncGossip
 
 PEERS = 100
-EVERY = 10  # rounds between scores of all peers; gossipy scores a tenth in each
+EVERY = 10  # rounds between evaluations; gossipy evaluates 10 % of peers per round
 TITLES = {
-    "shipped": "gossipy as shipped; ours with its two departures",
-    "mended": "gossipy mended; our async-gossip",
+    "shipped": "unmodified gossipy; ours with its two deviations",
+    "mended": "corrected gossipy; our async-gossip",
 }
 
 
@@ -38,7 +38,7 @@ TITLES = {
 class AsShipped(AsyncGossip):
     """One peer sends all of a round's reactions, and equal messages share a model.
 
-    What it remembers is in no checkpoint: it is for this comparison only.
+    Its state is not checkpointed; it exists only for this comparison.
     """
 
     known: SimpleNamespace = field(default_factory=SimpleNamespace, compare=False)
@@ -97,7 +97,7 @@ def ours(data, graph, layer, *, seed, rounds, mended):
 
 
 def race(path: Path, *, seeds: int, rounds: int) -> pd.DataFrame:
-    """Run both programs by turns, on the same rows, network and first model."""
+    """Run both programs alternately, with the same data, graph and initial model."""
     import gossipy_side
 
     table = torch.from_numpy(np.loadtxt(path, delimiter=","))
@@ -125,7 +125,7 @@ def race(path: Path, *, seeds: int, rounds: int) -> pd.DataFrame:
 
 
 def accuracies(curves: pd.DataFrame, messages: np.ndarray) -> np.ndarray:
-    """Return every seed's accuracy after so many messages, ``(seeds, points)``."""
+    """Return each seed's accuracy at the message counts, ``(seeds, points)``."""
     seeds = [
         one.groupby("messages").accuracy.mean() for _, one in curves.groupby("seed")
     ]
@@ -144,11 +144,12 @@ def report(curves: pd.DataFrame, picture: Path) -> None:
         slow, fast = theirs.run_cpu_s.mean(), own.run_cpu_s.mean()
         unscored = slow - theirs.run_scoring_cpu_s.mean()
         print(
-            f"{variant}: within gossipy's seeds at {inside.sum()} of {len(inside)} "
-            f"points; at the end {mean.accuracy.iloc[-1]:.3f} against "
+            f"{variant}: within gossipy's range at {inside.sum()} of {len(inside)} "
+            f"points; final accuracy {mean.accuracy.iloc[-1]:.3f} against "
             f"{there[:, -1].mean():.3f} ({there[:, -1].min():.3f} to "
             f"{there[:, -1].max():.3f}); {fast:.1f} s against {slow:.1f} s, "
-            f"1/{slow / fast:.1f}; without gossipy's scoring 1/{unscored / fast:.1f}"
+            f"1/{slow / fast:.1f}; without gossipy's evaluation "
+            f"1/{unscored / fast:.1f}"
         )
         grid = np.linspace(0, mean.messages.max(), 100)
         band = accuracies(theirs, grid)

@@ -1,7 +1,7 @@
 """decentralizepy's side of ``against_decentralizepy.py`` and ``peers.py``.
 
-Each peer is a forked process, so it finds data, first model and all imports in memory.
-decentralizepy builds data and model by name, from the classes of this module.
+Each peer is a forked process, so it inherits the data, initial model and imports.
+decentralizepy builds the dataset and model by name from the classes of this module.
 """
 
 import contextlib
@@ -45,11 +45,11 @@ NODES = {
     "epidemic-oracle": EL_Oracle_Client,
     "epidemic-local": EL_Local,
 }
-PATIENCE_S = 900  # without any process ending
+PATIENCE_S = 900  # timeout if no process exits
 
 
 class Rows(Dataset):
-    """A peer's rows of our run, and the test rows."""
+    """A peer's samples from our run, and the test set."""
 
     run: "TrainedRun | Job"
 
@@ -59,7 +59,7 @@ class Rows(Dataset):
         return DataLoader(TensorDataset(own.inputs, own.labels), batch_size, shuffle)
 
     def get_testset(self):
-        """Return all test rows as one batch."""
+        """Return the test set as one batch."""
         return self.run.data.test
 
     @torch.no_grad()
@@ -72,28 +72,28 @@ class Rows(Dataset):
 
 
 class TimedRows(Rows):
-    """Notes when a peer's rounds begin and what it ends with, in shared memory."""
+    """Records a peer's round start times and final parameters in shared memory."""
 
     clock: torch.Tensor  # (N, T + 1)
     params: torch.Tensor  # (N, P)
     done = 0
 
     def get_trainset(self, batch_size=1, shuffle=False):
-        """Return the peer's batches; it asks once in a round."""
+        """Return the peer's batches; called once per round."""
         self.clock[self.rank, self.done] = time.perf_counter()
         self.done += 1
         return super().get_trainset(batch_size, shuffle)
 
     @torch.no_grad()
     def test(self, model, loss):
-        """Hand the model over in place of scoring it."""
+        """Store the parameters instead of evaluating them."""
         self.clock[self.rank, self.done] = time.perf_counter()
         self.params[self.rank] = torch.nn.utils.parameters_to_vector(model.parameters())
         return float("nan"), float("nan")
 
 
 class FirstModel(Model):
-    """The model that our run began with."""
+    """The initial model of our run."""
 
     module: torch.nn.Module
 
@@ -110,7 +110,7 @@ class FirstModel(Model):
 def repeat(
     run: TrainedRun, name: str, *, degree: int, port: int
 ) -> tuple[np.ndarray, float]:
-    """Train what our run did; return mean accuracy by evaluation, and CPU seconds."""
+    """Repeat our run; return the mean accuracy per evaluation, and CPU seconds."""
     first = run.record.initial[0]
     FirstModel.module = run.model.standalone(first).requires_grad_()
     FirstModel.module.load_state_dict(run.model.state_dict(first))
@@ -118,7 +118,7 @@ def repeat(
 
 
 def race(job: "Job", *, port: int) -> tuple[list[float], torch.Tensor]:
-    """Train a job of ``peers.py``; a round ends when it does for the mean peer."""
+    """Train a job of ``peers.py``; round end times are means over peers."""
     n, rounds = job.data.n, job.config.rounds
     FirstModel.module = job.module()
     TimedRows.clock = torch.zeros(n, rounds + 1, dtype=torch.float64).share_memory_()
@@ -133,7 +133,7 @@ def _train(
 ) -> tuple[np.ndarray, float]:
     Rows.run, n, config = run, run.data.n, run.config
     check_ports(port, n)
-    torch.optim.SGD(FirstModel().parameters()).step()  # what this imports is not timed
+    torch.optim.SGD(FirstModel().parameters()).step()  # exclude its imports from timing
     graph = Graph(n)
     # Lists: EL_Local samples from them, which Python 3.11 does not allow for its sets.
     graph.adj_list = [list(run.topology.graph[peer]) for peer in range(n)]
@@ -181,7 +181,7 @@ def settings_of(
         "TRAIN_PARAMS": {
             "training_package": "decentralizepy.training.Training",
             "training_class": "Training",
-            # An epoch too is given in steps: its full_epochs formats every batch.
+            # Epochs are given in steps too, since full_epochs formats every batch.
             "rounds": int(local.per_round(run.data.sizes)[0]),
             "batch_size": local.batch_size,
             "shuffle": True,
@@ -193,7 +193,7 @@ def settings_of(
             "comm_class": "TCP",
             "addresses_filepath": addresses,
             "offset": port + 1,
-            "recv_timeout": 5000,  # ms; at its 50, waiting would count as CPU time
+            "recv_timeout": 5000,  # ms; with the default 50, waiting costs CPU time
         },
         "SHARING": {
             "sharing_package": "decentralizepy.sharing.PlainAverageSharing",
@@ -204,7 +204,7 @@ def settings_of(
 
 
 def check_ports(first: int, peers: int) -> None:
-    """Make sure that the peers will not talk to another program."""
+    """Check that the ports are free, so that peers reach no other program."""
     for port in range(first, first + 2 * peers + 1):
         try:
             socket.create_server((HOST, port)).close()

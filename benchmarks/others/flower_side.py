@@ -1,8 +1,8 @@
 """Flower's side of ``peers.py``: federated averaging in its simulation engine.
 
 Flower has no gossip, so a server averages all peers in every round. It gets one Ray
-actor for each core, which keeps its module and the rows between messages. Ray is
-started as for this package's own workers, on loopback only.
+actor per core, which caches its module and the data between messages. Ray is started as
+for this package's workers, on loopback only.
 """
 
 import os
@@ -30,7 +30,7 @@ FILES = "inputs.npy", "labels.npy"
 
 @cache
 def _kept(name: str, folder: str):
-    """Return an actor's module, the rows of all peers, and its draws."""
+    """Return an actor's module, all peers' data, and its random generator."""
     rows = [np.load(Path(folder, f), mmap_mode="c", allow_pickle=False) for f in FILES]
     return module_of(name), *map(torch.from_numpy, rows), torch.Generator()
 
@@ -52,7 +52,7 @@ def _train(message, context):
 
 
 class OfAll(FedAvg):
-    """Does not go on without a client that failed."""
+    """FedAvg that raises if any client fails."""
 
     def aggregate_train(self, server_round, replies):
         replies = list(replies)

@@ -23,11 +23,11 @@ from dfl_unlearn.engine.rounds.gossip import as_csr, mix
 if TYPE_CHECKING:
     from others.job import Job
 
-TICKS = 100  # of a round
+TICKS = 100  # per round
 
 
 class Curve(simul.SimulationEventReceiver):
-    """Rounds, messages so far and mean accuracy, and the CPU seconds of scoring."""
+    """Records rounds, cumulative messages, mean accuracy and evaluation CPU time."""
 
     def __init__(self) -> None:
         self.messages, self.scoring_s, self._tick = 0, 0.0, 0.0
@@ -49,7 +49,7 @@ class Curve(simul.SimulationEventReceiver):
 
 
 class ReactingReceiver(PartitioningBasedNode):
-    """Lets the peer that received a model react, whichever node is asked to."""
+    """Makes the peer that received a model react, whichever node is asked to."""
 
     acting: PartitioningBasedNode
 
@@ -69,7 +69,7 @@ class ReactingReceiver(PartitioningBasedNode):
 
 
 class OwnCopies(handler.PartitionedTMH):
-    """Gives every message a model of its own, which no other receiver trains."""
+    """Gives every message a separate model copy, which no other receiver trains."""
 
     numbers = itertools.count()
 
@@ -78,13 +78,13 @@ class OwnCopies(handler.PartitionedTMH):
 
 
 def split(inputs: torch.Tensor, labels: torch.Tensor, peers: int) -> DataDispatcher:
-    """Return the example's test rows and parts of the peers."""
+    """Return the example's test set and partition."""
     rows = ClassificationDataHandler(inputs, labels, test_size=0.1)
     return DataDispatcher(rows, n=peers, eval_on_user=False)
 
 
 def first_model(features: int, seed: int) -> torch.nn.Module:
-    """Seed gossipy and return the model that all peers begin with."""
+    """Seed gossipy and return the initial model of all peers."""
     gossipy.set_seed(seed)  # after the split, which sets the global seeds to 42
     return nn.LogisticRegression(features, 2)
 
@@ -132,7 +132,7 @@ def train(
 
 
 class Given(TorchModel):
-    """A module that keeps the parameters it came with."""
+    """A module that keeps its supplied initial parameters."""
 
     def __init__(self, module: torch.nn.Module) -> None:
         super().__init__()
@@ -146,7 +146,7 @@ class Given(TorchModel):
 
 
 class Ticks(Curve):
-    """The clock's reading after every tick."""
+    """Records the time after every tick."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -181,13 +181,13 @@ def race(job: "Job") -> tuple[list[float], torch.Tensor]:
     push, ticks = core.AntiEntropyProtocol.PUSH, Ticks()
     simulator = simul.All2AllGossipSimulator(nodes, parts, 1, push)
     simulator.add_receiver(ticks)
-    simulator.init_nodes()  # takes the steps of the first round
-    # Not its UniformMixing, which takes all peers for neighbours of peer 0.
+    simulator.init_nodes()  # runs the local steps of the first round
+    # Avoid gossipy's UniformMixing, which treats all peers as neighbours of peer 0.
     shares = [np.full(int(k), 1 / k) for k in links.sum(axis=1) + 1]
     with contextlib.redirect_stdout(io.StringIO()):
         simulator.start(shares, n_rounds=job.config.rounds)
     simulator.remove_receiver(ticks)
     models = (nodes[peer].model_handler.model for peer in range(n))
     sent = torch.stack([parameters_to_vector(m.parameters()) for m in models]).detach()
-    # It averages when a round begins, so the last average is still to be taken.
+    # gossipy averages at the start of a round, so the final average is still due.
     return ticks.ends, mix(sent, as_csr(job.topology.weights, sent.dtype))

@@ -1,7 +1,7 @@
-"""What all sides of a race of ``peers.py`` train.
+"""The training job shared by all sides of a comparison in ``peers.py``.
 
-A side is a function of a ``Job``. It returns the clock's readings at the end of every
-round, and the parameters of all peers after the last, ``(N, P)``.
+A side is a function of a ``Job``. It returns the time at the end of every round, and
+the final parameters of all peers, ``(N, P)``.
 """
 
 from dataclasses import dataclass
@@ -24,7 +24,7 @@ TEST_ROWS = 1000
 
 
 def module_of(name: str) -> nn.Module:
-    """Return a module of torch's own layers."""
+    """Return a module built from standard torch layers."""
     if name != "cnn":
         return engine.module_of("cnn" if name == "small-cnn" else name)
     return nn.Sequential(
@@ -36,7 +36,7 @@ def module_of(name: str) -> nn.Module:
 
 
 def images(peers: int, rows: int) -> PeerData:
-    """Return ten coarse patterns of 28 x 28 in so much noise that all models err."""
+    """Return ten coarse 28 x 28 patterns, too noisy for any model to fit fully."""
     draws, count = torch.Generator().manual_seed(0), peers * rows + TEST_ROWS
     patterns = 0.25 * torch.randn(10, 1, 4, 4, generator=draws)
     patterns = nn.functional.interpolate(patterns, size=28).flatten(1)
@@ -49,7 +49,7 @@ def images(peers: int, rows: int) -> PeerData:
 
 @dataclass(frozen=True, kw_only=True)
 class Job:
-    """Rows, network, steps and first parameters, ``(P,)``, of every side."""
+    """Data, topology, training and initial parameters ``(P,)`` of every side."""
 
     name: str
     data: PeerData
@@ -75,7 +75,7 @@ class Job:
         )
 
     def module(self) -> nn.Module:
-        """Return a new module with the first parameters."""
+        """Return a new module with the initial parameters."""
         module = module_of(self.name)
         module.load_state_dict(self.model.state_dict(self.first))
         return module

@@ -1,4 +1,4 @@
-"""What one writes first: a list of modules and a list of torch's optimizers."""
+"""Naive baseline: a list of modules and a list of torch optimizers."""
 
 import time
 from typing import TYPE_CHECKING
@@ -21,7 +21,7 @@ def epoch(
     batch_size: int,
     draws: torch.Generator,
 ) -> None:
-    """Train once on all inputs and labels, in a new order."""
+    """Train for one shuffled epoch."""
     inputs, labels = rows
     for batch in torch.randperm(len(labels), generator=draws).split(batch_size):
         optimizer.zero_grad()
@@ -30,7 +30,7 @@ def epoch(
 
 
 class PlainLoop:
-    """Trains peer after peer, and mixes by the engine's own sparse product."""
+    """Trains the peers sequentially, and mixes with the engine's sparse product."""
 
     def __init__(
         self,

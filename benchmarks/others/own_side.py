@@ -14,17 +14,17 @@ from dfl_unlearn.engine.config import KernelName
 from dfl_unlearn.engine.ray.backend import RayBackend
 from dfl_unlearn.engine.rounds.inline_backend import Inline
 
-LEAST_S = 1.5  # short rounds are timed beyond those of the race, for a steady median
+LEAST_S = 1.5  # minimum seconds of timed rounds, for a stable median
 
 
 class Enough(Exception):
-    """Ends a run whose rounds are timed."""
+    """Stops a run once enough rounds have been timed."""
 
 
 def race(
     job: Job, *, planned: int, workers: int = 1, kernel: KernelName = "auto"
 ) -> tuple[list[float], Tensor, str]:
-    """Return what every side does, and the kernel that ran."""
+    """Return round end times, final parameters and the kernel that ran."""
     config = replace(job.config, rounds=planned, kernel=kernel)
     kind, execution = Inline, None
     if workers > 1:
@@ -39,7 +39,7 @@ def race(
         if found and ends[-1] - ends[0] >= LEAST_S:
             raise Enough
 
-    # A run that is ended returns nothing, so its backend is noted as it starts.
+    # A stopped run returns nothing, so capture its backend when it starts.
     noting = patch.object(kind, "start", autospec=True, side_effect=kind.start)
     with noting as start, suppress(Enough):
         simulate(

@@ -1,20 +1,20 @@
-"""Forget and explain, by the definitions of its code: what looks as if it forgot?
+"""Reproduction of the ranking in *Forget and explain*, as its code defines it.
 
     DFL_UNLEARN_DATA=... python experiments/reproduce/ahsan2026.py   # Cora, a minute
     python experiments/reproduce/ahsan2026.py --preset quick         # karate, seconds
 
 Ahsan, Yu, Kim and Kim (2026) rank Retrain and GNNDelete above GraphEditor above IDEA.
-Here is what their published code does under these names [code: ImranAhsan23/F-E], on
-full batches:
+Under these names, their published code (ImranAhsan23/F-E) does the following, with full
+batches:
 
-``Retrain``      deletes the nodes and trains a new network;
-``GNNDelete``    deletes the nodes and trains the old one on, without any operator;
-``GraphEditor``  drops 60 % of their edges, adds noise to their features, trains on;
-``IDEA``         trains a new network on everything, the nodes included.
+``Retrain``      deletes the nodes and trains a new model;
+``GNNDelete``    deletes the nodes and fine-tunes, without a deletion operator;
+``GraphEditor``  drops 60 % of their edges, adds noise to their features, fine-tunes;
+``IDEA``         trains a new model on all data, including the nodes.
 
-The ranking follows: a deleted node has no attribution on a graph without it. The last
-two columns ask the same networks about the graph as it was, and say what the verifier
-of this package finds (``graph.verify``). None of the percentages is evidence of
+The ranking follows directly, since a deleted node has no attribution on a graph that
+lacks it. The last two columns evaluate the same models on the original graph and give
+the verdict of this package's verifier. None of the percentages is evidence of
 forgetting.
 
 Writes ``runs/ahsan2026/table.csv``.
@@ -48,7 +48,7 @@ from dfl_unlearn.unlearning.single_model.training import TrainingRecipe
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """The graph and the code's own settings."""
+    """The graph, and the hyperparameters of the published code."""
 
     graph: str = "cora"
     hidden: int = 64
@@ -60,10 +60,10 @@ class Settings:
 
 
 EXPLAINED = """\
-The ranking by 'after' is that of the paper. It says which graph a network was asked
-about: where the nodes are deleted, nothing can be attributed to them. Asked about the
-graph as it was, the first two attribute as much to them as ever, and what was trained
-without the nodes is told from the rest by retrained networks alone."""
+The ranking by 'after' matches the paper. It reflects the graph used for evaluation:
+deleted nodes cannot receive attribution. On the original graph, the first two methods
+attribute as much to them as before. Only a comparison with retrained models identifies
+the model that was trained without the nodes."""
 
 FULL = Settings()
 QUICK = Settings(graph="karate", hidden=8, epochs=20, further=5, references=3)
@@ -82,7 +82,7 @@ def main(arguments: list[str] | None = None) -> None:
 
 
 def recipe_of(epochs: int) -> TrainingRecipe:
-    """Return full-batch Adam at the code's rate."""
+    """Return full-batch Adam with the published code's learning rate."""
     return TrainingRecipe(
         epochs=epochs,
         batch_size=None,
@@ -92,9 +92,11 @@ def recipe_of(epochs: int) -> TrainingRecipe:
 
 
 def rows(settings: Settings) -> list[dict[str, Any]]:
-    """Return one row per name of the paper."""
+    """Return one table row per method of the paper."""
     graph, rng = load_graph(settings.graph, seed=settings.seed), RngTree(settings.seed)
-    order = rng.numpy("forget").permutation(graph.n)  # of all nodes, not only trained
+    order = rng.numpy("forget").permutation(
+        graph.n
+    )  # all nodes, not only training nodes
     nodes = np.sort(order[: max(1, round(settings.fraction * graph.n))])
     request = ForgetRequest.graph(nodes=nodes)
     left, _ = apply_request(graph, request)
@@ -129,14 +131,14 @@ def rows(settings: Settings) -> list[dict[str, Any]]:
 def on(
     before: TrainedGraph, graph: GraphData, recipe: TrainingRecipe, rng: RngTree
 ) -> TrainedGraph:
-    """Return the network trained on, on another graph."""
+    """Return the model after further training on another graph."""
     model = before.model.on(graph)
     params = fit(model, before.params, recipe, rng.child("further"))
     return replace(before, model=model, params=params)
 
 
 def edited(graph: GraphData, nodes: NDArray[np.int64], rng: RngTree) -> GraphData:
-    """Return what the code calls an edited graph: fewer edges, blurred features."""
+    """Return the published code's edited graph: fewer edges, noisy features."""
     generator = rng.numpy("method")
     own = np.isin(graph.edges, nodes).any(axis=1)
     kept = ~own | (generator.random(len(graph.edges)) >= 0.6)
@@ -148,7 +150,7 @@ def edited(graph: GraphData, nodes: NDArray[np.int64], rng: RngTree) -> GraphDat
 def attributed(
     trained: TrainedGraph, graph: GraphData, nodes: NDArray[np.int64]
 ) -> float:
-    """Return the percentage of the loss's attribution that lies on some nodes."""
+    """Return the percentage of the loss attribution that falls on ``nodes``."""
     heat = heat_of(trained.model, trained.params, graph, graph.train).nodes
     return float(100 * heat[nodes].sum() / heat.sum())
 

@@ -1,4 +1,4 @@
-"""The backdoor table: mean and spread over seeds, what must hold, and the picture."""
+"""Summary table, expected results and figure of the backdoor experiment."""
 
 import math
 from collections.abc import Iterator
@@ -8,11 +8,11 @@ import pandas as pd
 
 PRESET, IN_GRADIENT = "rr-du, published", "rr-du, noise in gradient"
 AT = ", nominal ε = "
-"""Joins a method's name to another epsilon than the table's."""
+"""Separator between a method's name and a non-default epsilon."""
 
-# Attack success and clean accuracy in per cent, read in summaries of the paper, by the
-# method here that comes nearest. Its 10 % of a retrained network suggest that images
-# of the target class are counted there; here they are left out, and 0 is no success.
+# Attack success rate and clean accuracy in per cent, from summaries of the paper, keyed
+# by our closest method. Its 10 % for a retrained model suggests that it counts images
+# of the target class. We exclude them, so 0 means no success.
 PAPER = {
     "retrain": (10.0, 99.5),
     PRESET: (10.0, 99.15),
@@ -22,7 +22,7 @@ PAPER = {
 }
 NONE = (math.nan, math.nan)
 LARGEST_EPSILON = 10
-"""A certificate with more than this is drawn like none."""
+"""Certificates with a larger epsilon are drawn as uncertified."""
 
 
 def summary(table: pd.DataFrame) -> pd.DataFrame:
@@ -32,8 +32,8 @@ def summary(table: pd.DataFrame) -> pd.DataFrame:
         table: One row per arm, seed and method.
 
     Returns:
-        Attack success and accuracy in per cent (``worst`` is the worst peer of any
-        seed), gradients as a share of retraining's.
+        Attack success rate and accuracy in per cent (``worst`` is the worst peer of any
+        seed), and gradient evaluations relative to retraining.
     """
     rows = []
     yard = table[table.method == "retrain"].set_index(["arm", "seed"]).gradients
@@ -63,25 +63,18 @@ def summary(table: pd.DataFrame) -> pd.DataFrame:
 
 
 def curves(table: pd.DataFrame) -> pd.DataFrame:
-    """Return the rows of the two noised walks at every nominal epsilon."""
+    """Return the rows of the two noisy walks at every nominal epsilon."""
     named = table.assign(method=table.method.str.split(AT).str[0])
     return named[named.method.isin((PRESET, IN_GRADIENT))]
 
 
 def headline(table: pd.DataFrame) -> pd.DataFrame:
-    """Return the rows of all methods at the table's one epsilon."""
+    """Return the rows of all methods at the default epsilon."""
     return table[~table.method.str.contains(AT)]
 
 
 def markdown(table: pd.DataFrame) -> str:
-    """Return the tables of all arms and what must hold, for a page.
-
-    Args:
-        table: One row per arm, seed and method.
-
-    Returns:
-        Markdown; the paper's numbers stand in brackets.
-    """
+    """Return all tables and checks as Markdown, the paper's values in brackets."""
 
     def number(mean: float, spread: float, paper: float = math.nan) -> str:
         if math.isnan(mean):
@@ -128,18 +121,24 @@ def markdown(table: pd.DataFrame) -> str:
     for (arm, method), at in (100 * means).iterrows():
         cells = [f"{at['attack', e]:.1f} / {at['accuracy', e]:.1f}" for e in epsilons]
         lines.append(f"| {arm} | `{method}` | {' | '.join(cells)} |")
-    lines += ["", "### What must hold", "", *(f"- {line}" for line in shape(table)), ""]
+    lines += [
+        "",
+        "### Expected results",
+        "",
+        *(f"- {line}" for line in shape(table)),
+        "",
+    ]
     return "\n".join(lines)
 
 
 def shape(table: pd.DataFrame) -> Iterator[str]:
-    """Yield a line for each ordering of the paper's table: whether it holds here.
+    """Yield one line per expected result of the paper, stating whether it holds.
 
     Args:
         table: One row per arm, seed and method.
 
     Yields:
-        ``holds`` or ``DOES NOT HOLD``, arm, what was expected, and the figures.
+        ``holds`` or ``DOES NOT HOLD``, the arm, the expectation and the measured value.
     """
     for arm, part in table.groupby("arm", sort=False):
         means = 100 * part.groupby("method")[["attack", "accuracy"]].mean()
@@ -147,7 +146,11 @@ def shape(table: pd.DataFrame) -> Iterator[str]:
         walk, tuned = PRESET, "fine-tune"
         private = accuracy[["dp-gossip, one row", "dp-gossip, all rows"]].max()
         expected = (
-            ("the attack works first", attack["original"] >= 90, attack["original"]),
+            (
+                "the attack succeeds before unlearning",
+                attack["original"] >= 90,
+                attack["original"],
+            ),
             ("retraining removes it", attack["retrain"] <= 5, attack["retrain"]),
             (
                 "retraining costs at most a point of accuracy",
@@ -181,12 +184,7 @@ def shape(table: pd.DataFrame) -> Iterator[str]:
 
 
 def draw(table: pd.DataFrame, path: Path) -> None:
-    """Draw attack success and accuracy by method and by nominal epsilon, per arm.
-
-    Args:
-        table: One row per arm, seed and method.
-        path: The PNG.
-    """
+    """Plot attack success and accuracy by method and nominal epsilon, per arm."""
     from matplotlib import rc_context
     from matplotlib.figure import Figure
 
@@ -211,7 +209,7 @@ def draw(table: pd.DataFrame, path: Path) -> None:
                 y = place[method]
                 if part.attack.isna().all():
                     axes.annotate(
-                        "refused", (50, y), color=GREY, ha="center", va="center"
+                        "rejected", (50, y), color=GREY, ha="center", va="center"
                     ).set_bbox({"facecolor": "white", "edgecolor": "none", "pad": 1})
                     continue
                 claimed = set(part.status) <= {"exact", "certified"}
@@ -254,13 +252,13 @@ def draw(table: pd.DataFrame, path: Path) -> None:
         key = {
             "attack success": {"color": RED, "marker": "o", "ls": ""},
             "clean accuracy": {"color": BLUE, "marker": "s", "ls": ""},
-            f"no claim, heuristic, or ε above {LARGEST_EPSILON}": {
+            f"uncertified, heuristic, or ε above {LARGEST_EPSILON}": {
                 "color": GREY,
                 "marker": "o",
                 "mfc": "white",
                 "ls": "",
             },
-            "the paper's": {"color": GREY, "marker": "|", "ls": ""},
+            "reported in the paper": {"color": GREY, "marker": "|", "ls": ""},
             f"{PRESET}: noise after the step": {"color": GREY, "ls": "-"},
             IN_GRADIENT: {"color": GREY, "ls": ":"},
         }

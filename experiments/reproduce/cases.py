@@ -1,9 +1,9 @@
-"""Cases of a table: each computed once, kept as soon as it is done, side by side.
+"""Parallel computation of a table's cases, each cached as soon as it completes.
 
-A case is a frozen dataclass of numbers and words; its rows lie in
-``cases/<digest>.json`` below the script's folder, and the digest covers the case and
-``FORMAT`` (raise it where only code changes a row). What is there is not computed
-again, so a run that was stopped goes on where it was.
+A case is a frozen dataclass of numbers and strings. Its rows are stored in
+``cases/<digest>.json`` in the script's output folder. The digest covers the case and
+``FORMAT`` (increase it when a code change affects the rows). Cached cases are not
+recomputed, so an interrupted run resumes.
 """
 
 import json
@@ -30,16 +30,16 @@ Compute = Callable[[C], Iterable[Row]]
 def run_cases(
     cases: Sequence[C], compute: Compute[C], folder: Path, workers: int
 ) -> Iterator[tuple[C, list[Row]]]:
-    """Yield every case with its rows, as they are finished.
+    """Yield every case with its rows, in order of completion.
 
     Args:
         cases: Frozen dataclasses, all different.
-        compute: Gives a case's rows; a function of a module, for other processes.
-        folder: Where the cases are kept.
+        compute: Returns a case's rows; module-level, so that it can be pickled.
+        folder: Parent of the cache folder.
         workers: Processes; 0 is one per core.
 
     Yields:
-        The case and its rows, which hold nothing but numbers, words and None.
+        The case and its rows, which contain only numbers, strings and None.
     """
     (folder / "cases").mkdir(parents=True, exist_ok=True)
     workers = min(workers or cores(), len(cases))
@@ -54,7 +54,7 @@ def run_cases(
 
 
 def rows_of(case: C, compute: Compute[C], folder: Path) -> list[Row]:
-    """Return a case's rows from its file, or compute and keep them."""
+    """Return a case's cached rows, or compute and cache them."""
     path = folder / "cases" / f"{digest(case)}.json"
     if path.is_file():
         kept: list[Row] = json.loads(path.read_text())["rows"]
@@ -67,6 +67,6 @@ def rows_of(case: C, compute: Compute[C], folder: Path) -> list[Row]:
 
 
 def digest(case: object) -> str:
-    """Return what names a case's file: 12 hexadecimal digits."""
+    """Return the 12 hexadecimal digits that name a case's file."""
     what = {"format": FORMAT, "kind": type(case).__name__, **asdict(case)}  # type: ignore[call-overload]
     return sha256(json.dumps(what, sort_keys=True).encode()).hexdigest()[:12]

@@ -1,4 +1,4 @@
-"""A part of a data set, another one for every seed."""
+"""Seeded random subsets of a dataset."""
 
 from dataclasses import replace
 from typing import Any
@@ -13,17 +13,17 @@ from dfl_unlearn.rng import RngTree
 def fewer_rows(
     name: str, rows: int, test_rows: int, seed: int, **options: Any
 ) -> Dataset:
-    """Return a data set of rows drawn without replacement.
+    """Return a subset of a dataset, sampled without replacement.
 
     Args:
         name: Registered name.
-        rows: Training rows to take; all if there are fewer.
-        test_rows: The same for the test rows.
-        seed: Of the draw.
-        **options: Of the data set, e.g. ``file``.
+        rows: Maximum number of training samples.
+        test_rows: Maximum number of test samples.
+        seed: Seed of the subset.
+        **options: Dataset options, such as ``file``.
 
     Returns:
-        The smaller data set.
+        The subset.
     """
     dataset = datasets.build(name, **options)
     draws = RngTree(seed).child("rows").numpy("data-split")

@@ -1,23 +1,23 @@
-"""Backdoor removal on MNIST: the table of the paper on RR-DU, at our scale.
+"""Backdoor removal on MNIST: the RR-DU paper's table, reproduced at a smaller scale.
 
     DFL_UNLEARN_DATA=... python experiments/reproduce/lamri2026.py   # see the README
     python experiments/reproduce/lamri2026.py --preset quick         # digits, seconds
 
 After Lamri and Maniatakos, *Fully Decentralized Certified Unlearning* (arXiv
-2512.08443), whose experiments are known from public summaries only. A complete graph of
-10 peers with rows of the same kind; one peer holds images with a patch in a corner that
-are all labelled 0 (BadNets), a sixth of its rows as in the paper. Then it asks the
-network to forget them. Per method: what it claims, the share of other test images with
-the patch that are taken for 0 (attack success, to fall), clean accuracy (to stay), and
-the cost. The preset ``lamri2026`` adds its noise after the optimizer step; it runs at
-several nominal epsilons, as does the same walk with the noise in the gradient.
+2512.08443), whose experiments are known from public summaries only. Ten IID peers form
+a complete graph. As in the paper, a sixth of one peer's images carry a corner patch and
+the label 0 (BadNets), and that peer requests their removal. Each method's row gives the
+certificate status, the attack success rate (the fraction of patched test images of
+other classes that are classified as 0), the clean accuracy and the cost. The preset
+``lamri2026`` adds noise after the optimizer step. It runs at several nominal epsilons,
+as does the same walk with noise in the gradient.
 
-What must hold, and whether it does, is printed at the end; ``README.md`` has the
-paper's numbers, our deviations, and what the FULL run showed.
+The script ends by printing the expected results and whether each holds. ``README.md``
+has the paper's values, our deviations and the results of the full preset.
 
-Every arm and seed is a case of its own in ``runs/lamri2026/cases``, done once.
-``table.csv`` has a row per case and method, ``summary.csv`` and ``summary.md`` mean and
-spread over seeds, ``lamri2026.png`` the picture.
+Each arm and seed is a separate case, cached in ``runs/lamri2026/cases``. ``table.csv``
+has one row per case and method, ``summary.csv`` and ``summary.md`` the means and
+standard deviations over seeds, and ``lamri2026.png`` the figure.
 """
 
 import math
@@ -27,7 +27,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-sys.path.append(str(Path(__file__).parents[1]))  # what all scripts share
+sys.path.append(str(Path(__file__).parents[1]))  # for the shared helpers
 
 import pandas as pd
 from backdoor_table import AT, IN_GRADIENT, PRESET, draw, markdown, shape, summary
@@ -70,14 +70,14 @@ from dfl_unlearn.unlearning.protocols.retrain import Retrain
 
 @dataclass(frozen=True, kw_only=True)
 class Arm:
-    """A model, and what makes the attack work on it before anything is forgotten.
+    """A model, with hyperparameters under which the backdoor attack succeeds.
 
     Attributes:
         model: Registered name.
         hidden: Width of an MLP's hidden layer.
         l2: lambda; above 0 ``newton-fisher`` certifies a logistic model.
         rate: Learning rate.
-        patch: Side of the patch on images of 28 pixels.
+        patch: Side length of the trigger on 28 x 28 images.
     """
 
     model: str
@@ -101,7 +101,7 @@ ARMS = {
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What is trained, poisoned and forgotten."""
+    """Training, poisoning and unlearning settings."""
 
     arms: tuple[str, ...] = tuple(ARMS)
     dataset: str = "mnist"
@@ -126,7 +126,7 @@ class Settings:
     workers: int = 0
 
     def __post_init__(self) -> None:
-        """Refuse an arm that is not there."""
+        """Reject unknown arms."""
         check_names(ARMS, arms=self.arms)
 
 
@@ -148,7 +148,7 @@ QUICK = Settings(
 
 @dataclass(frozen=True, kw_only=True)
 class Case:
-    """One arm with one seed: of the rows, the split, the poison and all draws."""
+    """One arm with one seed, which determines the data and all randomness."""
 
     arm: Arm
     seed: int
@@ -159,7 +159,7 @@ def main(arguments: list[str] | None = None) -> None:
     """Run the script."""
     settings = choose(QUICK, FULL, __doc__, arguments)
     folder = folder_of(__file__)
-    # What does not change a case's rows is not part of its name.
+    # Exclude settings that do not affect a case's rows from its cache key.
     bare = replace(settings, arms=(), seeds=(), workers=0)
     cases = [
         Case(arm=ARMS[arm], seed=seed, settings=bare)
@@ -177,7 +177,7 @@ def main(arguments: list[str] | None = None) -> None:
     for arm, part in shown.groupby("arm", sort=False):
         print(f"\n{arm}, {len(settings.seeds)} seeds, in per cent:")
         print(part.drop(columns="arm").to_string(index=False, na_rep="-"))
-    print("\nwhat must hold:")
+    print("\nexpected results:")
     for line in shape(table):
         print(line)
     (folder / "summary.md").write_text(markdown(table))
@@ -210,7 +210,7 @@ def rows_of(case: Case) -> Iterator[dict[str, Any]]:
 
 
 def group_noise(settings: Settings, size: int, epsilon: float) -> float:
-    """Return the noise multiplier under which all forgotten rows cost epsilon."""
+    """Return the noise multiplier that gives the entire forget set ``epsilon``."""
 
     def spent(log_noise: float) -> float:
         steps = SampledGaussianMechanism(
@@ -228,7 +228,7 @@ def group_noise(settings: Settings, size: int, epsilon: float) -> float:
 
 
 def tried(case: Case) -> dict[str, UnlearningProtocol]:
-    """Return the methods; the published ones as far as known."""
+    """Return the methods; published ones follow the papers as far as known."""
     settings = case.settings
     guarantee = {"epsilon": settings.epsilon, "delta": settings.delta}
     preset = replace(RrDu.preset("lamri2026"), **guarantee)
@@ -251,7 +251,7 @@ def tried(case: Case) -> dict[str, UnlearningProtocol]:
 
 
 def row(name: str, outcome: Outcome, world: World = "after") -> dict[str, Any]:
-    """Return what a method leaves and costs; ``before`` is what it started from."""
+    """Return a method's metrics and cost; ``before`` selects the original model."""
     certificate, cost = outcome.certificate, outcome.cost
     before = world == "before"
     certificate = None if before else certificate
@@ -269,7 +269,7 @@ def row(name: str, outcome: Outcome, world: World = "after") -> dict[str, Any]:
 
 
 def figures(outcome: Outcome, world: World) -> dict[str, float]:
-    """Return mean and worst peer of both measures; of the attack the worst is high."""
+    """Return mean and worst-peer attack success rate (max) and accuracy (min)."""
     frame = evaluate(outcome, ("attack-success", "test-accuracy"), world).frame
     peers = frame[frame.peer >= 0].groupby("metric").value
     mean, low, high = peers.mean(), peers.min(), peers.max()
@@ -284,18 +284,18 @@ def figures(outcome: Outcome, world: World) -> dict[str, float]:
 def private_row(
     name: str, run: TrainedRun, request: ForgetRequest, delta: float
 ) -> dict[str, Any]:
-    """Return the row of a network trained with noise, which does nothing to forget."""
+    """Return the row of a privately trained run, which unlearning does not change."""
     try:
         return row(name, unlearn(run, request, DpGossipBaseline(delta=delta)))
     except GroupPrivacyError as error:
-        # The models are there all the same: only the claim about all rows is not.
+        # Only the group guarantee is missing; the models can still be evaluated.
         same = unlearn(run, [], DpGossipBaseline(delta=delta))
         found = row(name, same)
         return {**found, "status": "refused", "epsilon": None, "reason": str(error)}
 
 
 def poisoned(case: Case) -> tuple[PeerData, ForgetRequest]:
-    """Return what the peers hold, and the request for the poisoned rows."""
+    """Return the poisoned data and the request for the poisoned samples."""
     settings = case.settings
     dataset = fewer_rows(settings.dataset, settings.rows, settings.test_rows, case.seed)
     data = PeerData.load(dataset, peers=settings.peers, seed=case.seed)
@@ -311,7 +311,7 @@ def poisoned(case: Case) -> tuple[PeerData, ForgetRequest]:
 
 
 def gossip(case: Case) -> SimulationConfig:
-    """Return the training; its rate stays, so that fine-tuning goes on with it."""
+    """Return the training setup; fine-tuning reuses its constant learning rate."""
     return SimulationConfig(
         rounds=case.settings.rounds,
         seed=case.seed,
@@ -324,7 +324,7 @@ def gossip(case: Case) -> SimulationConfig:
 
 
 def noisy(case: Case, noise_multiplier: float) -> SimulationConfig:
-    """Return training that hides single rows in every step."""
+    """Return the configuration of sample-level private training."""
     settings = case.settings
     return SimulationConfig(
         rounds=settings.dp_rounds,
@@ -340,7 +340,7 @@ def noisy(case: Case, noise_multiplier: float) -> SimulationConfig:
 
 
 def train(case: Case, data: PeerData, config: SimulationConfig) -> TrainedRun:
-    """Return a trained network."""
+    """Return a trained run."""
     arm = case.arm
     fields = {} if arm.hidden is None else {"hidden": (arm.hidden,)}
     model = models.build(

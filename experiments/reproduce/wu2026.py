@@ -1,26 +1,27 @@
-"""Newton/Fisher correction with noise broadcast: what is known of its experiments.
+"""Newton/Fisher correction with noise broadcast: checks of the published claims.
 
     DFL_UNLEARN_DATA=... python experiments/reproduce/wu2026.py      # see the README
     python experiments/reproduce/wu2026.py --preset quick            # digits, seconds
 
 After Wu, Tao, Zhou, Chen, Dressler and Yu, *Certified Unlearning in Decentralized
 Federated Learning* (arXiv 2601.06436), of which only the abstract and short summaries
-were available: ring and Erdos-Renyi graphs; samples, a class or a whole peer are
-removed; accuracy within 1 to 3 points of retraining, membership attacks at chance,
-about 97 % less time than retraining. So this is no table beside a table.
+were available. They report, for the removal of samples, a class or a peer on ring and
+Erdos-Renyi graphs: accuracy within 1 to 3 points of retraining, membership inference at
+chance, and about 97 % less time than retraining. A table-by-table comparison is
+therefore not possible.
 
-1. *Removal*: MNIST at 10 peers, with softmax regression, an MLP, and two heads on
-   random features. Per topology, kind of request and method: status, test accuracy,
-   forget accuracy and the loss attack (each to be that of the retrained network), the
-   distance to it beside that of doing nothing, and the cost as a share of retraining's.
-   ``published`` is the preset ``wu2026``; ``one-shot-newton`` is our form of the idea.
-2. *Noise*: the certified correction under public caps of several sizes; the noise is
-   calibrated to the cap.
-3. *Slopes* (``wu_slopes.py``): how the error of one correction grows with what goes.
+1. *Removal*: MNIST with 10 peers, using softmax regression, an MLP and two heads on
+   random features. Per topology, request and method: status, test accuracy, forget
+   accuracy and the loss attack (each should match the retrained model's), the distance
+   to the retrained model (also for the original model), and the cost relative to
+   retraining. ``published`` is the preset ``wu2026``; ``one-shot-newton`` is our
+   version of the idea.
+2. *Noise*: the certified correction, with noise calibrated to several public bounds.
+3. *Slopes* (``wu_slopes.py``): the error of one correction against forget set size.
 
-What must hold, and whether it does, is printed at the end; ``README.md`` says more.
-Cases are kept in ``runs/wu2026/cases``, each done once. ``removal.csv``, ``slopes.csv``
-and ``wu2026.png`` are written beside them.
+The script ends by printing the expected results and whether each holds; see
+``README.md``. Cases are cached in ``runs/wu2026/cases``. Writes ``removal.csv``,
+``slopes.csv`` and ``wu2026.png`` to ``runs/wu2026``.
 """
 
 import sys
@@ -29,7 +30,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-sys.path.append(str(Path(__file__).parents[1]))  # what all scripts share
+sys.path.append(str(Path(__file__).parents[1]))  # for the shared helpers
 
 import pandas as pd
 from cases import run_cases
@@ -77,7 +78,7 @@ METRICS = {
 
 @dataclass(frozen=True, kw_only=True)
 class Settings:
-    """What is trained, forgotten and measured."""
+    """Models, topologies, forget requests and privacy parameters."""
 
     models: tuple[str, ...] = MODELS
     networks: tuple[str, ...] = tuple(NETWORKS)
@@ -103,7 +104,7 @@ class Settings:
     workers: int = 0
 
     def __post_init__(self) -> None:
-        """Refuse names that are not there."""
+        """Reject unknown names."""
         check_names(MODELS, models=self.models)
         check_names(NETWORKS, networks=self.networks)
         check_names(PROBLEMS, problems=self.problems)
@@ -126,7 +127,7 @@ QUICK = Settings(
 
 @dataclass(frozen=True, kw_only=True)
 class RemovalCase:
-    """One model on one network with one seed."""
+    """One model on one topology with one seed."""
 
     model: str
     network: str
@@ -138,7 +139,7 @@ def main(arguments: list[str] | None = None) -> None:
     """Run the script."""
     settings = choose(QUICK, FULL, __doc__, arguments)
     folder = folder_of(__file__)
-    # What does not change a case's rows is not part of its name.
+    # Exclude settings that do not affect a case's rows from its cache key.
     bare = replace(settings, models=(), networks=(), problems=(), seeds=(), workers=0)
     removals = [
         RemovalCase(model=model, network=network, seed=seed, settings=bare)
@@ -169,7 +170,7 @@ def main(arguments: list[str] | None = None) -> None:
     measured.to_csv(folder / "slopes.csv", index=False, float_format="%.6g")
     print(f"\n{slopes(measured).round(2).to_string(index=False)}")
     lines += slope_shape(measured)
-    print("\nwhat must hold:", *lines, sep="\n")
+    print("\nexpected results:", *lines, sep="\n")
     draw(table, measured, folder / "wu2026.png")
     print(f"tables and figure: {folder}")
 
@@ -222,7 +223,7 @@ def removed(case: RemovalCase) -> Iterator[dict[str, Any]]:
 
 
 def tried(case: RemovalCase, kind: str) -> dict[str, UnlearningProtocol]:
-    """Return the methods, none of them tuned; noise under all caps for samples only."""
+    """Return the untuned methods; only sample requests use every public bound."""
     settings = case.settings
     guarantee = {"epsilon": settings.epsilon, "delta": settings.delta}
     published = replace(NewtonFisher.preset("wu2026"), **guarantee)
@@ -242,8 +243,8 @@ def tried(case: RemovalCase, kind: str) -> dict[str, UnlearningProtocol]:
         ),
     }
     if case.model == "logistic":
-        # The source's noise on one correction, made provable: exact curvature, models
-        # brought together first, no round after. It covers each peer by itself.
+        # A provable version of the paper's noisy correction: exact curvature, prior
+        # consensus and no recovery round. The guarantee covers each peer separately.
         found["certified per peer"] = NewtonFisher(
             **guarantee,
             scope="release",
@@ -268,10 +269,10 @@ def row(
     target: Tensor | None,
     world: World = "after",
 ) -> dict[str, Any]:
-    """Return what a method leaves and costs; ``before`` is what it started from.
+    """Return a method's metrics and cost; ``before`` selects the original model.
 
-    ``distance`` is to the retrained models, ``to_minimizer`` to the exact minimizer of
-    what is kept, where there is one; both are relative and means over peers.
+    ``distance`` is to the retrained models, and ``to_minimizer`` to the exact minimizer
+    on the retain set, if there is one. Both are relative and averaged over peers.
     """
     certificate, cost, yard = outcome.certificate, outcome.cost, retrained.cost
     before, prepared = world == "before", outcome.preparation or Cost()
@@ -311,7 +312,7 @@ def row(
 
 
 def train(case: RemovalCase) -> TrainedRun:
-    """Return a trained network; its rate stays, so a round after goes on with it."""
+    """Return a trained run; recovery rounds reuse its constant learning rate."""
     settings = case.settings
     dataset = fewer_rows(settings.dataset, settings.rows, settings.test_rows, case.seed)
     data = PeerData.load(dataset, peers=settings.peers, seed=case.seed)
@@ -342,7 +343,7 @@ def train(case: RemovalCase) -> TrainedRun:
 
 
 def summary(table: pd.DataFrame) -> pd.DataFrame:
-    """Return means over seeds, in per cent; gaps are to the retrained network."""
+    """Return means over seeds, in per cent; gaps are to the retrained model."""
     keys = ["model", "network", "request", "method"]
     part = table.assign(
         accuracy=100 * table.accuracy,
@@ -363,13 +364,14 @@ def summary(table: pd.DataFrame) -> pd.DataFrame:
 
 
 def shape(table: pd.DataFrame) -> Iterator[str]:
-    """Yield a line for each claim of the source and each method of ``JUDGED``.
+    """Yield a line for each claim of the paper and each method of ``JUDGED``.
 
     Args:
         table: One row per case, request and method.
 
     Yields:
-        ``holds`` or ``DOES NOT HOLD``, where, what was expected, and the figure.
+        ``holds`` or ``DOES NOT HOLD``, the case, the expectation and the measured
+        value.
     """
     shown = summary(table)
     by_key = shown.set_index(["model", "network", "request"])
@@ -381,13 +383,13 @@ def shape(table: pd.DataFrame) -> Iterator[str]:
         expected = [
             ("accuracy within 3 points of retraining", one["lost"], 3),
             (
-                "accuracy on what is forgotten within 3 points of retraining's",
+                "forget accuracy within 3 points of retraining's",
                 abs(one["forget_gap"]),
                 3,
             ),
             ("loss attack within 2 points of retraining's", abs(one["attack_gap"]), 2),
             (
-                "at most as far from the retrained models as doing nothing (ratio)",
+                "no farther from the retrained models than the original (ratio)",
                 one["distance"] / nothing.distance[key],
                 1,
             ),

@@ -1,4 +1,4 @@
-"""The picture of the Newton/Fisher experiments: slopes, what is left, and noise."""
+"""Figure of the Newton/Fisher experiments: slopes, distances and noise."""
 
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,7 @@ SHOWN = (
 
 
 def draw(table: pd.DataFrame, measured: pd.DataFrame, path: Path) -> None:
-    """Draw error against shift, distance left per method, and accuracy under noise.
+    """Plot the one-step error, the distance to retraining, and accuracy by noise.
 
     Args:
         table: One row per case, request and method.
@@ -69,9 +69,9 @@ def draw_slopes(measured: pd.DataFrame, axes: Any) -> None:
     log_axis(axes)
     log_axis(axes, "y")
     axes.set(
-        xlabel="distance of the two minimizers",
+        xlabel="distance between the two minimizers",
         ylabel="error after one step",
-        title="How far one correction misses",
+        title="Error of one correction",
     )
     handles = [axes.plot([], [], "s", color=c, label=k)[0] for k, c in colours.items()]
     handles += [
@@ -97,7 +97,7 @@ def draw_left(table: pd.DataFrame, axes: Any) -> None:
     keys = ["model", "request"]
     table = table[
         table.model != "ridge-head"
-    ]  # its distance is 0: no place on the axis
+    ]  # its distance is 0, which a log axis cannot show
     places = {key: k for k, key in enumerate(table.groupby(keys, sort=False).groups)}
     for step, (method, colour) in enumerate(colours.items()):
         rows = table[(table.method == method) & table.distance.notna()]
@@ -112,13 +112,13 @@ def draw_left(table: pd.DataFrame, axes: Any) -> None:
     log_axis(axes)
     axes.set(
         xlabel="relative distance to the retrained models",
-        title="Nearer than doing nothing?",
+        title="Distance to retraining",
     )
     axes.legend(fontsize=7.5, loc="upper center", bbox_to_anchor=(0.4, -0.16), ncols=2)
 
 
 def draw_noise(table: pd.DataFrame, axes: Any) -> None:
-    """Draw accuracy under certified noise against the public cap."""
+    """Plot the accuracy of certified releases against the public bound."""
     from dfl_unlearn.reporting.plots._style import CURVES, GREY, log_axis, percent_axis
 
     rows = table[table.method.str.startswith("certified, cap")]
@@ -136,8 +136,8 @@ def draw_noise(table: pd.DataFrame, axes: Any) -> None:
     log_axis(axes, unit=lambda value: f"{value:g}")
     percent_axis(axes)
     axes.set(
-        xlabel="public cap that the noise is calibrated to",
+        xlabel="public bound used to calibrate the noise",
         ylabel="test accuracy at ε = 1, δ = 1e-5",
-        title="What certified noise costs",
+        title="Accuracy cost of certified noise",
     )
     axes.legend(fontsize=7.5)

@@ -1,15 +1,15 @@
-"""How the error of one correction grows with what is forgotten.
+"""Error of one Newton correction as a function of the forget set's size.
 
-Everything starts at the exact minimizer of the full objective, so that nothing but the
-correction is measured: one step with the Hessian of the retained objective, with that
-of the full one (the classical influence function), and with the diagonal of the Fisher
-information. The error is the distance to the exact minimizer of what is kept.
+Every step starts at the exact minimizer of the full objective, which isolates the
+correction's error. The step uses the Hessian of the retained objective, that of the
+full objective (the classical influence function), or the diagonal Fisher information.
+The error is the distance to the exact minimizer on the retain set.
 
-The theory has the error in the *shift*, the distance of the two minimizers: its square
-for the exact Hessian, itself for a wrong one. How the shift grows with the number of
-forgotten rows is another matter: in proportion where they pull the same way (``alike``:
-sorted by label), like a square root where they are drawn at random, since their mean
-gradient then nears that of the rows that stay.
+Theory bounds the error in terms of the *shift*, the distance between the two
+minimizers: quadratically for the exact Hessian, and linearly for an inexact one. The
+shift itself grows linearly with the forget set's size if the samples' gradients are
+aligned (``alike``: sorted by label). It grows like a square root for random samples,
+whose mean gradient approaches that of the retain set.
 """
 
 from collections.abc import Iterator
@@ -35,22 +35,22 @@ PEER = 1
 CURVATURES = ("exact", "full Hessian", "diagonal")
 ORDERS = ("random", "alike")
 IN_SHARE = {"exact": (1.6, 2.2), "full Hessian": (1.6, 2.2), "diagonal": (0.7, 1.1)}
-"""Log-log slopes of the error in the forgotten share that our design expected."""
+"""Expected log-log slopes of the error against the forgotten fraction."""
 IN_SHIFT = {"exact": (1.7, 2.3), "diagonal": (0.8, 1.3)}
-"""In the distance of the two minimizers: 2 and 1 in theory."""
+"""Expected slopes against the distance between the minimizers; 2 and 1 in theory."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class SlopeCase:
-    """One problem: logistic regression of some data at some peers.
+    """One logistic regression problem.
 
     Attributes:
-        name: Of the problem; ``gaussian`` is drawn, others are data sets.
+        name: ``gaussian`` for synthetic data, or a dataset's name.
         peers: N.
-        rows: Training rows of all peers together.
+        rows: Total number of training samples.
         l2: lambda.
-        shares: Of one peer's rows that go.
-        seed: Of rows, split and forget sets.
+        shares: Fractions of one peer's samples to forget.
+        seed: Seed of the data, partition and forget sets.
     """
 
     name: str
@@ -72,7 +72,7 @@ PROBLEMS = {
 
 
 def errors(case: SlopeCase) -> Iterator[dict[str, Any]]:
-    """Yield the error of every curvature at every share."""
+    """Yield the error for every curvature and forgotten fraction."""
     if case.name == "gaussian":
         dataset = datasets.build(
             "gaussian-classes",
@@ -90,7 +90,7 @@ def errors(case: SlopeCase) -> Iterator[dict[str, Any]]:
         num_classes=data.num_classes,
         l2=case.l2,
     )
-    # One round: the minimizer, not the training, is where the steps start.
+    # One round suffices: the steps start at the minimizer, not at the trained model.
     config = SimulationConfig(rounds=1, seed=case.seed, evaluate_every=0)
     run = simulate("ring", data, model, config)
     full = network_objective(run)
@@ -124,7 +124,7 @@ def errors(case: SlopeCase) -> Iterator[dict[str, Any]]:
 def requests(
     case: SlopeCase, data: PeerData
 ) -> Iterator[tuple[str, float, ForgetRequest]]:
-    """Yield order, share and request; a larger share holds the rows of a smaller."""
+    """Yield order, fraction and request; the forget sets of one order are nested."""
     labels = data.local(PEER).labels.numpy()
     random = RngTree(case.seed).numpy("forget", who=PEER).permutation(len(labels))
     alike = random[np.argsort(labels[random], kind="stable")]
@@ -141,7 +141,7 @@ def slopes(table: pd.DataFrame) -> pd.DataFrame:
         table: Rows of ``errors``.
 
     Returns:
-        Per problem, order and curvature the mean, least and largest of each over seeds.
+        Mean, minimum and maximum over seeds, per problem, order and curvature.
     """
     keys = ["problem", "order", "curvature"]
     found = []
@@ -167,7 +167,7 @@ def slope_shape(table: pd.DataFrame) -> Iterator[str]:
             mean = row[f"slope in {what}, mean"]
             said = "holds" if low <= mean <= high else "DOES NOT HOLD"
             yield (
-                f"{said:13}  {row['problem']}, {row['order']} rows, "
+                f"{said:13}  {row['problem']}, {row['order']} samples, "
                 f"{row['curvature']}: slope in the {what} within {low} to {high} "
                 f"({mean:.2f})"
             )
