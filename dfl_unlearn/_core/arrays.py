@@ -66,8 +66,7 @@ def gather_rows(
 ) -> None:
     """Copy rows of a store into a float buffer, dividing uint8 by 255.
 
-    ``store`` is ``(R, F)`` of any numeric dtype, ``index`` ``(K,)``, ``out`` ``(K,
-    F)``.
+    ``store`` is numeric ``(R, F)``, ``index`` is ``(K,)`` and ``out`` is ``(K, F)``.
     """
     if store.dtype == out.dtype:
         np.take(store, index, axis=0, out=out, mode="clip")
