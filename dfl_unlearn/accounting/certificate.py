@@ -288,8 +288,7 @@ class Certificate:
         left = (
             "what the remaining data reveal about the forget set"
             if self.covers_before
-            else "observers who also hold a model from before the request, as the "
-            "peers do"
+            else "anyone who kept a model from before the request, including the peers"
         )
         return head, f"  {self._format_guarantee()}", f"  not covered: {left}"
 

@@ -126,9 +126,9 @@ def run_and_print(
         exit_if_rejected(refusals)
         return
     _print_results(trained, outcomes, tables)
-    _print_next_steps(trained, outcomes)
     if finale is not None:
         finale()
+    _print_next_steps(trained, outcomes)
     print_location(trained.folder, page=experiment.report.html)
     exit_if_rejected(refusals)
 
@@ -146,7 +146,7 @@ def _print_results(
         training_lines,
     )
 
-    print_block([*training_lines(run), f"Digest: {run.digest}"])
+    print_block([*training_lines(run), f"Digest of the results: {run.digest}"])
     if not outcomes:
         return
     for line in influence_lines(run, outcomes[0].request.requester):
@@ -166,13 +166,20 @@ def _print_next_steps(run: "TrainedRun", outcomes: "Sequence[Outcome]") -> None:
     name = quote(folder if common.runs else run.folder.name)
     print_info("")
     other = run.data.retained.nonzero()[0][:6][-1]
-    print_info(f"Next: dfl-unlearn unlearn {name} --peer {other} --all")
+    print_info(
+        f"Next: dfl-unlearn unlearn {name} --peer {other} --all  "
+        f"# unlearn all data of peer {other}"
+    )
     claims = (outcome.certificate for outcome in outcomes)
     noised = any(claim is not None and claim.noise_std > 0 for claim in claims)
     if not run.config.faults.models and (noised or not outcomes):
-        print_info(f"      dfl-unlearn audit {name} --replicas 100")
+        print_info(
+            f"      dfl-unlearn audit {name} --replicas 100  # test the guarantees"
+        )
     config = quote(f"{folder}/config.toml")
-    print_info(f"      dfl-unlearn run {config} topology.use=complete")
+    print_info(
+        f"      dfl-unlearn run {config} topology.use=complete  # another topology"
+    )
 
 
 def build_from_arguments(kind: Any, fields: Sequence[str] | None, name: str) -> Any:

@@ -134,7 +134,9 @@ def run_trials(
                 continue
             if reference and yardstick is None:
                 rows = request.size(run.data)
-                tell(f"retraining without {rows} samples, as the reference")
+                tell(
+                    f"training the reference model, without the {rows} forgotten samples"
+                )
                 with reusing_references(occasion):
                     yardstick = retrained_reference(
                         run, request, execution=execution, keep=keep, index=index

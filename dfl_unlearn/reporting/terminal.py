@@ -51,8 +51,10 @@ def influence_lines(trained: TrainedRun, source: int) -> list[str]:
     who = format_peer(trained.topology.labels, source)
     width = max(11, len(f" round {rounds}"))
     lines = [
-        f"INFLUENCE  of {who}'s data on the models, as a fraction of the total ({how})",
-        f"  Rows: mean over the peers at that many hops from {who}. A uniform share is "
+        f"INFLUENCE  How {who}'s data spread through the network (mode: {how})",
+        f"  Each value is the fraction of {who}'s influence held by one model at that "
+        "distance in hops.",
+        "  If the influence were spread evenly, each model would hold "
         f"{1 / len(trained.topology.members):.2%}.",
         "  hop " + "".join(f"{f'round {r}':>{width}}" for r in chosen),
     ]
@@ -96,7 +98,7 @@ def certificate_lines(outcomes: Sequence[Outcome]) -> list[str]:
         lines += [] if shared else wrap_lines(limit, later="    ")
     if shared:
         lines += wrap_lines(
-            claims[0][2].replace("  not covered:", "None of these certificates covers")
+            claims[0][2].replace("  not covered:", "These guarantees do not cover")
         )
     return lines
 

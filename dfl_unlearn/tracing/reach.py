@@ -54,9 +54,10 @@ class Reach:
         if self.everybody is None:
             return f"{self.reached} of {self.peers} peers {end}"
         first = f"all peers by round {self.everybody}"
+        low, high = (f"{percent / self.peers:.3g} %" for percent in (10, 50))
+        held = f"every peer has held at least {low} of its influence"
         if self.tenth is None:
-            return f"{first}, but not with 10 % of a uniform share {end}"
-        half = (
-            f"but not 50 % {end}" if self.half is None else f"50 % by round {self.half}"
-        )
-        return f"{first}, with 10 % of a uniform share by round {self.tenth}, {half}"
+            return f"{first}, but not {held} {end}"
+        if self.half is None:
+            return f"{first}; {held} by round {self.tenth}, but not {high} {end}"
+        return f"{first}; {held} by round {self.tenth}, and {high} by round {self.half}"

@@ -46,8 +46,9 @@ def test_the_demo_shows_a_backdoor_removed_in_a_short_output(
     assert "not converged" not in out
     lines = (err + out).splitlines()
     (exact,) = (k for k, line in enumerate(lines) if line.startswith("EXACT UNL"))
+    (next_steps,) = (k for k, line in enumerate(lines) if line.startswith("Next:"))
     assert exact < 70
-    ending = lines[exact:]
+    ending = lines[exact:next_steps]
     assert len(ending) < 20
     assert "in 7 messages. That model is bitwise equal to" in " ".join(ending)
     (one_shot,) = (line.split() for line in ending if line.startswith("  one-shot"))

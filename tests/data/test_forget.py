@@ -93,8 +93,8 @@ def test_rows_that_are_gone_are_not_forgotten_again(data):
 @pytest.mark.parametrize(
     ("indices", "message"),
     [
-        ([5021], r"index 5021 out of range for peer 2 \(has 3 records\)"),
-        ([0, 3], r"index 3 out of range for peer 2 \(has 3 records\)"),
+        ([5021], r"index 5021 out of range for peer 2 \(has 3 samples\)"),
+        ([0, 3], r"index 3 out of range for peer 2 \(has 3 samples\)"),
         ([-1], r"index -1 out of range for peer 2"),
         ([1, 1], r"unique, got 1 twice for peer 2"),
         ([1.0], r"integers, got 1\.0 for peer 2"),
@@ -105,7 +105,7 @@ def test_rows_that_are_gone_are_not_forgotten_again(data):
         (np.array([True, False, True]), r"integers, got True"),
         (torch.tensor(1), None),
         (7, r"index 7 out of range"),
-        ([], r"at least one record, got none for peer 2"),
+        ([], r"at least one sample, got none for peer 2"),
     ],
 )
 def test_rows_that_cannot_be_are_refused(data, indices, message):

@@ -112,7 +112,7 @@ def test_stated_classes_decide_about_order_and_gaps():
     named = made([0, 1], classes=("cat", "dog", "emu"))
     assert named.store.labels.tolist() == [0, 1]
     assert named.num_classes == 3
-    with pytest.raises(DataError, match=r"peer 0, record 1: label .*'emu'"):
+    with pytest.raises(DataError, match=r"peer 0, sample 1: label .*'emu'"):
         made(["cat", "emu"], classes=("cat", "dog"))
     with pytest.raises(InvalidArgumentError, match=r"num_classes: must be 2"):
         made([0, 1], classes=("cat", "dog"), num_classes=5)
@@ -126,7 +126,7 @@ def test_whole_floats_are_classes_only_where_that_is_said(caplog):
     assert not caplog.records
     assert made(labels).num_classes == 0
     assert "treated as regression targets" in caplog.text
-    with pytest.raises(DataError, match=r"peer 0, record 1: label .* integer .* 0\.5"):
+    with pytest.raises(DataError, match=r"peer 0, sample 1: label .* integer .* 0\.5"):
         made(np.array([0.0, 0.5]), num_classes=2)
 
 
@@ -146,11 +146,11 @@ def test_a_class_that_only_test_rows_have_is_counted_and_named(caplog):
 @pytest.mark.parametrize(
     ("labels", "message"),
     [
-        ([0, 1, -1, 2], r"record 2: label .* in 0\.\.2, got -1; drop .*classes="),
-        ([-100, 0, 1], r"record 0: label .* in 0\.\.1, got -100; drop unl"),
-        ([0, -1], r"record 1: label .* got -1; drop unl"),
-        (["cat", None], "record 1: label is missing"),
-        (["cat", 3], "record 1: label must be a string"),
+        ([0, 1, -1, 2], r"sample 2: label .* in 0\.\.2, got -1; drop .*classes="),
+        ([-100, 0, 1], r"sample 0: label .* in 0\.\.1, got -100; drop unl"),
+        ([0, -1], r"sample 1: label .* got -1; drop unl"),
+        (["cat", None], "sample 1: label is missing"),
+        (["cat", 3], "sample 1: label must be a string"),
         (["cat", "cat"], "at least 2 classes"),
         (np.eye(3), r"argmax\(1\)"),
     ],
@@ -161,7 +161,7 @@ def test_doubtful_labels_are_refused(labels, message):
 
 
 def test_peers_that_write_labels_differently_are_refused():
-    with pytest.raises(DataError, match=r"peer 1, record 0: .* 1 and 'a'"):
+    with pytest.raises(DataError, match=r"peer 1, sample 0: .* 1 and 'a'"):
         made(["a", "b"], [1, 0])
 
 

@@ -84,8 +84,8 @@ def test_a_single_column_and_text_labels_are_taken():
             pd.to_datetime(["2024-01-02"] * 3),
             "column 'c' must .* got Timestamp",
         ),
-        ([1.0, None, 2.0], "peer 0, record 1: feature 1 is NaN"),
-        (pd.array([1, 2, None], dtype="Int64"), "peer 0, record 2: feature 1 is NaN"),
+        ([1.0, None, 2.0], "peer 0, sample 1: feature 1 is NaN"),
+        (pd.array([1, 2, None], dtype="Int64"), "peer 0, sample 2: feature 1 is NaN"),
     ],
 )
 def test_columns_that_are_no_numbers_are_named(column, message):
@@ -123,7 +123,7 @@ def test_sparse_and_masked_arrays_are_taken_for_what_they_say():
     data = PeerData.from_tensors([(counts, [0, 1])], (counts, [0, 1]))
     assert data.store.inputs.tolist() == [[0, 2], [1, 0]]
     masked = np.ma.array([[1.0, 2], [3, 4]], mask=[[0, 0], [0, 1]])
-    with pytest.raises(DataError, match="record 1: feature 1 is NaN"):
+    with pytest.raises(DataError, match="sample 1: feature 1 is NaN"):
         PeerData.from_tensors([(masked, [0, 1])], (masked, [0, 1]))
 
 
@@ -233,10 +233,10 @@ class Endless(IterableDataset):
         (Set(lambda k: X[k]), "pairs .*, got Tensor"),
         (
             Set(lambda k: (torch.zeros(k + 1), 0)),
-            r"record 1: .* \(1,\) .* \(2,\)",
+            r"sample 1: .* \(1,\) .* \(2,\)",
         ),
-        (Set(lambda k: ("a text", 0)), "record 0: input must be numbers"),
-        (Subset(ROWS, []), "at least one record"),
+        (Set(lambda k: ("a text", 0)), "sample 0: input must be numbers"),
+        (Subset(ROWS, []), "at least one sample"),
         (
             DataLoader(ROWS, sampler=WeightedRandomSampler([1.0] * 12, 12)),
             "WeightedRandomSampler; give the dataset",
@@ -302,7 +302,7 @@ def test_own_test_rows_that_do_not_fit_are_refused():
         PeerData.from_tensors(peers, test=three)
     with pytest.raises(DataError, match=r"tests: must have 2 entries.* got 1"):
         PeerData.from_tensors(peers, tests=[(X, Y)])
-    with pytest.raises(DataError, match=r"tests\[1\]: must hold at least one record"):
+    with pytest.raises(DataError, match=r"tests\[1\]: must hold at least one sample"):
         PeerData.from_tensors(peers, tests=[(X, Y), (X[:0], Y[:0])])
     with pytest.raises(DataError, match=r"tests\[1\]: inputs must have the shape"):
         PeerData.from_tensors(peers, (X, Y), tests=[(X, Y), (X[:, :1], Y)])

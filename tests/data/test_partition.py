@@ -102,7 +102,7 @@ def test_min_per_peer_is_met_however_skewed(alpha):
 def test_a_peer_without_rows_is_named():
     with pytest.raises(
         DataError,
-        match=r"peer \d+ received 0 records \(Dirichlet alpha=0\.01, "
+        match=r"peer \d+ received 0 samples \(Dirichlet alpha=0\.01, "
         r"min_per_peer=0\)\. Use min_per_peer or another seed\.",
     ):
         split(
@@ -112,7 +112,7 @@ def test_a_peer_without_rows_is_named():
             RngTree(0),
             {"alpha": 0.01, "min_per_peer": 0},
         )
-    with pytest.raises(DataError, match=r"peer 3 received 0 records \(Iid\)"):
+    with pytest.raises(DataError, match=r"peer 3 received 0 samples \(Iid\)"):
         split("iid", labels_of(3), 4, RngTree(0), {})
 
 
@@ -135,20 +135,20 @@ def test_shards_of_a_regression_are_cut_by_value():
         ("dirichlet", 2, {"alpha": 0.0}, "alpha: .*got 0.0"),
         ("dirichlet", 2, {"alpha": float("inf")}, "alpha: .*got inf"),
         ("dirichlet", 2, {"min_per_peer": -1}, "min_per_peer: .*got -1"),
-        ("dirichlet", 2, {"min_per_peer": 7}, "at least 14 records .* got 12"),
+        ("dirichlet", 2, {"min_per_peer": 7}, "at least 14 samples .* got 12"),
         ("shards", 2, {"per_peer": 0}, "per_peer: .*got 0"),
-        ("shards", 7, {}, "at least 14 records .* got 12"),
+        ("shards", 7, {}, "at least 14 samples .* got 12"),
         ("by-size", 2, {"sizes": [3]}, "2 entries, .*got 1"),
         ("by-size", 2, {"sizes": [3, 0]}, r"sizes\[1\].*got 0"),
         ("by-size", 2, {"sizes": [3, 2.0]}, r"sizes\[1\].*got 2.0"),
         ("by-size", 2, {"sizes": [3, 10]}, "at most 12 .* got 13"),
         ("lists", 2, {"lists": [[0]]}, r"per peer \(2\), got 1"),
-        ("lists", 2, {"lists": [[0], [0]]}, "record 0 at peers 0, 1"),
-        ("lists", 2, {"lists": [[0, 0], [1]]}, "record 0 at peers 0;"),
+        ("lists", 2, {"lists": [[0], [0]]}, "sample 0 at peers 0, 1"),
+        ("lists", 2, {"lists": [[0, 0], [1]]}, "sample 0 at peers 0;"),
         ("lists", 2, {"lists": [[0], [12]]}, r"lists\[1\].*0\.\.11, got 12"),
         ("lists", 2, {"lists": [[0], [-1]]}, r"lists\[1\].*got -1"),
         ("lists", 2, {"lists": [[0], [1.5]]}, r"lists\[1\].*got 1.5"),
-        ("lists", 2, {"lists": [[0], []]}, "peer 1 received 0 records"),
+        ("lists", 2, {"lists": [[0], []]}, "peer 1 received 0 samples"),
         ("lists", 2, {"lists": [[0], 3]}, r"lists\[1\]: must be a list.*got 3"),
     ],
 )

@@ -163,16 +163,16 @@ def broken(where, value, dtype=torch.float32):
 )
 def test_a_feature_that_is_not_finite_is_named(value, word):
     peers = broken((3, 12, 4), value)
-    with pytest.raises(DataError, match=rf"peer 3, record 12: feature 4 is {word};"):
+    with pytest.raises(DataError, match=rf"peer 3, sample 12: feature 4 is {word};"):
         PeerData.from_tensors(peers, peers[0])
-    with pytest.raises(DataError, match=rf"test, record 12: feature 4 is {word};"):
+    with pytest.raises(DataError, match=rf"test, sample 12: feature 4 is {word};"):
         PeerData.from_tensors(peers[:2], peers[3])
 
 
 def test_features_of_images_are_counted_flat():
     x = torch.zeros(2, 3, 4)
     x[1, 2, 1] = torch.nan
-    with pytest.raises(DataError, match="peer 0, record 1: feature 9 is NaN"):
+    with pytest.raises(DataError, match="peer 0, sample 1: feature 9 is NaN"):
         PeerData.from_tensors([(x, [0, 1])], (x[:1], [0]))
 
 
@@ -181,7 +181,7 @@ def test_a_label_outside_the_classes_is_named(label):
     good = torch.zeros(2, 3), torch.tensor([0, 2])
     bad = torch.zeros(2, 3), torch.tensor([0, label])
     with pytest.raises(
-        DataError, match=rf"peer 1, record 1: label must be in 0\.\.2, got {label}"
+        DataError, match=rf"peer 1, sample 1: label must be in 0\.\.2, got {label}"
     ):
         PeerData.from_tensors([good, bad], good, num_classes=3)
 
@@ -211,7 +211,7 @@ def test_arrays_that_do_not_fit_are_refused(peers, message):
 
 
 def test_targets_that_are_not_finite_are_refused():
-    with pytest.raises(DataError, match=r"peer 0, record 1: label .*finite.*got nan"):
+    with pytest.raises(DataError, match=r"peer 0, sample 1: label .*finite.*got nan"):
         PeerData.from_tensors(
             [(np.zeros((2, 2)), [0.0, np.nan])], (np.zeros((1, 2)), [0.0])
         )
@@ -221,7 +221,7 @@ def test_test_rows_must_have_the_peers_shape_and_kind_of_labels():
     peers = [(np.zeros((2, 2)), [0, 1])]
     with pytest.raises(DataError, match=r"test: inputs must have .*got \(1, 3\)"):
         PeerData.from_tensors(peers, (np.zeros((1, 3)), [0]))
-    with pytest.raises(DataError, match=r"test, record 0: label .* integer .* 0\.5"):
+    with pytest.raises(DataError, match=r"test, sample 0: label .* integer .* 0\.5"):
         PeerData.from_tensors(peers, (np.zeros((1, 2)), [0.5]))
 
 
@@ -236,7 +236,7 @@ def test_a_store_built_by_hand_is_checked():
     }
     with pytest.raises(DataError, match="offsets: must run from 0 to 6"):
         PeerData(**fields, offsets=np.array([0, 3, 5]))
-    with pytest.raises(DataError, match="peer 1: must hold at least one record, got 0"):
+    with pytest.raises(DataError, match="peer 1: must hold at least one sample, got 0"):
         PeerData(**fields, offsets=np.array([0, 3, 3, 6]))
     with pytest.raises(DataError, match="dropped: must be bool"):
         PeerData(**fields, offsets=data.offsets, dropped=np.zeros(6))
@@ -344,7 +344,7 @@ def test_without_a_bound_the_radius_is_the_largest_norm_and_not_public():
 def test_data_are_shown_in_one_line():
     data = small().without(ForgetRequest.samples(0, indices=[1]))
     assert repr(data) == (
-        "PeerData(tensors: 3 peers, 5 rows (1 to 2 per peer, 1 forgotten), 4 test "
-        "rows, 3 classes)"
+        "PeerData(tensors: 3 peers, 5 samples (1 to 2 per peer, 1 forgotten), 4 test "
+        "samples, 3 classes)"
     )
-    assert repr(data.store) == "TensorBatch(6 rows of 5 float32)"
+    assert repr(data.store) == "TensorBatch(6 samples of 5 float32)"

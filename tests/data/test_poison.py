@@ -127,7 +127,7 @@ def test_poisoned_data_is_not_the_plain_recipe(digits):
 def test_what_cannot_be_poisoned_is_refused(digits):
     trigger = Trigger()
     first = int(digits.store.labels[0])
-    with pytest.raises(InvalidForgetSetError, match=f"target {first}, got row 0"):
+    with pytest.raises(InvalidForgetSetError, match=f"target {first}, got sample 0"):
         backdoored(digits, trigger=trigger, target=first, rows=[0], peer=0)
     with pytest.raises(InvalidForgetSetError, match="use a smaller fraction"):
         backdoored(digits, trigger=trigger, target=0, fraction=0.99, peer=0)

@@ -21,4 +21,4 @@ def test_reconstruction_demo(tmp_path):
     assert "status of the certified releases: certified at epsilon 1" in done.stdout
     # Noise for the whole shift does help: what is left is chance in 12 dimensions.
     assert table.noised.mean() == pytest.approx(0.26, abs=0.04)
-    assert "a certificate compares after-worlds only" in done.stdout
+    assert "compares only the unlearned and the retrained model" in done.stdout

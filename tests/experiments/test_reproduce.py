@@ -46,7 +46,7 @@ def ran_once(script, monkeypatch, capsys):
         before = {table: (folder / table).read_bytes() for table in tables}
         assert (folder / f"{name}.png").stat().st_size > 10_000
         assert len(list((folder / "cases").iterdir())) == cases
-        assert "what must hold:\n" in first
+        assert "expected results:\n" in first
         monkeypatch.setattr(module, "rows_of", refuse)
         module.main(["--preset", "quick"])
         assert capsys.readouterr().out == first
@@ -196,7 +196,7 @@ def backdoor(**changed):
     ("changed", "broken"),
     [
         ({}, set()),
-        ({"original": (0.5, 0.99)}, {"the attack works first"}),
+        ({"original": (0.5, 0.99)}, {"the attack succeeds before unlearning"}),
         (
             {"rr-du, published": (0.5, 0.91)},
             {
@@ -225,7 +225,8 @@ def test_the_summary_has_the_worst_peer_and_the_papers_numbers(script):
     assert shown["gradients, % of retrain"]["fine-tune"] == pytest.approx(50)
     page = script("backdoor_table").markdown(backdoor())
     assert "| `fine-tune` | none | 20.0 ± 0.0 (18) | 99.0 ± 0.0 (99) | 50.0 |" in page
-    assert "- holds          small-cnn  the attack works first (95.0)" in page
+    check = "- holds          small-cnn  the attack succeeds before unlearning (95.0)"
+    assert check in page
     assert "| small-cnn | `rr-du, published` | 70.0 / 80.0 | 1.0 / 98.5 |" in page
 
 

@@ -96,7 +96,7 @@ def test_a_refusal_is_a_row_with_its_reason(found, script):
     assert refused["error"].str.contains("residual_cap").any()
     assert refused.get("mean").isna().all()
     told = "\n".join(script.refusals(found))
-    assert "newton-fisher view residual_cap 0.1 refused 1 times, at ε 8" in told
+    assert "newton-fisher view residual_cap 0.1 rejected 1 times, at ε 8" in told
 
 
 def test_the_noise_of_private_training_costs_the_epsilon(script):
@@ -156,9 +156,9 @@ def test_losses_are_against_the_same_seed_and_private_training_against_the_best(
         ({"mean": 0.795}, "as good as retraining"),
         ({"mean": 0.70}, "worse than retraining"),
         ({"mean": 0.85}, "more accurate than retraining, as it trains further"),
-        ({"mean": 0.15}, "leaves noise"),
-        ({"mean": 0.80, "status": "heuristic"}, "claims nothing"),
-        ({"status": "refused", "mean": math.nan}, "refuses"),
+        ({"mean": 0.15}, "near chance accuracy"),
+        ({"mean": 0.80, "status": "heuristic"}, "no guarantee"),
+        ({"status": "refused", "mean": math.nan}, "rejected"),
     ],
 )
 def test_a_verdict_says_what_became_of_accuracy(script, changes, words):
@@ -167,7 +167,7 @@ def test_a_verdict_says_what_became_of_accuracy(script, changes, words):
     rows.append(outcome("rewinding", "newton-fisher joint", 0, 0.8, 0.80))
     lines = list(script.verdicts(script.summary(pd.DataFrame(rows))))
     assert lines[0] == f"rewinding: rr-du: {words} at ε 1" + (
-        " (one seed)" if words != "refuses" else ""
+        " (one seed)" if words != "rejected" else ""
     )
 
 
@@ -178,12 +178,13 @@ def test_a_loss_within_two_standard_errors_is_not_called_one_nor_none(script):
     ]
     (line,) = script.verdicts(script.summary(pd.DataFrame(rows)))
     assert line == (
-        "rewinding: rr-du: not told apart from retraining by these seeds at ε 1"
+        "rewinding: rr-du: statistically indistinguishable from retraining with "
+        "these seeds at ε 1"
     )
 
 
 def test_blame_multiplies_to_the_noise(script):
     rows = pd.DataFrame([outcome("rewinding", "rr-du", 0, 0.5, 0.80)])
     (line,) = script.blamed(script.summary(rows))
-    assert line.startswith("rr-du loses 30.00 points at ε 1 (noise of length 20 beside")
+    assert line.startswith("rr-du loses 30.00 points at ε 1 (noise norm 20, model")
     assert "sensitivity 0.5 x s(ε, δ) 4 x sqrt(P) 10" in line

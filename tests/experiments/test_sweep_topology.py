@@ -99,8 +99,8 @@ def test_a_front_that_never_arrives_is_the_latest(script):
 def test_families_out_of_order_are_named_with_their_places(script):
     lines = list(script.out_of_order(made_up([9.0, 5.0, 2.0, 12.0])))
     assert lines == [
-        "9 peers, a: front 9 is number 3 of 4, its gap 0.8 number 1",
-        "9 peers, c: front 2 is number 1 of 4, its gap 0.2 number 3",
+        "9 peers, a: front 9 has rank 3 of 4, its gap 0.8 rank 1",
+        "9 peers, c: front 2 has rank 1 of 4, its gap 0.2 rank 3",
     ]
     assert list(script.out_of_order(made_up([2.0, 5.0, 9.0, 12.0]))) == []
 

@@ -482,7 +482,7 @@ def test_nan_features_are_named_by_peer_record_and_feature(tmp_path):
     inputs = np.zeros((20, 5), np.float32)
     inputs[13, 4] = np.nan
     save(tmp_path / "a.npz", {"inputs": inputs, "labels": np.arange(20) % 2})
-    with pytest.raises(DataError, match=r"^peer \d, record \d+: feature 4 is NaN"):
+    with pytest.raises(DataError, match=r"^peer \d, sample \d+: feature 4 is NaN"):
         PeerData.load(
             "arrays",
             peers=2,

@@ -193,7 +193,7 @@ CONFIG = {
         "per_class = 20",
         "per_class = 2\n"
         'partition = { use = "dirichlet", alpha = 0.001, min_per_peer = 0 }\nseed = 3',
-        r"DataError: peer \d received 0 records \(Dirichlet alpha=0\.001.*min_per_peer",
+        r"DataError: peer \d received 0 samples \(Dirichlet alpha=0\.001.*min_per_peer",
     ),
     "too many bytes of data": (
         "per_class = 20",
@@ -555,15 +555,15 @@ def test_faults_of_peers_that_are_not_there_are_refused(command, tmp_path):
 DATA = {
     "NaN": (
         {"inputs": np.where(np.arange(80).reshape(20, 4) == 51, np.nan, 0.0)},
-        r"DataError: peer \d, record \d+: feature 3 is NaN",
+        r"DataError: peer \d, sample \d+: feature 3 is NaN",
     ),
     "inf": (
         {"inputs": np.where(np.arange(80).reshape(20, 4) == 52, np.inf, 0.0)},
-        r"DataError: peer \d, record \d+: feature 0 is inf",
+        r"DataError: peer \d, sample \d+: feature 0 is inf",
     ),
     "a negative label": (
         {"labels": np.where(np.arange(20) == 7, -1, 0)},
-        r"DataError: (peer \d|test), record \d+: label must be in 0\.\.1, got -1",
+        r"DataError: (peer \d|test), sample \d+: label must be in 0\.\.1, got -1",
     ),
     "objects": (
         {"labels": np.array([{}] * 20, dtype=object)},
@@ -742,7 +742,7 @@ HUB = ["--peer=0", "--fraction=0.2", "--protocol=rr-du", "relearning=plain"]
 REQUESTS = {
     "out of range": (
         ["--peer=2", "--indices=5021"],
-        r"InvalidForgetSetError: index 5021 out of range for peer 2 \(has 15 records\)",
+        r"InvalidForgetSetError: index 5021 out of range for peer 2 \(has 15 samples\)",
     ),
     "negative": (
         ["--peer=2", "--indices=-1"],

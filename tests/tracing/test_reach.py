@@ -18,7 +18,7 @@ from dfl_unlearn.tracing.peer_influence import influence
 SHARES = np.array(
     [[0.6, 0.4, 0], [0.6, 0.39, 0.01], [0.6, 0.36, 0.04], [0.5, 0.3, 0.2]]
 )
-TENTH = "with 10 % of a uniform share"
+TENTH = "every peer has held at least 3.33 % of its influence"
 
 
 @pytest.mark.parametrize(
@@ -28,10 +28,10 @@ TENTH = "with 10 % of a uniform share"
         (2, f"all peers by round 4, but not {TENTH} by the last round (4)"),
         (
             3,
-            f"all peers by round 4, {TENTH} by round 7, but not 50 % by the last "
+            f"all peers by round 4; {TENTH} by round 7, but not 16.7 % by the last "
             "round (7)",
         ),
-        (4, f"all peers by round 4, {TENTH} by round 7, 50 % by round 21"),
+        (4, f"all peers by round 4; {TENTH} by round 7, and 16.7 % by round 21"),
     ],
 )
 def test_reach_names_the_rounds_or_says_that_training_ended_first(count, words):

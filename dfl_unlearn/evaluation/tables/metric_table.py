@@ -209,8 +209,6 @@ class ResultsTable:
             InvalidArgumentError: If a column is unknown, or values of one seed differ
                 in no column.
         """
-        from dfl_unlearn.evaluation.tables.metric_table import pivot_replicates
-
         down, across = _as_tuple(index), _as_tuple(columns)
         _check_columns(down + across)
         by_peer = {"peer", "name", "hop"} & {*down, *across}

@@ -31,8 +31,8 @@ MOST_NAMED = 5
 COSTS = {
     "gradients": "per-sample gradient evaluations of all peers",
     "bytes": "total size of all messages",
-    "peers": "number of peers that compute",
-    "time": "simulated network time",
+    "peers": "number of peers that compute, which may include the requester",
+    "time": "simulated time on a real network, not wall time",
 }
 """Names and descriptions of the cost columns."""
 _REFERENCE_MEANING = "the reference to match, trained from scratch on the retain set"

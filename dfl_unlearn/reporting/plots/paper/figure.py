@@ -27,6 +27,7 @@ from dfl_unlearn.reporting.plots.formats import DPI, FORMATS, Format
 from dfl_unlearn.reporting.plots.paper.layout import (
     FittingLayout,
     clipped_or_overlapping_labels,
+    frozen_layout,
 )
 from dfl_unlearn.reporting.plots.paper.page_style import NARROW, FigureSpec
 from dfl_unlearn.reporting.plots.paper.text import (
@@ -243,11 +244,6 @@ def filled(
 
     ``sheet`` sets size and font; None lets ``fill`` set the size.
     """
-    from matplotlib import rc_context
-
-    from dfl_unlearn.reporting.plots.paper.figure import PaperFigure, add_title
-    from dfl_unlearn.reporting.plots.paper.page_style import FigureSpec
-
     sheet = sheet or FigureSpec()
     with rc_context(sheet.style):
         figure = PaperFigure(sheet)
@@ -265,11 +261,6 @@ def render(figure: "Figure", format: Format = "png", dpi: int = DPI) -> bytes:
     ``dpi`` applies to PNG. SVG and PDF are vector formats; a PDF embeds its fonts as
     TrueType, as publishers require.
     """
-    from matplotlib import rc_context
-
-    from dfl_unlearn.reporting.plots.paper.figure import figure_spec
-    from dfl_unlearn.reporting.plots.paper.layout import frozen_layout
-
     buffer = io.BytesIO()
     with rc_context(figure_spec(figure).style), frozen_layout(figure):
         figure.savefig(buffer, format=format, dpi=dpi, metadata=_STAMPS[format])

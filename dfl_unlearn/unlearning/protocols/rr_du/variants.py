@@ -28,8 +28,8 @@ from dfl_unlearn.unlearning.protocols.rr_du.walk import Route
 _BALL_ROUNDING = 1e-9  # exceeds the rounding error of norms and quotients
 _MOSTLY_NOISE = 0.1
 _LEARNS_AGAIN = (
-    "The noise of rr-du dominates the trained model, so its random walk relearns "
-    "from the retain set and the result hardly depends on ε."
+    "rr-du adds so much noise that it effectively retrains from scratch, so the "
+    "result hardly depends on ε."
 )
 
 
